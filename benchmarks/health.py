@@ -31,7 +31,7 @@ from torch import Tensor
 from benchmarks.lib.common import run_main
 from benchmarks.lib.fake_nvml import VARIABLE, build
 from everstep.trainer.burn_in.checks import LONG, check_device
-from everstep.trainer.burn_in.findings import Outcome
+from everstep.trainer.burn_in.findings import BurnInOutcome
 from everstep.trainer.selftest.commands import (
     DEMO_CONFIG,
     command,
@@ -132,7 +132,7 @@ def _is_found(seed: int) -> bool:
         return product
 
     findings = check_device(torch.device("cpu"), (torch.float32,), LONG, multiply)
-    return next(findings).outcome is Outcome.WRONG
+    return next(findings).outcome is BurnInOutcome.WRONG
 
 
 if __name__ == "__main__":

@@ -62,7 +62,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.session import Session, step_progress
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.elastic.run_files.steps import StepAssembler
 from everstep.health.classify import ProcessExited, classify
 from everstep.health.events import DeviceId
@@ -223,8 +223,8 @@ def _record(job: Job, node: int) -> AgentRecord:
     return AgentRecord(node, 1, devices, ready, f"host{node}.cluster:29500")
 
 
-def _by_node(places: Iterable[Assignment]) -> dict[int, list[Assignment]]:
-    found: dict[int, list[Assignment]] = {}
+def _by_node(places: Iterable[RankPlacement]) -> dict[int, list[RankPlacement]]:
+    found: dict[int, list[RankPlacement]] = {}
     for assignment in places:
         found.setdefault(assignment.member.device.node, []).append(assignment)
     return found
@@ -252,7 +252,7 @@ def _commit(job: Job) -> list[tuple[int, int]]:
 
 
 def _progress(
-    node: int, places: Iterable[Assignment], notes: Sequence[PhaseDone | StepDone]
+    node: int, places: Iterable[RankPlacement], notes: Sequence[PhaseDone | StepDone]
 ) -> NodeProgress:
     statuses = {member: fresh_status(member) for _, member in places}
     for note in notes:
@@ -260,7 +260,7 @@ def _progress(
     return NodeProgress(node, tuple(notes), tuple(statuses.values()))
 
 
-def _step(job: Job, place: Assignment) -> StepDone:
+def _step(job: Job, place: RankPlacement) -> StepDone:
     return StepDone(
         generation=job.plan.generation,
         member=place.member,

@@ -44,7 +44,7 @@ class PathKind(StrEnum):
     NVLINK = "NVLink"
 
 
-class Outcome(StrEnum):
+class PairTestOutcome(StrEnum):
     """What a test says about the network."""
 
     PASSED = "passed"
@@ -54,10 +54,10 @@ class Outcome(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class PairTestVerdict:
     """The outcome of a test, the error of each node that it names, and the nodes that passed."""
 
-    outcome: Outcome = Outcome.INCONCLUSIVE
+    outcome: PairTestOutcome = PairTestOutcome.INCONCLUSIVE
     bad_nodes: Mapping[int, str] = field(default_factory=dict)
     passed: frozenset[int] = frozenset()
 
@@ -109,19 +109,19 @@ class PairTest:
         self._part.record(results)
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> PairTestVerdict:
         """The verdict after the rounds so far."""
         # One rack's broken NVLink is no outage, because the job may train on the others.
         if self._parts[0].is_outage:
-            return Verdict(Outcome.OUTAGE)
+            return PairTestVerdict(PairTestOutcome.OUTAGE)
         bad = {node: error for part in self._parts for node, error in part.bad_nodes().items()}
         unproven = (part.errors.keys() - part.passed for part in self._parts)
         passed = frozenset(self.nodes).difference(*unproven)
         if bad:
-            return Verdict(Outcome.BAD_NODES, bad, passed)
+            return PairTestVerdict(PairTestOutcome.BAD_NODES, bad, passed)
         if self.rounds and len(passed) == len(self.nodes):
-            return Verdict(Outcome.PASSED, passed=passed)
-        return Verdict(Outcome.INCONCLUSIVE, passed=passed)
+            return PairTestVerdict(PairTestOutcome.PASSED, passed=passed)
+        return PairTestVerdict(PairTestOutcome.INCONCLUSIVE, passed=passed)
 
 
 class _PathTest:

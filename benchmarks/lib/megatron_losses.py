@@ -21,11 +21,11 @@ from typing import NamedTuple
 from rich.table import Table
 
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices, preferred_devices
-from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss
+from everstep.elastic.planning.megatron.forecast import ForecastLayout, outcome_of_loss
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import FRAGMENTATION
-from everstep.elastic.planning.megatron.planner import Restart, State, plan_restart
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Plan
@@ -89,10 +89,10 @@ def forecasts(job: PublishedJob, seeds: int) -> Table:
     table = Table("GPUs lost", *columns, title=f"{name}: % of full throughput")
     shape, devices = job.on_cluster()
 
-    def outcomes(draws: Sequence[Sequence[DeviceId]], tolerance: float) -> list[Outcome]:
+    def outcomes(draws: Sequence[Sequence[DeviceId]], tolerance: float) -> list[ForecastLayout]:
         tolerant = replace(shape, batch_tolerance=tolerance)
         found = (outcome_of_loss(tolerant, devices, draw) for draw in draws)
-        return [result for result in found if isinstance(result, Outcome)]
+        return [result for result in found if isinstance(result, ForecastLayout)]
 
     losses: dict[str, list[Sequence[DeviceId]]] = {"1": [devices[:1]], "a node": [devices[:8]]}
     if (many := round(0.004 * job.gpus)) > 1:
@@ -134,9 +134,9 @@ def _plan_seconds(job: PublishedJob) -> Iterator[float]:
     for count in 0, 1, job.gpus // 250, job.gpus // 50, job.gpus // 50 + 1, 0:
         lost = set(failing[:count])
         workers = {member.device: member for member in members if member.device not in lost}
-        situation = Situation(len(plans) + 1, workers, Answers(), plans, "", preferred)
+        situation = PlannerInput(len(plans) + 1, workers, Answers(), plans, "", preferred)
         start = time.process_time()
-        plan = plan_restart(shape, situation, Restart(State(-1), -1, agents))
+        plan = plan_restart(shape, situation, Restart(RestorePoint(-1), -1, agents))
         yield time.process_time() - start
         assert isinstance(plan, Plan), plan.reason
         plans[plan.generation] = plan

@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class AllocationOutcome:
     """What has come of an allocation."""
 
     has_saved: bool
@@ -232,7 +232,9 @@ class SlurmJob:
         }
         return replace(record, bad_hosts=bad_hosts | record.bad_hosts)
 
-    def requeue(self, run: RunSpec, settings: SlurmConfig, outcome: Outcome) -> Requeue | None:
+    def requeue(
+        self, run: RunSpec, settings: SlurmConfig, outcome: AllocationOutcome
+    ) -> Requeue | None:
         """Return how to requeue a job that has ended, or None to give up."""
         gpus_per_node = run.cluster.devices_per_node
         needed = math.ceil(run.shape.workers / gpus_per_node)

@@ -210,7 +210,7 @@ class Controller:
         result += job.locate([event.node])
         if ended & job.involved():
             names = ", ".join(str(member.device) for member in sorted(ended))
-            result += job.announce(f"the agent of {names} restarted", True, now)
+            result += job.stop_ranks(f"the agent of {names} restarted", now, urgent=True)
         return result
 
     def _agent_record_quiescing(self, event: AgentRecord, now: float) -> list[Effect]:
@@ -254,7 +254,7 @@ class Controller:
         if involved and job.plans:
             device = event.failure.device
             kind = event.failure.kind
-            result += job.announce(f"{device} {kind}", True, now)
+            result += job.stop_ranks(f"{device} {kind}", now, urgent=True)
         # Before the first plan there is nothing to recover: the agent replaces the worker, or the
         # start times out.
         return result
@@ -266,7 +266,7 @@ class Controller:
         needed = lost & job.involved() if job.plans else set()
         result = job.record_losses(lost, event.evidence, now, is_host_silent=event.is_host_silent)
         if needed:
-            result += job.announce(f"node{event.node} is lost", True, now)
+            result += job.stop_ranks(f"node{event.node} is lost", now, urgent=True)
         return result
 
     def _agent_gone(self, event: AgentGone, now: float) -> list[Effect]:
@@ -391,8 +391,8 @@ class Controller:
         if not job.plans:
             return job.start_without_late_workers(now)
         if job.quiescence.has_fenced and not job.quiescence.agents_asked:
-            return job.announce(
-                "agents did not kill their hung workers", True, now, ask_agents=True
+            return job.stop_ranks(
+                "agents did not kill their hung workers", now, urgent=True, ask_agents=True
             )
         waited = job.quiescence.timeout_seconds
         job.quiescence.record_fences(now, limits.quiesce_timeout_seconds)

@@ -13,7 +13,7 @@ from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import drained_entry
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude, gain_of_rebalancing
 from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
 from everstep.elastic.protocol.messages import AgentRecord, Leave
@@ -62,7 +62,7 @@ class Draining:
         impaired = sorted(m.device for m in job.placed if m.device in situation.degraded)
         if impaired and job.planner.can_replace(situation, plan):
             names = ", ".join(map(str, impaired))
-            return [*waits, *job.announce(f"other GPUs can replace {names}", False, now)]
+            return [*waits, *job.stop_ranks(f"other GPUs can replace {names}", now, urgent=False)]
         wanted = job.planner.newcomers(situation, plan)
         if not wanted:
             return waits
@@ -71,7 +71,7 @@ class Draining:
         if job.awaits_warm_up(wanted, now):
             return waits
         names = ", ".join(str(member.device) for member in wanted)
-        return [*waits, *job.announce(f"{names} can join the job", False, now)]
+        return [*waits, *job.stop_ranks(f"{names} can join the job", now, urgent=False)]
 
     def rescale(self, now: float) -> list[Effect]:
         """Reconfigure the job if it should change its number of replicas or use fewer nodes."""
@@ -86,7 +86,7 @@ class Draining:
             elif target > size and job.awaits_warm_up(job.members.alive(), now):
                 return []
             elif target != size:
-                return job.announce(scaling.describe(size, target), False, now)
+                return job.stop_ranks(scaling.describe(size, target), now, urgent=False)
             scaling.pack_if_due(job.shape, now)
             if scaling.vacated:
                 effects += self.improve(now)
@@ -124,12 +124,16 @@ class Draining:
         if gain > least:
             slow.leave_out(devices, now)
             names = ", ".join(few(map(str, devices)))
-            return job.announce(f"the job is {gain:.0%} faster without {names}", False, now)
+            return job.stop_ranks(
+                f"the job is {gain:.0%} faster without {names}", now, urgent=False
+            )
         if (gain := gain_of_rebalancing(job.planner, plan, slow.slowness)) > least:
-            return job.announce(f"the job is {gain:.0%} faster with a rebalanced batch", False, now)
+            return job.stop_ranks(
+                f"the job is {gain:.0%} faster with a rebalanced batch", now, urgent=False
+            )
         return []
 
-    def _give_up_draining(self, situation: Situation, plan: Plan, now: float) -> list[Effect]:
+    def _give_up_draining(self, situation: PlannerInput, plan: Plan, now: float) -> list[Effect]:
         """Reconfigure the job so that it stops using its draining nodes.
 
         If the job cannot spare all of these nodes, it tries to leave only those whose agents are
@@ -140,7 +144,7 @@ class Draining:
             needed = self._job.planner.still_needed(situation, plan)
             if needed is None:
                 names = ", ".join(f"node{node} drains" for node in nodes)
-                return [*waits, *self._job.announce(names, False, now)]
+                return [*waits, *self._job.stop_ranks(names, now, urgent=False)]
             waits.append(DrainWaitsEntry(nodes=nodes, reason=needed))
             if not situation.asked:
                 return waits + self._job.save_before_drain(now)

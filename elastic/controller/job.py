@@ -39,7 +39,7 @@ from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
 from everstep.elastic.controller.phases import Phase, Phases, Transition
 from everstep.elastic.controller.quiescence import Quiescence
-from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.controller.scaling import Scaling, planned_size
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.slow_user_code import SlowUserCode
@@ -50,7 +50,7 @@ from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.planner import Planner
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.sizes import range_of, size_problem
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -173,7 +173,7 @@ class Job(ABC):
         self.slow_user_code = SlowUserCode(limits, self.loop)
         self.anomalies = Anomalies(inputs.reruns)
 
-    def _track_saves(self, saves: Saves, inputs: JobInputs, now: float) -> None:
+    def _track_saves(self, saves: SaveTracker, inputs: JobInputs, now: float) -> None:
         """Set up the checkpoint tiers, with `saves` for the shared location."""
         self.saves = saves
         self.tiers = Tiers(saves, inputs.checkpoints, inputs.shape.workers, self.members, now)
@@ -456,16 +456,16 @@ class Job(ABC):
 
     def recover_blindly(self, cause: str, now: float, *, abort_all: bool = False) -> list[Effect]:
         """Start a recovery from a deadlock or a lost connection that no known failure explains."""
-        return self.announce(cause, True, now, ask_agents=True, abort_all=abort_all)
+        return self.stop_ranks(cause, now, urgent=True, ask_agents=True, abort_all=abort_all)
 
     # From one plan to the next.
 
-    def announce(
+    def stop_ranks(
         self,
         cause: str,
-        urgent: bool,
         now: float,
         *,
+        urgent: bool,
         ask_agents: bool = False,
         abort_all: bool = False,
     ) -> list[Effect]:
@@ -553,8 +553,8 @@ class Job(ABC):
         # The announcement of a leader with an older version has only a reason.
         cause = (self._announced.cause or self._announced.reason) if self._announced else ""
         plan, updated = self._with_update(plan, self.failures.with_first_failure(cause))
-        plan = self.pending_reruns.hand_to(plan, self.members.workers())
-        plan = self.scaling.hand_to(plan, self.shape)
+        plan = self.pending_reruns.annotate_plan(plan, self.members.workers())
+        plan = self.scaling.annotate_plan(plan, self.shape)
         published = publication(self.plans, plan)
         before = self.plan
         lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
@@ -577,12 +577,12 @@ class Job(ABC):
         self.phases.move(Transition.PLAN)
         return [Send(published), *entries, *updated]
 
-    def situation(self, now: float) -> Situation:
+    def situation(self, now: float) -> PlannerInput:
         """Return the planner's input: the workers, their reports, and the GPUs to avoid."""
         degraded = self.members.degraded() | self.scaling.vacated | self._without_storage()
         asked = self.members.asked_to_leave().union(self.slow.left_out)
         leaving = self.members.leaving() | self.pending_reruns.devices
-        return Situation(
+        return PlannerInput(
             generation=self.generation,
             workers=self.members.workers(),
             answers=self.quiescence.answers,
@@ -731,7 +731,7 @@ class Job(ABC):
         if not self.may_pause:
             return []
         self._update_generation = self.generation + 1
-        return self.announce(f"update {request.id} is ready for its trial", False, now)
+        return self.stop_ranks(f"update {request.id} is ready for its trial", now, urgent=False)
 
     @property
     def _next_trial(self) -> Update | None:

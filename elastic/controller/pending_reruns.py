@@ -71,7 +71,7 @@ class PendingReruns:
             )
         ]
 
-    def hand_to(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
+    def annotate_plan(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
         """Add to `plan` the instruction to rerun a step with a suspect result, if there is one.
 
         The instruction lists the workers on the suspected GPUs, and says whether the returned plan

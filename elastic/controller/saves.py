@@ -91,7 +91,7 @@ class _Save:
     """The number of bytes in each node's directory."""
 
 
-class Saves:
+class SaveTracker:
     """A job's checkpoint saves to one storage `tier`. `now` is in seconds on the job's clock."""
 
     def __init__(

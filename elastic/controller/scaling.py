@@ -165,7 +165,7 @@ class Scaling:
         reached = replace(self._state, refused="", replicas=size, generation=generation, free=free)
         return self._store(reached)
 
-    def hand_to(self, plan: Plan, shape: JobShape) -> Plan:
+    def annotate_plan(self, plan: Plan, shape: JobShape) -> Plan:
         """Return `plan` with the job's target number of replicas filled in.
 
         If that number has changed, the plan's `action` and `reason` fields report the resize.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from everstep.elastic.checkpoint.manifest import INITIAL
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
-from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.planning.job_shape import JobShape, LaunchedNodes
 from everstep.elastic.planning.planner import Planner
@@ -26,7 +26,7 @@ class Start:
         self.seconds = seconds
         self._needs_spares = False
 
-    def is_due(self, planner: Planner, saves: Saves, waited: float) -> bool:
+    def is_due(self, planner: Planner, saves: SaveTracker, waited: float) -> bool:
         """Return whether the job has everything that it needs to start training.
 
         The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
@@ -70,7 +70,7 @@ class Start:
         return self._needs_spares
 
     def without_late_workers(
-        self, shape: JobShape, saves: Saves, tiers: Tiers
+        self, shape: JobShape, saves: SaveTracker, tiers: Tiers
     ) -> LateStartEntry | NoPlan:
         """Decide whether to start a job whose non-spare GPUs were not all ready in time.
 

@@ -432,7 +432,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
 
 def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]:
     names = ", ".join(str(member.device) for member in lost)
-    return job.announce(f"{names} failed while the job had no leader", True, now)
+    return job.stop_ranks(f"{names} failed while the job had no leader", now, urgent=True)
 
 
 def _interruptions(journaled: Journaled) -> list[float]:

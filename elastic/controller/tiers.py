@@ -19,7 +19,7 @@ from everstep.elastic.checkpoint.node_local import LocalCheckpoint, complete_che
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.membership import Membership
-from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.protocol.journal.checkpoints import CheckpointRefusedEntry
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
@@ -37,7 +37,7 @@ NO_NEW_START = (
 )
 
 
-class Tiers(dict[Tier, Saves]):
+class Tiers(dict[Tier, SaveTracker]):
     """The checkpoint saves of a job, by storage tier (shared or node-local).
 
     `members` is the registry of the job's nodes, which lists the checkpoints on their local disks.
@@ -45,14 +45,14 @@ class Tiers(dict[Tier, Saves]):
 
     def __init__(
         self,
-        shared: Saves,
+        shared: SaveTracker,
         settings: CheckpointConfig,
         workers: int,
         members: Membership,
         now: float,
     ) -> None:
         self[Tier.SHARED] = shared
-        self[Tier.LOCAL] = Saves(settings.of_local_tier(), workers, now, Tier.LOCAL)
+        self[Tier.LOCAL] = SaveTracker(settings.of_local_tier(), workers, now, Tier.LOCAL)
         self._members = members
         self._ignored = settings.ignore
         # The latest generations that are known to have saved, and to have started at step 0.

@@ -198,7 +198,9 @@ class Updates(ABC):
         self._failure = None
         return [self._applied(plan)]
 
-    def hand_to(self, plan: Plan, trial: Update | None, cause: str) -> tuple[Plan, list[Effect]]:
+    def annotate_plan(
+        self, plan: Plan, trial: Update | None, cause: str
+    ) -> tuple[Plan, list[Effect]]:
         """Return `plan` with the `everstep update` in effect, and with a new one (`trial`) to try.
 
         If the job was trying another update and committed no step with it, that update is reverted.

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from everstep.elastic.planning.placement import Row, stages_in
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.protocol.topology import Assignment, changed_coordinates
+from everstep.elastic.protocol.topology import RankPlacement, changed_coordinates
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
@@ -67,7 +67,7 @@ def explain_roles(layout: ParallelLayout, copies: int, holders: Holders, before:
 def explain_change(
     before: Mapping[int, Row],
     rows: Mapping[int, Row],
-    movers: Sequence[Assignment],
+    movers: Sequence[RankPlacement],
     preferred: Mapping[Coordinate, DeviceId],
     stages: int,
     idle: int,

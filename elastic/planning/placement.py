@@ -34,7 +34,7 @@ from typing import NamedTuple
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.memory import MemoryFit
 from everstep.elastic.protocol.plan import Alternative
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
@@ -45,7 +45,7 @@ from everstep.ntp.layout.geometry import (
 )
 from everstep.ntp.layout.groups import Coordinate
 
-Row = tuple[Assignment, ...]
+Row = tuple[RankPlacement, ...]
 """The workers of one replica, by pipeline stage and TP rank."""
 
 
@@ -107,8 +107,8 @@ class Placement:
 
     rows: Mapping[int, Row]
     active: Mapping[int, tuple[int, ...]]
-    arrivals: Sequence[Assignment]
-    departures: Sequence[Assignment]
+    arrivals: Sequence[RankPlacement]
+    departures: Sequence[RankPlacement]
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,10 +127,10 @@ def workers_on_preferred_devices(
     shape: JobShape, workers: Mapping[DeviceId, Member], preferred: Mapping[Coordinate, DeviceId]
 ) -> AvailableWorkers:
     """Assign each worker the rank that its GPU has by default, at the start of training."""
-    rows: defaultdict[int, list[Assignment]] = defaultdict(list)
+    rows: defaultdict[int, list[RankPlacement]] = defaultdict(list)
     for place, device in preferred.items():
         if device in workers:
-            rows[place.replica].append(Assignment(place, workers[device]))
+            rows[place.replica].append(RankPlacement(place, workers[device]))
     idle = workers.keys() - set(preferred.values())
     return available_workers(
         shape,
@@ -144,7 +144,7 @@ def workers_on_preferred_devices(
 def survivors_in_place(
     shape: JobShape,
     source: Mapping[int, Row],
-    lost: Sequence[Assignment],
+    lost: Sequence[RankPlacement],
     free: Collection[Member],
     preferred: Mapping[Coordinate, DeviceId],
 ) -> AvailableWorkers:
@@ -191,7 +191,7 @@ def available_workers(
         # Most incomplete replicas lost no worker this time, so their slots need no counting.
         holding = Counter(dict.fromkeys(held_slots, shape.stages) if row is held else _slots(row))
         returned = tuple(
-            Assignment(place, at_home.pop(device))
+            RankPlacement(place, at_home.pop(device))
             for place in (_vacancies(shape, replica, row, holding) if at_home else ())
             if (device := preferred.get(place)) in at_home
             and _may_return(shape, place, row, preferred)
@@ -295,8 +295,8 @@ def place_workers(
     placed: dict[int, Row] = {}
     active: dict[int, tuple[int, ...]] = {}
     vacant: list[Coordinate] = []
-    arrivals: list[Assignment] = []
-    departures = [Assignment(place, member) for member, place, _ in available.surplus if place]
+    arrivals: list[RankPlacement] = []
+    departures = [RankPlacement(place, member) for member, place, _ in available.surplus if place]
     short = _nodes_short_of_workers(shape, available, degrees)
     for replica, degree in sorted(degrees.items()):
         left = available.incomplete[replica]
@@ -320,7 +320,7 @@ def place_workers(
     if filled is None:
         return None
     arrivals += filled
-    came: defaultdict[int, list[Assignment]] = defaultdict(list)
+    came: defaultdict[int, list[RankPlacement]] = defaultdict(list)
     for arrival in filled:
         came[arrival.coordinate.replica].append(arrival)
     for replica, more in came.items():
@@ -384,7 +384,7 @@ def _divide(row: Row, by_slot: Mapping[int, int], slots: Sequence[int]) -> tuple
 def _vacancies(
     shape: JobShape,
     replica: int,
-    row: Iterable[Assignment],
+    row: Iterable[RankPlacement],
     workers: Mapping[int, int],
     slots: Iterable[int] | None = None,
 ) -> list[Coordinate]:
@@ -404,10 +404,10 @@ def _fill(
     shape: JobShape,
     memory: MemoryFit,
     vacant: Iterable[Coordinate],
-    placed: Mapping[int, Iterable[Assignment]],
+    placed: Mapping[int, Iterable[RankPlacement]],
     active: Mapping[int, Sequence[int]],
     free: Iterable[_Free],
-) -> list[Assignment] | None:
+) -> list[RankPlacement] | None:
     """Assign a free worker to each rank that lacks one, or return None if too few are eligible."""
     by_node: defaultdict[int, list[_Free]] = defaultdict(list)
     for worker in free:
@@ -417,7 +417,7 @@ def _fill(
     for replica in {place.replica for place in vacant}:
         for place, member in placed[replica]:
             group_nodes[replica, place.stage].add(member.device.node)
-    filled: list[Assignment] = []
+    filled: list[RankPlacement] = []
 
     def able_on(node: int, place: Coordinate) -> list[_Free]:
         there = by_node.get(node, [])
@@ -432,7 +432,7 @@ def _fill(
         chosen = min(candidates, key=lambda worker: _effort(worker, place))
         node = chosen.member.device.node
         by_node[node].remove(chosen)
-        filled.append(Assignment(place, chosen.member))
+        filled.append(RankPlacement(place, chosen.member))
         group_nodes[place.replica, place.stage].add(node)
         return True
 

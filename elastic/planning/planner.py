@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.placement import Choice, Row, layout_of
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.groups import Coordinate
@@ -80,16 +80,16 @@ class Planner(ABC):
     @abstractmethod
     def _choose_now(
         self,
-        situation: Situation,
+        situation: PlannerInput,
         present: Plan,
         idle: Sequence[Member],
-        leaving: Sequence[Assignment],
+        leaving: Sequence[RankPlacement],
     ) -> Choice | NoPlan:
         """Choose each worker's rank as if the `leaving` ones left, and `idle` ones could join."""
 
     @abstractmethod
     def _choose_growth(
-        self, situation: Situation, present: Plan, idle: Sequence[Member]
+        self, situation: PlannerInput, present: Plan, idle: Sequence[Member]
     ) -> Choice | NoPlan:
         """Choose ranks with the `idle` workers, unless the change costs more than it gains."""
 
@@ -105,8 +105,8 @@ class Planner(ABC):
 
     def plan_with_best(
         self,
-        situation: Situation,
-        make: Callable[[JobShape, Situation], Plan | NoPlan],
+        situation: PlannerInput,
+        make: Callable[[JobShape, PlannerInput], Plan | NoPlan],
     ) -> Plan | NoPlan:
         """Make a plan with `make`, avoiding GPUs that are quarantined or about to leave the job.
 
@@ -141,7 +141,7 @@ class Planner(ABC):
         return plan
 
     def _plan_without_bad_nodes(
-        self, situation: Situation, make: Callable[[JobShape, Situation], Plan | NoPlan]
+        self, situation: PlannerInput, make: Callable[[JobShape, PlannerInput], Plan | NoPlan]
     ) -> Plan | None:
         """Return a plan with all of the job's ranks that keeps bad nodes as spares, if any."""
         nodes = situation.bad_spares(self.shape.workers)
@@ -155,7 +155,7 @@ class Planner(ABC):
             nodes = nodes[: len(nodes) // 2]
         return None
 
-    def newcomers(self, situation: Situation, present: Plan) -> tuple[Member, ...]:
+    def newcomers(self, situation: PlannerInput, present: Plan) -> tuple[Member, ...]:
         """Return the idle workers that a new plan would use, if such a plan pays off."""
         if len(present.placement) == self.shape.workers:
             return ()
@@ -169,7 +169,7 @@ class Planner(ABC):
         return self._placed_newcomers(situation.with_degraded(), present)[1]
 
     def _placed_newcomers(
-        self, situation: Situation, present: Plan
+        self, situation: PlannerInput, present: Plan
     ) -> tuple[int, tuple[Member, ...]]:
         """Try adding the idle workers to the running job, without changing the job.
 
@@ -185,13 +185,13 @@ class Planner(ABC):
         placed = {member for row in rows.values() for _, member in row}
         return self.shape.copies_in(rows), tuple(sorted(placed.intersection(idle)))
 
-    def still_needed(self, situation: Situation, present: Plan) -> str | None:
+    def still_needed(self, situation: PlannerInput, present: Plan) -> str | None:
         """Explain why the job cannot run without the GPUs that are leaving, or return None."""
         leaving = _leaving(situation, present)
         choice = self._choose_now(situation, present, idle_workers(situation, present), leaving)
         return choice.reason if isinstance(choice, NoPlan) else None
 
-    def can_replace(self, situation: Situation, present: Plan) -> bool:
+    def can_replace(self, situation: PlannerInput, present: Plan) -> bool:
         """Return whether idle workers can replace all the GPUs that are due to leave the job."""
         leaving = _leaving(situation, present)
         idle = idle_workers(situation, present)
@@ -202,7 +202,7 @@ class Planner(ABC):
         return placed >= len(present.placement)
 
     def layout_now(
-        self, situation: Situation, present: Plan
+        self, situation: PlannerInput, present: Plan
     ) -> tuple[ParallelLayout, Mapping[int, Row]] | None:
         """Return the layout and workers that a new plan would have without the departing GPUs.
 
@@ -215,17 +215,17 @@ class Planner(ABC):
         return layout_of(self.shape, present.layout, choice.placement), choice.placement.rows
 
 
-def idle_workers(situation: Situation, present: Plan) -> list[Member]:
+def idle_workers(situation: PlannerInput, present: Plan) -> list[Member]:
     """Return the usable workers that have no rank in the `present` plan."""
     placed = set(map(itemgetter(1), present.placement))
     return [member for member in situation.admitted.values() if member not in placed]
 
 
-def _leaving(situation: Situation, present: Plan) -> list[Assignment]:
+def _leaving(situation: PlannerInput, present: Plan) -> list[RankPlacement]:
     return [entry for entry in present.placement if entry.member.device in situation.leaving]
 
 
-def _with_avoided(plan: Plan, situation: Situation, otherwise: str) -> Plan:
+def _with_avoided(plan: Plan, situation: PlannerInput, otherwise: str) -> Plan:
     """Add to the explanation of `plan` why it uses GPUs that are quarantined or due to leave."""
     placed = {member.device for _, member in plan.placement}
     names = ", ".join(few(map(str, sorted(placed & situation.avoided))))

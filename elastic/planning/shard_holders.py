@@ -16,11 +16,11 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import combinations, product
 
-from everstep.elastic.protocol.topology import Assignment
+from everstep.elastic.protocol.topology import RankPlacement
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.roles import Holders, alike_replicas
 
-Rows = Mapping[int, Sequence[Assignment]]
+Rows = Mapping[int, Sequence[RankPlacement]]
 
 
 def shard_count(alike: int, copies: int) -> int:

@@ -1,6 +1,6 @@
 """The planner's input: the available workers, and the state that the survivors hold. Pure.
 
-A `Situation` is the input of `elastic.planning.own_loop.planner`. Its `Answers` are the reports
+A `PlannerInput` is the input of `elastic.planning.own_loop.planner`. Its `Answers` are the reports
 that the survivors sent when they stopped. In a healthy job, the reports differ only in the worker's
 position, so they are grouped by content as they arrive. A query about all workers then inspects one
 answer per group, and takes no longer in a larger job.
@@ -40,7 +40,7 @@ _HELD = attrgetter(*(entry.name for entry in fields(StepProgress) if entry.name 
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class PlannerInput:
     """Everything that the planner knows about the job's current condition."""
 
     generation: int
@@ -138,20 +138,20 @@ class Situation:
             return frozenset()
         return self.damaged_nodes.intersection(member.device.node for member in plan.members)
 
-    def without_nodes(self, nodes: Set[int]) -> Situation:
+    def without_nodes(self, nodes: Set[int]) -> PlannerInput:
         """Return a copy of this planner input that gives these nodes no work."""
         devices = (device for device in self.workers if device.node in nodes)
         return replace(self, leaving=self.leaving.union(devices))
 
-    def without_quarantine(self) -> Situation:
+    def without_quarantine(self) -> PlannerInput:
         """Return a copy of this planner input that allows the use of quarantined GPUs."""
         return replace(self, quarantined=frozenset())
 
-    def with_degraded(self) -> Situation:
+    def with_degraded(self) -> PlannerInput:
         """Return a copy of this planner input that allows working GPUs with hardware warnings."""
         return replace(self, leaving=self.leaving - self.degraded, degraded=frozenset())
 
-    def with_asked(self) -> Situation:
+    def with_asked(self) -> PlannerInput:
         """Return a copy of this planner input that allows the GPUs whose removal can wait.
 
         Those are the GPUs that were asked to leave the job, and those with hardware warnings.
@@ -161,7 +161,7 @@ class Situation:
             self, leaving=self.leaving - staying, degraded=frozenset(), asked=frozenset()
         )
 
-    def avoiding_less(self) -> Iterator[Situation]:
+    def avoiding_less(self) -> Iterator[PlannerInput]:
         """Yield copies of this planner input in which more and more of the avoided GPUs are usable.
 
         The planner avoids GPUs that are quarantined or due to leave the job. It tries these copies

@@ -14,7 +14,7 @@ from everstep.elastic.planning.pace import paces, slot_work
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.planner import Planner, Slowness
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK
@@ -82,7 +82,7 @@ def gain_of_rebalancing(planner: Planner, plan: Plan, slowness: Slowness) -> flo
 
 def best_to_exclude(
     planner: Planner,
-    situation: Situation,
+    situation: PlannerInput,
     plan: Plan,
     slowness: Slowness,
     may: Collection[DeviceId],

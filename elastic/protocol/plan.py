@@ -28,7 +28,7 @@ from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.protocol.anomalies import AnomalyKind, WrongRun
 from everstep.elastic.protocol.kept_gradients import KeptGradients, LocalBatch
 from everstep.elastic.protocol.snapshots import Guest, MegatronPlan
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.expert_parallel import EpGroups, ExpertMap, together
@@ -132,9 +132,9 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The plan's generation number, which starts at 1 and rises with each reconfiguration."""
     action: Action
     """The plan's response to the failure or other change."""
-    donors: tuple[Assignment, ...]
+    donors: tuple[RankPlacement, ...]
     """The surviving workers that get no rank in this plan, and only send their shards to others."""
-    movers: tuple[Assignment, ...]
+    movers: tuple[RankPlacement, ...]
     """The surviving workers that move to another position (replica, pipeline stage, TP rank), each
     listed with its old position. They send their old shards and receive new ones. If another worker
     fills the old position of a mover or donor, that position is listed with a replica number beyond
@@ -221,7 +221,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     The constructor raises ValueError if fields contradict each other.
     """
 
-    placement: tuple[Assignment, ...]
+    placement: tuple[RankPlacement, ...]
     """The workers and their positions (replica, pipeline stage, TP slot), in order of rank."""
     stages: int
     """The number of pipeline stages. A guest may have fewer (`stages_of`)."""
@@ -365,7 +365,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return frozenset(chain(map(itemgetter(1), self.placement), map(itemgetter(1), self.donors)))
 
     @property
-    def participants(self) -> tuple[Assignment, ...]:
+    def participants(self) -> tuple[RankPlacement, ...]:
         """All workers that take part in resharding, by rank.
 
         First come those that will train, and then those that only hand over their shards.
@@ -457,7 +457,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return tuple(replica for replica in self.rows if replica not in guests)
 
     @cached_property
-    def whole_placement(self) -> tuple[Assignment, ...]:
+    def whole_placement(self) -> tuple[RankPlacement, ...]:
         """The workers in Megatron's torch.distributed world, which excludes reduced-TP replicas.
 
         The list starts with Megatron's first rank and ends with its last rank.
@@ -515,9 +515,9 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return ranks
 
     @cached_property
-    def rows(self) -> Mapping[int, tuple[Assignment, ...]]:
+    def rows(self) -> Mapping[int, tuple[RankPlacement, ...]]:
         """The workers of each replica, with their coordinates."""
-        rows: dict[int, tuple[Assignment, ...]] = {}
+        rows: dict[int, tuple[RankPlacement, ...]] = {}
         begin = 0
         for replica in self.layout.replicas:
             end = begin + replica.degree * self.stages_of(replica.replica)
@@ -539,7 +539,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         """The replicas of each EP group."""
         return together(self.layout.replicas, self.ep_group_size)
 
-    def ep_group_row(self, ep_group: int) -> tuple[Assignment, ...]:
+    def ep_group_row(self, ep_group: int) -> tuple[RankPlacement, ...]:
         """Return an EP group's workers with their coordinates, or () if it is not in the plan."""
         return tuple(
             assignment

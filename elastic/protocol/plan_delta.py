@@ -20,7 +20,7 @@ import msgspec
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients
 from everstep.elastic.protocol.plan import Decision, Plan
 from everstep.elastic.protocol.snapshots import MegatronPlan
-from everstep.elastic.protocol.topology import Assignment
+from everstep.elastic.protocol.topology import RankPlacement
 from everstep.elastic.protocol.updates import Update
 from everstep.ntp.layout.geometry import ParallelLayout, ReplicaLayout
 from everstep.ntp.layout.ranges import merged
@@ -55,7 +55,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     """The digest of the resulting plan."""
     dropped: tuple[int, ...]
     """The replicas of the base plan that are not in the new plan."""
-    rows: tuple[tuple[int, tuple[Assignment, ...]], ...]
+    rows: tuple[tuple[int, tuple[RankPlacement, ...]], ...]
     """The rank assignments of each replica whose workers changed."""
     layouts: tuple[ReplicaLayout, ...]
     """The replica layouts that changed."""

@@ -1,7 +1,7 @@
 """The values with which a recovery on Megatron's loop proves that it trains as before.
 
-A plan asks for a `Check`, the ranks answer with a `Verdict`, and every later plan carries the
-verdicts, so that a new leader knows them. `elastic.planning.megatron.verdicts` has the rules.
+A plan asks for a `Check`, the ranks answer with a `RecoveryVerdict`, and every later plan carries
+the verdicts, so that a new leader knows them. `elastic.planning.megatron.verdicts` has the rules.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class RecoveryKind(StrEnum):
         }[self]
 
 
-class Outcome(StrEnum):
+class CheckOutcome(StrEnum):
     """What a check has found. Only a mismatch rules out a kind of recovery."""
 
     VERIFIED = "verified"
@@ -96,11 +96,11 @@ class Check(msgspec.Struct, frozen=True, array_like=True):
         return astuple(self) if self.dispute else astuple(self)[:-1]
 
 
-class Verdict(msgspec.Struct, frozen=True, array_like=True):
+class RecoveryVerdict(msgspec.Struct, frozen=True, array_like=True):
     """The latest finding about a kind of recovery, with the `result` of its repeated step."""
 
     kind: RecoveryKind
-    outcome: Outcome
+    outcome: CheckOutcome
     reason: str
     result: StepResult | None = None
     covers: tuple[Reentry, ...] = ()
@@ -109,16 +109,16 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     @property
     def stops_ranks(self) -> bool:
         """Whether the ranks have abandoned the step, and wait for another plan."""
-        return self.outcome in (Outcome.RETRIED, Outcome.MISMATCH)
+        return self.outcome in (CheckOutcome.RETRIED, CheckOutcome.MISMATCH)
 
 
-def why_ruled_out(kind: RecoveryKind, verdicts: Iterable[Verdict]) -> str:
+def why_ruled_out(kind: RecoveryKind, verdicts: Iterable[RecoveryVerdict]) -> str:
     """Return the mismatch that rules out a kind of recovery, or "" if there is none."""
-    found = (it.reason for it in verdicts if (it.kind, it.outcome) == (kind, Outcome.MISMATCH))
+    found = (it.reason for it in verdicts if (it.kind, it.outcome) == (kind, CheckOutcome.MISMATCH))
     return next(found, "")
 
 
-def why_unusable(kind: RecoveryKind, verdicts: Iterable[Verdict]) -> str:
+def why_unusable(kind: RecoveryKind, verdicts: Iterable[RecoveryVerdict]) -> str:
     """Return `why_ruled_out` as a clause that fits after "because", or ""."""
     why = why_ruled_out(kind, verdicts)
     return why and f"a recovery {kind.phrase} failed its check: {why}"

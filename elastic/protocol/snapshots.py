@@ -14,7 +14,7 @@ from msgspec.structs import astuple
 
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recomputed
 from everstep.elastic.protocol.journal.training import RollbackEntry
-from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
+from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
 from everstep.elastic.protocol.updates import Update
 
 NO_NODE = -1
@@ -110,7 +110,7 @@ class MegatronPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     plan returns to `update`."""
     check: Check | None = None
     """The check of this recovery, if it is the first of its kind."""
-    verdicts: tuple[Verdict, ...] = ()
+    verdicts: tuple[RecoveryVerdict, ...] = ()
     """What earlier checks have found since the job was started."""
     microbatch_group: int = 0
     """The largest group with which the full replicas run their interleaved pipelines, or 0 for the

@@ -37,7 +37,7 @@ class Member(NamedTuple):
         return f"{self.device}#{self.incarnation}"
 
 
-class Assignment(NamedTuple):
+class RankPlacement(NamedTuple):
     """A worker process and its position (replica, pipeline stage, TP slot).
 
     The worker's rank is the index of its assignment in `Plan.placement`.
@@ -52,7 +52,7 @@ Places = Mapping[Coordinate, Member]
 
 
 def changed_coordinates(
-    before: Mapping[int, Sequence[Assignment]], after: Mapping[int, Sequence[Assignment]]
+    before: Mapping[int, Sequence[RankPlacement]], after: Mapping[int, Sequence[RankPlacement]]
 ) -> tuple[Places, Places]:
     """Compare two worker placements, and return the old and the new workers where they differ.
 

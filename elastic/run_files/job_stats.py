@@ -80,7 +80,7 @@ from everstep.elastic.protocol.journal.training import (
     UserCodeReturnedEntry,
     UserCodeSlowEntry,
 )
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.spike_history import SpikeHistory
@@ -298,7 +298,9 @@ class JobStats:
             or ("" if "megatron.guests" in self.updated else first.reduced_tp),
         )
         # Journals from before the `bans` event have only the checks.
-        failed = {k: it.reason for k, it in self.checks.items() if it.outcome == Outcome.MISMATCH}
+        failed = {
+            k: it.reason for k, it in self.checks.items() if it.outcome == CheckOutcome.MISMATCH
+        }
         return now.after([*bans_for_mismatches(failed), *self.bans]).protection
 
     def add(self, entry: JournalEntry | StepLine) -> None:

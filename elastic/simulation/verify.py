@@ -18,7 +18,7 @@ from everstep.elastic.planning.own_loop.planner import (
     gain_of_consolidation,
     plan_generation,
 )
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.simulation.layouts import (
     Cluster,
@@ -100,7 +100,7 @@ def _last_plan(shape: JobShape, cluster: Cluster, lost: frozenset[int]) -> Layou
     everyone = cluster.workers()
     workers = cluster.workers(lost)
     preferred = cluster.preferred
-    full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", preferred))
+    full = plan_generation(shape, PlannerInput(1, everyone, Answers(), {}, "", preferred))
     assert isinstance(full, Plan), full.reason
     # The lost GPUs hand their state over, as failures that come one at a time destroy no shard.
     leaving = frozenset(everyone.keys() - workers.keys())

@@ -37,7 +37,7 @@ COSTLY_SECONDS_AT_RISK = 600.0
 MIN_COST = 0.001
 """`auto` assumes at least this cost, as a hidden copy still uses CPUs and the network."""
 
-# The words in which a rank says when it wants the next snapshot.
+# The flags in which a rank says when it wants the next snapshot.
 AS_PLANNED = "as planned"
 EARLY = "early"
 URGENT = "urgent"
@@ -151,7 +151,7 @@ class Pace:
         self._is_urgent |= is_urgent
 
     def ballot(self, step: int, now: float) -> list[str]:
-        """Return this rank's words in the vote after `step`, if training continues."""
+        """Return this rank's flags in the vote after `step`, if training continues."""
         self._ends.append(now)
         is_early = not self.is_due(step) and (self._is_wanted or self._risks_too_much(now))
         self.awaits_vote = self._is_urgent or is_early
@@ -166,19 +166,19 @@ class Pace:
         allowed = SECONDS_AT_RISK if self.avoided_overhead is None else COSTLY_SECONDS_AT_RISK
         return committed_at - self._taken_at > allowed
 
-    def is_due(self, step: int, words: Collection[str] = ()) -> bool:
+    def is_due(self, step: int, flags: Collection[str] = ()) -> bool:
         """Return whether `step` should get a snapshot. The first step of a plan always does.
 
-        `words` is the result of the vote after that step, if this rank has awaited it.
+        `flags` is the result of the vote after that step, if this rank has awaited it.
         """
-        if words and AS_PLANNED not in words:
+        if flags and AS_PLANNED not in flags:
             return True
         return self._newest is None or step >= self._newest + self.planned
 
-    def count(self, words: Collection[str], step: int, committed: int | None) -> None:
+    def count(self, flags: Collection[str], step: int, committed: int | None) -> None:
         """Take in a vote that was counted after `step`, and the snapshot that it committed."""
-        self._is_urgent |= URGENT in words
-        self._is_wanted |= EARLY in words and AS_PLANNED in words
+        self._is_urgent |= URGENT in flags
+        self._is_wanted |= EARLY in flags and AS_PLANNED in flags
         if committed is not None:
             self._commit_steps = max(COMMIT_STEPS, step - committed)
 
@@ -223,6 +223,6 @@ class Pace:
         self.avoided_overhead = cost / usual if risks_more else None
 
 
-def commits_at_once(words: Collection[str]) -> bool:
+def commits_at_once(flags: Collection[str]) -> bool:
     """Return whether all ranks have voted to commit their step before they begin the next."""
-    return URGENT in words and EARLY not in words and AS_PLANNED not in words
+    return URGENT in flags and EARLY not in flags and AS_PLANNED not in flags

@@ -10,7 +10,7 @@ from builders import answer, devices_of
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
@@ -40,7 +40,7 @@ class Cluster:
         """Fields of the next situations."""
         return replace(self, settings=settings)
 
-    def situation(self, step: int = 5) -> Situation:
+    def situation(self, step: int = 5) -> PlannerInput:
         """Everybody who is placed and alive has stopped after `step`."""
         generation = max(self.history, default=0) + 1
         answers = Answers()
@@ -50,7 +50,7 @@ class Cluster:
                 answers.add_answer(
                     answer(generation, member, place.slot_ref, session, generation - 1)
                 )
-        return Situation(
+        return PlannerInput(
             generation,
             self.workers,
             answers,

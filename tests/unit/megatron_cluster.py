@@ -3,8 +3,8 @@
 from builders import devices_of
 
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.megatron.planner import Restart, State, plan_restart
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
@@ -22,14 +22,14 @@ class Cluster:
         lost = set(without)
         workers = {d: Member(d, 1) for n, d in enumerate(self.devices) if n not in lost}
         preferred = preferred_devices(self.shape, self.devices)
-        return Situation(
+        return PlannerInput(
             len(self.plans) + 1, workers, Answers(), self.plans, "", preferred, **changes
         )
 
     def plan(self, *without, saves_first=False, **changes):
         """The next plan, without the devices that have these numbers."""
         agents = {d.node: AgentRecord(d.node, 1, (), (), "") for d in self.devices}
-        restart = Restart(State(-1), -1, agents, saves_first=saves_first)
+        restart = Restart(RestorePoint(-1), -1, agents, saves_first=saves_first)
         plan = plan_restart(self.shape, self.situation(*without, **changes), restart)
         if not isinstance(plan, NoPlan):
             self.plans[plan.generation] = plan

@@ -37,7 +37,7 @@ from everstep.elastic.planning.job_shape import (
     megatron_shape,
 )
 from everstep.elastic.planning.megatron.verdicts import (
-    Evidence,
+    CheckEvidence,
     ask_for_second_step,
     find_dispute,
     judge,
@@ -334,7 +334,7 @@ class MegatronStage:
     def check(self, result: StepResult) -> bool:
         """The ranks judge a step, and return whether they stop. A second step has equal values."""
         check, earlier = self.plan.megatron.check, self.plan.megatron.verdicts
-        seen, second_step = Evidence(result, "float32"), None
+        seen, second_step = CheckEvidence(result, "float32"), None
         own, *others = judge(check, seen, earlier)
         if dispute := find_dispute(check, seen, earlier, own):
             self.commit(result.step)

@@ -12,7 +12,7 @@ from everstep.elastic.faults.schema import Fault, SlotTarget
 from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.burn_in.checks import LONG, QUICK, Thoroughness, check_device
-from everstep.trainer.burn_in.findings import Outcome
+from everstep.trainer.burn_in.findings import BurnInOutcome
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 
@@ -32,7 +32,7 @@ def find_defect(
     wrong = (
         f"{finding.check}: {finding.detail}"
         for finding in check_device(device, (dtype,), level, multiply)
-        if finding.outcome is Outcome.WRONG
+        if finding.outcome is BurnInOutcome.WRONG
     )
     defect = next(wrong, "")
     if device.type == "cuda":

@@ -13,7 +13,7 @@ from itertools import cycle, islice
 
 import torch
 
-from everstep.trainer.burn_in.findings import Finding, Outcome
+from everstep.trainer.burn_in.findings import BurnInOutcome, Finding
 from everstep.trainer.burn_in.matmuls import Multiply, known_matmuls
 from everstep.trainer.burn_in.memory import wrong_word
 
@@ -83,7 +83,7 @@ def check_exchange(devices: Sequence[torch.device], size: int) -> Iterator[Findi
     if len(devices) < 2 or devices[0].type != "cuda":
         reason = "this node has fewer than two idle GPUs"
         for check in (COPIES, SUM):
-            yield Finding(check, "node", Outcome.NOT_TESTED, reason)
+            yield Finding(check, "node", BurnInOutcome.NOT_TESTED, reason)
         return
     numbers = torch.arange(size // 8, dtype=torch.float64)
     for source, target in zip(devices, (*devices[1:], devices[0]), strict=True):
@@ -101,12 +101,12 @@ def check_exchange(devices: Sequence[torch.device], size: int) -> Iterator[Findi
     parts = [numbers.to(device) for device in devices]
     torch.cuda.nccl.all_reduce(parts)
     is_right = all(torch.equal(part.cpu(), len(devices) * numbers) for part in parts)
-    outcome = Outcome.HEALTHY if is_right else Outcome.WRONG
+    outcome = BurnInOutcome.HEALTHY if is_right else BurnInOutcome.WRONG
     yield Finding(SUM, "node", outcome, f"NCCL all-reduce over {len(devices)} GPUs")
 
 
 def _finding(
     check: str, device: torch.device, wrong: str | None, detail: str, speed: float | None
 ) -> Finding:
-    outcome = Outcome.HEALTHY if wrong is None else Outcome.WRONG
+    outcome = BurnInOutcome.HEALTHY if wrong is None else BurnInOutcome.WRONG
     return Finding(check, str(device), outcome, detail, speed)

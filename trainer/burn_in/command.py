@@ -17,7 +17,7 @@ import torch
 
 from everstep.trainer.burn_in.admission import visible_gpus
 from everstep.trainer.burn_in.checks import LONG, QUICK, Thoroughness, check_device, check_exchange
-from everstep.trainer.burn_in.findings import IDLE, Finding, Outcome
+from everstep.trainer.burn_in.findings import IDLE, BurnInOutcome, Finding
 from everstep.trainer.burn_in.in_use import why_in_use
 
 DTYPES = (torch.float32, torch.bfloat16)
@@ -34,7 +34,7 @@ def main() -> None:
     for index, use in enumerate(uses):
         device = torch.device("cuda", index)
         if use:
-            _print([Finding(IDLE, str(device), Outcome.NOT_TESTED, use)], str(device))
+            _print([Finding(IDLE, str(device), BurnInOutcome.NOT_TESTED, use)], str(device))
         else:
             devices.append(device)
     for device in devices:
@@ -55,7 +55,7 @@ def _print(findings: Iterable[Finding], device: str) -> None:
             print(json.dumps(asdict(finding)), flush=True)
     except RuntimeError as error:
         # torch reports driver and device errors as RuntimeError.
-        failure = Finding("all", device, Outcome.WRONG, str(error).splitlines()[0])
+        failure = Finding("all", device, BurnInOutcome.WRONG, str(error).splitlines()[0])
         print(json.dumps(asdict(failure)), flush=True)
 
 

@@ -17,7 +17,7 @@ IDLE = "idle"
 """The check that is reported for a GPU that is in use, in place of all others."""
 
 
-class Outcome(StrEnum):
+class BurnInOutcome(StrEnum):
     """The verdict of one check on one device."""
 
     HEALTHY = "well"
@@ -36,14 +36,18 @@ class Finding:
 
     check: str
     device: str
-    outcome: Outcome
+    outcome: BurnInOutcome
     detail: str
     speed: float | None = None
 
     @property
     def is_comparable(self) -> bool:
         """Whether the measured speed is meaningful, which it is not on a CPU shared with others."""
-        return self.outcome is Outcome.HEALTHY and self.speed is not None and self.device != "cpu"
+        return (
+            self.outcome is BurnInOutcome.HEALTHY
+            and self.speed is not None
+            and self.device != "cpu"
+        )
 
 
 def compared(findings: Sequence[Finding], before: Mapping[str, Sequence[float]]) -> list[Finding]:
@@ -75,5 +79,5 @@ def _compared(
         if speeds and finding.speed * SLOWER < median(speeds):
             times = median(speeds) / finding.speed
             detail = f"{finding.detail}: {times:.1f} times slower than {name}"
-            return replace(finding, outcome=Outcome.SLOW, detail=detail)
+            return replace(finding, outcome=BurnInOutcome.SLOW, detail=detail)
     return finding

@@ -145,7 +145,7 @@ def check(
 def _check_network(port: int, as_json: bool) -> NoReturn:
     from everstep.elastic.allocation.slurm import slurm_allocation
     from everstep.elastic.allocation.torchrun import torchrun_allocation
-    from everstep.trainer.burn_in.findings import Outcome
+    from everstep.trainer.burn_in.findings import BurnInOutcome
     from everstep.trainer.operations.network_check import check_network
     from everstep.trainer.operations.node_checks import exit_code
     from everstep.trainer.operations.node_group import first_host
@@ -175,10 +175,10 @@ def _check_network(port: int, as_json: bool) -> NoReturn:
         )
     if allocation.node:
         raise typer.Exit  # After a failure here, srun might kill the node that has yet to print.
-    is_complete = all(it.outcome is not Outcome.NOT_TESTED for it in found)
+    is_complete = all(it.outcome is not BurnInOutcome.NOT_TESTED for it in found)
     code = exit_code(found) or (0 if is_complete else 3)
     # The bad hosts come last, where a long table leaves them in sight.
-    _show(sorted(found, key=lambda it: it.outcome is not Outcome.HEALTHY), code, as_json)
+    _show(sorted(found, key=lambda it: it.outcome is not BurnInOutcome.HEALTHY), code, as_json)
     raise typer.Exit(code)
 
 

@@ -39,7 +39,7 @@ from everstep.trainer.launch.job_code import open_script
 from everstep.trainer.launch.megatron.flags import Flags, config_of_flags, keeping_save, read_flags
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import code_archive, code_changes, user_files
-from everstep.trainer.script.code_archive import Snapshot
+from everstep.trainer.script.code_archive import CodeSnapshot
 
 MAX_CODE_BYTES: Final = 400_000
 """The size limit of the code in an `everstep update`. A controller's plan may hold two updates, and
@@ -137,7 +137,7 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     return asked
 
 
-def _misread(running: RunConfig, code: Snapshot) -> dict[str, Any]:
+def _misread(running: RunConfig, code: CodeSnapshot) -> dict[str, Any]:
     """Return what a read makes of the running command, if the ranks have had to correct that."""
     if running.megatron.facts_from == "read":
         return {}
@@ -155,8 +155,8 @@ def _flags(script: Script, config: RunConfig) -> Flags:
 
 
 def _read(
-    asked: RunConfig, code: Snapshot, misread: dict[str, Any], *, keeps_code: bool
-) -> tuple[RunConfig, Snapshot]:
+    asked: RunConfig, code: CodeSnapshot, misread: dict[str, Any], *, keeps_code: bool
+) -> tuple[RunConfig, CodeSnapshot]:
     """Run the script up to its call of `pretrain`, and return the new configuration and code.
 
     With `keeps_code`, the job's `code` runs instead of the files on disk. Raises ValueError.
@@ -211,7 +211,7 @@ def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
         )
 
 
-def _check_syntax(code: Snapshot, new_code: Snapshot) -> None:
+def _check_syntax(code: CodeSnapshot, new_code: CodeSnapshot) -> None:
     """Raise ValueError for a syntax error in any changed file, even one that is imported late."""
     for name in code_changes.changed_imports(code, new_code):
         if (path := new_code.imported.get(name)) is not None:

@@ -32,7 +32,7 @@ from everstep.elastic.allocation.node_membership import (
 from everstep.elastic.allocation.node_numbers import NodeNumbers
 from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port
-from everstep.elastic.allocation.slurm_job import Outcome, SlurmJob
+from everstep.elastic.allocation.slurm_job import AllocationOutcome, SlurmJob
 from everstep.elastic.checkpoint.retries import retried
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.faults_file import dump_faults
@@ -389,7 +389,7 @@ class _Participant:
         before = max(info.saved for info in self._meetings[0].membership.node_infos)
         has_saved = loop_of(config).may_have_saved_after(before, run.run_dir, code)
         could_not_save = code == ExitCode.INTERRUPTED and self._has_trained and bool(run.save)
-        outcome = Outcome(
+        outcome = AllocationOutcome(
             has_saved=has_saved or (code == NODES_LOST and self._has_trained),
             was_unlucky=code == NODES_LOST or could_not_save,
             has_journal=self._has_journal and loop_of(config).resumes_on_fewer_nodes,

@@ -139,7 +139,7 @@ def _has_complete_snapshot() -> bool:
     return kept is not None and kept.is_complete
 
 
-def _use(saved: code_archive.Snapshot, run_dir: Path) -> None:
+def _use(saved: code_archive.CodeSnapshot, run_dir: Path) -> None:
     code_archive.hold(saved)
     if edited := [
         name for name, path in saved.imported.items() if _read(path) != saved.files[path]

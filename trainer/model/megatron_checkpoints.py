@@ -89,7 +89,7 @@ class Stored:
         return size, written
 
 
-class Verdict(NamedTuple):
+class CheckpointVerdict(NamedTuple):
     """The result of verifying a checkpoint: its problems by file, and a phrase for what was
     checked.
     """
@@ -148,7 +148,7 @@ def stored_at(folder: Path, is_newest: bool = False) -> Stored:
     return Stored(folder, iteration, "", False, is_newest)
 
 
-def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> Verdict:
+def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> CheckpointVerdict:
     """Read a complete checkpoint or snapshot, and report any corruption. Raises OSError.
 
     A checkpoint's large files are only checked for truncation unless `in_full` selects them.
@@ -160,9 +160,9 @@ def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> 
             for path in files.shard_files(str(folder))
             for problem in _of_snapshot_shard(path)
         ]
-        return Verdict(damages, "every byte, by its checksums")
+        return CheckpointVerdict(damages, "every byte, by its checksums")
     if not folder.is_dir():
-        return Verdict([f"{folder}: missing, although {TRACKER} names it"], "")
+        return CheckpointVerdict([f"{folder}: missing, although {TRACKER} names it"], "")
     damages, intact = _of_manifest(folder, in_full)
     damages += _of_settings(folder)
     for path in sorted({*folder.glob("*.pt"), *folder.glob("mp_rank_*/*.pt")} - intact):
@@ -175,13 +175,15 @@ def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> 
         # Unlike `glob`, `iterdir` raises if a directory cannot be read.
         empty = (rank for rank in ranks if all(path.suffix != ".pt" for path in rank.iterdir()))
         damages += [f"{rank / 'model_optim_rng.pt'}: missing" for rank in empty]
-        return Verdict(damages, "the existing files, by CRC-32; this format has no list of files")
+        return CheckpointVerdict(
+            damages, "the existing files, by CRC-32; this format has no list of files"
+        )
     damages += _of_shards(folder, intact, in_full)
     if intact:
         checked = f"every byte of the files in {MANIFEST}, by SHA-256"
     else:
         checked = f"tensors and objects by CRC-32; {METADATA} has no checksum"
-    return Verdict(list(dict.fromkeys(damages)), checked)
+    return CheckpointVerdict(list(dict.fromkeys(damages)), checked)
 
 
 def looks_whole(folder: Path) -> bool:

@@ -25,7 +25,7 @@ from everstep.health.pair_test import Pair, PairResult, PairTest, PathKind
 from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
 from everstep.trainer.burn_in import pair_rank
-from everstep.trainer.burn_in.findings import Finding, Outcome
+from everstep.trainer.burn_in.findings import BurnInOutcome, Finding
 from everstep.trainer.burn_in.in_use import why_in_use
 from everstep.trainer.burn_in.pair_rank import Timing
 from everstep.trainer.burn_in.pair_spec import PairRank
@@ -36,7 +36,7 @@ PAIR_SECONDS = 60.0
 """The time for a pair's ranks to meet, and again for their all-reduce."""
 DRIVER_SECONDS = 120.0
 PRELOAD = ("everstep.trainer.burn_in.all_reduce", "everstep.trainer.burn_in.admission", __name__)
-_WORST_FIRST = (Outcome.WRONG, Outcome.NOT_TESTED, Outcome.HEALTHY)
+_WORST_FIRST = (BurnInOutcome.WRONG, BurnInOutcome.NOT_TESTED, BurnInOutcome.HEALTHY)
 
 
 class _Host(NamedTuple):
@@ -64,7 +64,7 @@ def check_network(allocation: Allocation, port: int, say: Callable[[str], None])
     names = {node: it.name for node, it in hosts.items()}
     if len(names) < allocation.nodes and allocation.is_slurm and allocation.node == 0:
         names |= enumerate(hosts_in(os.environ["SLURM_STEP_NODELIST"]))
-    silent = Outcome.WRONG, "it did not answer in time"
+    silent = BurnInOutcome.WRONG, "it did not answer in time"
     return [
         Finding(CHECK, names.get(node, f"node{node}"), *found.get(node, silent))
         for node in range(allocation.nodes)
@@ -86,7 +86,7 @@ class _Rounds:
         self._tries: dict[int, list[tuple[PathKind, int, Timing]]] = {it: [] for it in hosts}
         """Each node's partners so far, and how it has fared with them."""
 
-    def run(self, say: Callable[[str], None]) -> dict[int, tuple[Outcome, str]]:
+    def run(self, say: Callable[[str], None]) -> dict[int, tuple[BurnInOutcome, str]]:
         """Return the outcome and its detail for each node that has stayed to the end."""
         test = self._test
         while test.pairs:
@@ -94,7 +94,7 @@ class _Rounds:
             say(f"Round {test.rounds + 1}: an all-reduce in {counted(len(pairs), 'pair')}.")
             test.record(self._run_round(pairs))
         verdict = test.verdict
-        if verdict.outcome is pair_test.Outcome.OUTAGE:
+        if verdict.outcome is pair_test.PairTestOutcome.OUTAGE:
             say("Most pairs failed, so suspect the switches or NCCL's settings, and not the hosts.")
         return {node: self._judge(node, verdict) for node in self._group.present}
 
@@ -137,38 +137,41 @@ class _Rounds:
             timings.append(pair_rank.with_exit(report, code, PAIR_SECONDS))
         return _worst(timings)
 
-    def _judge(self, node: int, verdict: pair_test.Verdict) -> tuple[Outcome, str]:
+    def _judge(self, node: int, verdict: pair_test.PairTestVerdict) -> tuple[BurnInOutcome, str]:
         if not self._tries[node]:
-            return Outcome.NOT_TESTED, self._hosts[node].problem or "it had no partner"
+            return BurnInOutcome.NOT_TESTED, self._hosts[node].problem or "it had no partner"
         found = [self._judge_path(node, path, verdict) for path in self._test.paths_of(node)]
         outcome = min((outcome for outcome, _ in found), key=_WORST_FIRST.index)
         if node in verdict.bad_nodes:
-            outcome = Outcome.WRONG if outcome is Outcome.WRONG else Outcome.SLOW
+            outcome = BurnInOutcome.WRONG if outcome is BurnInOutcome.WRONG else BurnInOutcome.SLOW
             return outcome, f"with two partners: {verdict.bad_nodes[node]}"
         return outcome, "; ".join(detail for _, detail in found)
 
     def _judge_path(
-        self, node: int, path: PathKind, verdict: pair_test.Verdict
-    ) -> tuple[Outcome, str]:
+        self, node: int, path: PathKind, verdict: pair_test.PairTestVerdict
+    ) -> tuple[BurnInOutcome, str]:
         tries = [(to, it) for over, to, it in self._tries[node] if over is path]
-        if verdict.outcome is pair_test.Outcome.OUTAGE:
+        if verdict.outcome is pair_test.PairTestOutcome.OUTAGE:
             # Results from before the outage no longer hold.
             tries = tries[-1:]
         if node not in verdict.bad_nodes:
             tries = [(to, it) for to, it in tries if not (it.error and to in verdict.bad_nodes)]
         if not tries:
-            return Outcome.NOT_TESTED, f"it had no healthy partner over {path}"
+            return BurnInOutcome.NOT_TESTED, f"it had no healthy partner over {path}"
         # A node is as good as it is with its best partner.
         partner, best = min(tries, key=lambda it: _badness(it[1]))
         with_partner = f"with {self._hosts[partner].name}"
         if path is PathKind.NVLINK:
             with_partner += " over NVLink"
         if not best.has_run:
-            return Outcome.NOT_TESTED, f"{with_partner}: {best.error}"
+            return BurnInOutcome.NOT_TESTED, f"{with_partner}: {best.error}"
         if best.error:
-            return Outcome.WRONG, f"{with_partner}, and the fault may be elsewhere: {best.error}"
+            return (
+                BurnInOutcome.WRONG,
+                f"{with_partner}, and the fault may be elsewhere: {best.error}",
+            )
         speed = pair_rank.MESSAGE_BYTES / best.seconds / 1e9
-        return Outcome.HEALTHY, f"{with_partner}, {speed:.3g} GB/s"
+        return BurnInOutcome.HEALTHY, f"{with_partner}, {speed:.3g} GB/s"
 
 
 def _worst(timings: Iterable[Timing]) -> Timing:

@@ -23,7 +23,7 @@ from typing import Any
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
-from everstep.trainer.burn_in.findings import Finding, Outcome, compared, speed_key
+from everstep.trainer.burn_in.findings import BurnInOutcome, Finding, compared, speed_key
 
 IMPORT_SECONDS = 300.0
 """The time allowed for importing torch."""
@@ -37,7 +37,7 @@ KEPT_SPEEDS = 5
 PCI_DEVICES = Path("/sys/bus/pci/devices")
 _NVIDIA = "0x10de"
 _DISPLAY_CONTROLLER = "0x03"
-EXIT_CODES = {Outcome.WRONG: 2, Outcome.SLOW: 1, Outcome.HEALTHY: 0}
+EXIT_CODES = {BurnInOutcome.WRONG: 2, BurnInOutcome.SLOW: 1, BurnInOutcome.HEALTHY: 0}
 """The exit code for the worst outcome. The code is 3 if nothing could be tested."""
 
 
@@ -56,7 +56,7 @@ def check_node(level: str) -> Iterator[Finding]:
             if (end := (yield from _read(process, LIMITS[level]))) is not None:
                 errors.seek(0)
                 said = errors.read().decode(errors="replace").strip().splitlines()
-                yield _finding("all", Outcome.WRONG, end + (f": {said[-1]}" if said else ""))
+                yield _finding("all", BurnInOutcome.WRONG, end + (f": {said[-1]}" if said else ""))
         finally:
             process.kill()
             with suppress(subprocess.TimeoutExpired):
@@ -70,13 +70,13 @@ def check_absent_gpus(findings: Sequence[Finding]) -> Finding | None:
     if all(finding.device != "cpu" for finding in findings):
         return None
     if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
-        return _finding("GPUs", Outcome.NOT_TESTED, "CUDA_VISIBLE_DEVICES hides all GPUs")
+        return _finding("GPUs", BurnInOutcome.NOT_TESTED, "CUDA_VISIBLE_DEVICES hides all GPUs")
     # Unlike NVML and /proc, the bus lists a GPU whose driver did not load.
     if not (count := sum(map(_is_gpu, PCI_DEVICES.glob("*")))):
-        return _finding("GPUs", Outcome.NOT_TESTED, "this host has no NVIDIA GPU")
+        return _finding("GPUs", BurnInOutcome.NOT_TESTED, "this host has no NVIDIA GPU")
     return _finding(
         "GPUs",
-        Outcome.WRONG,
+        BurnInOutcome.WRONG,
         f"torch sees no GPU, but the PCI bus has {count}. Check that nvidia-smi works here and "
         "that torch is a CUDA build, or set CUDA_VISIBLE_DEVICES= to test only the CPU",
     )
@@ -90,7 +90,7 @@ def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
         known = json.loads(history.read_text())
     found = compared(findings, known)
     for finding in found:
-        if finding.outcome is Outcome.HEALTHY and finding.speed is not None:
+        if finding.outcome is BurnInOutcome.HEALTHY and finding.speed is not None:
             earlier = known.get(speed_key(finding), [])
             known[speed_key(finding)] = [*earlier, finding.speed][-KEPT_SPEEDS:]
     with suppress(OSError):
@@ -102,7 +102,7 @@ def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
 def check_store(config: StoreConfig) -> Finding:
     """Check that this host can reach a job's key-value store."""
     if not config.endpoints:
-        return _finding("store", Outcome.NOT_TESTED, "store.endpoints is not set")
+        return _finding("store", BurnInOutcome.NOT_TESTED, "store.endpoints is not set")
 
     async def ask() -> float:
         async with open_store(config, Path(os.devnull)) as store:
@@ -113,10 +113,10 @@ def check_store(config: StoreConfig) -> Finding:
     try:
         seconds = asyncio.run(asyncio.wait_for(ask(), STORE_SECONDS))
     except TimeoutError:
-        return _finding("store", Outcome.WRONG, f"no answer within {STORE_SECONDS:g} s")
+        return _finding("store", BurnInOutcome.WRONG, f"no answer within {STORE_SECONDS:g} s")
     except (ValueError, StoreUnavailable, StoreRefused) as error:
-        return _finding("store", Outcome.WRONG, str(error))
-    return _finding("store", Outcome.HEALTHY, f"answered in {1000 * seconds:.1f} ms")
+        return _finding("store", BurnInOutcome.WRONG, str(error))
+    return _finding("store", BurnInOutcome.HEALTHY, f"answered in {1000 * seconds:.1f} ms")
 
 
 def exit_code(findings: Sequence[Finding]) -> int:
@@ -153,7 +153,7 @@ def _read(
                 if "started" in entry:
                     until = time.monotonic() + limit_seconds
                 else:
-                    yield Finding(**{**entry, "outcome": Outcome(entry["outcome"])})
+                    yield Finding(**{**entry, "outcome": BurnInOutcome(entry["outcome"])})
         if not data:
             break
     status = process.wait()
@@ -163,22 +163,26 @@ def _read(
 def diagnose(level: int, *, is_idle: bool = True) -> Finding:
     """Run NVIDIA's dcgmi diagnostics at `level`, if they are installed, and return the result."""
     if not is_idle:
-        return _finding(DIAGNOSTICS, Outcome.NOT_TESTED, "dcgmi would load the GPUs in use too")
+        return _finding(
+            DIAGNOSTICS, BurnInOutcome.NOT_TESTED, "dcgmi would load the GPUs in use too"
+        )
     program = shutil.which("dcgmi")
     if program is None:
-        return _finding(DIAGNOSTICS, Outcome.NOT_TESTED, "dcgmi is not installed")
+        return _finding(DIAGNOSTICS, BurnInOutcome.NOT_TESTED, "dcgmi is not installed")
     ran = subprocess.run(
         [program, "diag", "-r", str(level), "-j"], capture_output=True, check=False, text=True
     )
     failed = sorted(_failed_tests(ran.stdout))
     if failed:
-        return _finding(DIAGNOSTICS, Outcome.WRONG, ", ".join(failed))
+        return _finding(DIAGNOSTICS, BurnInOutcome.WRONG, ", ".join(failed))
     if ran.returncode:
         said = (ran.stderr or ran.stdout).strip().splitlines() or ["no output"]
         return _finding(
-            DIAGNOSTICS, Outcome.NOT_TESTED, f"dcgmi exited with code {ran.returncode}: {said[-1]}"
+            DIAGNOSTICS,
+            BurnInOutcome.NOT_TESTED,
+            f"dcgmi exited with code {ran.returncode}: {said[-1]}",
         )
-    return _finding(DIAGNOSTICS, Outcome.HEALTHY, f"level {level}")
+    return _finding(DIAGNOSTICS, BurnInOutcome.HEALTHY, f"level {level}")
 
 
 def _failed_tests(output: str) -> Iterator[str]:
@@ -201,5 +205,5 @@ def _failed_tests(output: str) -> Iterator[str]:
             left += part.values()
 
 
-def _finding(check: str, outcome: Outcome, detail: str) -> Finding:
+def _finding(check: str, outcome: BurnInOutcome, detail: str) -> Finding:
     return Finding(check, "node", outcome, detail)

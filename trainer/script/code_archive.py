@@ -100,7 +100,7 @@ def read_stamped(path: str) -> tuple[Stamp, bytes]:
         return Stamp.of(file.fileno()), file.readall()
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class CodeSnapshot(msgspec.Struct, frozen=True):
     """A copy of the user's code at one moment."""
 
     entry: str
@@ -137,7 +137,7 @@ class Snapshot(msgspec.Struct, frozen=True):
             digests[f"a file beyond the first {MAX_DIGESTS}"] = together
         return digests
 
-    def storable(self) -> Snapshot:
+    def storable(self) -> CodeSnapshot:
         """Return the snapshot for a file or etcd, with the values of only harmless variables."""
         imports = []
         for each in self.imports:
@@ -152,7 +152,7 @@ class Snapshot(msgspec.Struct, frozen=True):
         """Whether the snapshot was stored without the values of some variables."""
         return any(each.withheld for each in self.imports)
 
-    def with_values_of(self, read: Sequence[Import]) -> Snapshot:
+    def with_values_of(self, read: Sequence[Import]) -> CodeSnapshot:
         """Fill in the withheld values from the imports of another read of the script, if any."""
         if not read or not self.lacks_values:
             return self
@@ -175,11 +175,11 @@ class Snapshot(msgspec.Struct, frozen=True):
         return content.getvalue()
 
 
-def read_archive(path: str | Path) -> Snapshot:
+def read_archive(path: str | Path) -> CodeSnapshot:
     """Read a snapshot from a ZIP file. Raises OSError, also if the file is damaged."""
     try:
         with zipfile.ZipFile(path) as archive:
-            index = msgspec.json.decode(archive.read(INDEX), type=Snapshot)
+            index = msgspec.json.decode(archive.read(INDEX), type=CodeSnapshot)
             names = (name for name in archive.namelist() if name != INDEX)
             files = {name.removeprefix("files"): archive.read(name) for name in names}
     except OSError:
@@ -192,10 +192,10 @@ def read_archive(path: str | Path) -> Snapshot:
 class _Process:
     """This process's code snapshot, its file descriptor, and the path for other processes."""
 
-    snapshot: Snapshot | None = None
+    snapshot: CodeSnapshot | None = None
     path = ""
     descriptor: int | None = None
-    held: Snapshot | None = None
+    held: CodeSnapshot | None = None
     """The snapshot in that file."""
 
 
@@ -205,7 +205,7 @@ def is_guessed() -> bool:
     return code is not None and code.start.is_guessed
 
 
-def current() -> Snapshot | None:
+def current() -> CodeSnapshot | None:
     """Return the code snapshot that this process holds or has inherited. Raises OSError."""
     if _Process.snapshot is None and (path := os.environ.get(ARCHIVE)):
         _Process.snapshot = read_archive(path)
@@ -213,7 +213,7 @@ def current() -> Snapshot | None:
     return _Process.snapshot
 
 
-def hold(snapshot: Snapshot) -> str:
+def hold(snapshot: CodeSnapshot) -> str:
     """Keep a snapshot of the user's code for child processes, and return the path to read it at.
 
     The file exists only in memory, so no /tmp cleaner removes it and a killed job leaves nothing.
@@ -230,7 +230,7 @@ def hold(snapshot: Snapshot) -> str:
     return _Process.path
 
 
-def switch_to(snapshot: Snapshot) -> None:
+def switch_to(snapshot: CodeSnapshot) -> None:
     """Import from another snapshot of the user's code from now on, in this process alone."""
     _Process.snapshot = snapshot
     # The cached finders still refer to the directories of the old snapshot.
@@ -394,7 +394,7 @@ class _FileAsItWas(SourceFileLoader):
         return {"mtime": self._stamp.mtime, "size": self._stamp.size}
 
 
-def _is_around_files(snapshot: Snapshot, folder: str) -> bool:
+def _is_around_files(snapshot: CodeSnapshot, folder: str) -> bool:
     below = f"{folder.rstrip('/')}/"
     return any(f"{kept}/".startswith(below) for kept in snapshot.folders)
 
@@ -414,7 +414,7 @@ class _FolderAsItWas(FileFinder):
     shadow an installed package or satisfy an optional import.
     """
 
-    def __init__(self, folder: str, snapshot: Snapshot) -> None:
+    def __init__(self, folder: str, snapshot: CodeSnapshot) -> None:
         super().__init__(
             folder,
             (ExtensionFileLoader, EXTENSION_SUFFIXES),

@@ -10,7 +10,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from everstep.trainer.script.code_archive import Snapshot
+from everstep.trainer.script.code_archive import CodeSnapshot
 
 MAX_DIFF_LINES = 200
 LINE_CHARACTERS = 200
@@ -19,11 +19,11 @@ LINE_CHARACTERS = 200
 class _Changes(msgspec.Struct, frozen=True):
     """A delta between two code snapshots. `new` has only the files that are new or changed."""
 
-    new: Snapshot
+    new: CodeSnapshot
     removed: tuple[str, ...]
 
 
-def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
+def encoded_changes(old: CodeSnapshot, new: CodeSnapshot) -> bytes:
     """Encode the delta from `old` to `new` for `with_changes`. It is empty if nothing changed."""
     paths = changed_paths(old, new)
     if not paths and (old.entry, old.start) == (new.entry, new.start):
@@ -35,7 +35,7 @@ def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(changes))
 
 
-def with_changes(old: Snapshot, encoded: bytes) -> Snapshot:
+def with_changes(old: CodeSnapshot, encoded: bytes) -> CodeSnapshot:
     """Apply a delta from `encoded_changes` to `old`, and return the new snapshot."""
     if not encoded:
         return old
@@ -44,19 +44,19 @@ def with_changes(old: Snapshot, encoded: bytes) -> Snapshot:
     return replace(changes.new, files=kept | changes.new.files).with_values_of(old.imports)
 
 
-def changed_paths(old: Snapshot, new: Snapshot) -> set[str]:
+def changed_paths(old: CodeSnapshot, new: CodeSnapshot) -> set[str]:
     """Return the paths of the files changed, added or removed between two code snapshots."""
     return {path for path in old.files | new.files if old.files.get(path) != new.files.get(path)}
 
 
-def changed_imports(old: Snapshot, new: Snapshot) -> list[str]:
+def changed_imports(old: CodeSnapshot, new: CodeSnapshot) -> list[str]:
     """Return the names of the imported files that differ between two code snapshots."""
     before = _imported(old)
     now = _imported(new)
     return [name for name in now | before if before.get(name) != now.get(name)]
 
 
-def unified_diff(old: Snapshot, new: Snapshot) -> str:
+def unified_diff(old: CodeSnapshot, new: CodeSnapshot) -> str:
     """Return the first lines of a unified diff of the imported files of two code snapshots."""
     before = _imported(old)
     now = _imported(new)
@@ -73,5 +73,5 @@ def unified_diff(old: Snapshot, new: Snapshot) -> str:
     return "\n".join(shown)
 
 
-def _imported(snapshot: Snapshot) -> dict[str, bytes]:
+def _imported(snapshot: CodeSnapshot) -> dict[str, bytes]:
     return {name: snapshot.files[path] for name, path in snapshot.imported.items()}

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from everstep.elastic.config.limits import MAX_SCRIPT_BYTES, LimitExceeded, read_limited
 from everstep.elastic.linux.readers import readers_of
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.script.code_archive import Import, Snapshot, absolute, read_stamped
+from everstep.trainer.script.code_archive import CodeSnapshot, Import, absolute, read_stamped
 from everstep.trainer.script.libraries import libraries_digest
 
 # Parsing a Megatron checkout would take seconds, and a match in a comment does no harm.
@@ -39,7 +39,7 @@ _NEVER_THE_USERS: Final = (f"{sysconfig.get_path('stdlib')}/", f"{Path(__file__)
 _ALWAYS_IMPORTED: Final = "megatron.core"
 
 
-def of_script(script: str, module: str | None = None) -> Snapshot:
+def of_script(script: str, module: str | None = None) -> CodeSnapshot:
     """Take a snapshot of a script and of the files that its source imports.
 
     `module` is the script's name if it runs as with ``python -m``. Raises OSError or ModelRefused.
@@ -47,24 +47,24 @@ def of_script(script: str, module: str | None = None) -> Snapshot:
     path = absolute(script)
     home = str(Path.cwd() if module else Path(script).resolve().parent)
     try:
-        start = Snapshot(path, home, {path: read_limited(Path(path), MAX_SCRIPT_BYTES)})
+        start = CodeSnapshot(path, home, {path: read_limited(Path(path), MAX_SCRIPT_BYTES)})
     except LimitExceeded as error:
         raise ModelRefused(str(error)) from None
     return _Search(start, [home, *sys.path]).extended([path], [module or "", _ALWAYS_IMPORTED])
 
 
-def of_module(entry: str, module: str) -> Snapshot:
+def of_module(entry: str, module: str) -> CodeSnapshot:
     """Take a snapshot of a module, which may be in the working directory, and of its imports."""
-    start = Snapshot(entry, str(Path.cwd()))
+    start = CodeSnapshot(entry, str(Path.cwd()))
     return _Search(start, [*sys.path, start.home]).extended([], [module, _ALWAYS_IMPORTED])
 
 
 def completed(
-    snapshot: Snapshot,
+    snapshot: CodeSnapshot,
     files: Iterable[str],
     search_path: Sequence[str],
     imports: Sequence[Import] = (),
-) -> Snapshot:
+) -> CodeSnapshot:
     """Add the `files` that a trial run of the job imported to a snapshot of the user's code.
 
     The import statements are also followed again, using `search_path`, which is the `sys.path` at
@@ -101,7 +101,7 @@ def _modules_in(source: bytes) -> tuple[str, ...]:
 class _Search:
     """A search that follows import statements along a search path, without importing anything."""
 
-    def __init__(self, start: Snapshot, search_path: Sequence[str]) -> None:
+    def __init__(self, start: CodeSnapshot, search_path: Sequence[str]) -> None:
         PathFinder.invalidate_caches()
         self._start = start
         self._roots = list(dict.fromkeys(map(absolute, search_path)))
@@ -114,7 +114,7 @@ class _Search:
         others = (root for root in self._roots if root != start.home)
         self._installed = {root for root in others if any(Path(root).glob("*.dist-info"))}
 
-    def extended(self, paths: Sequence[str], modules: Sequence[str]) -> Snapshot:
+    def extended(self, paths: Sequence[str], modules: Sequence[str]) -> CodeSnapshot:
         """Add `paths`, `modules` and their imports to the user's code snapshot, and return it."""
         imported = dict(self._start.imported)
         named = set(imported.values())

@@ -19,7 +19,7 @@ from everstep.elastic.protocol.journal.recovery import (
     RecoveryCheckedEntry,
     WaitingForDevicesEntry,
 )
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.trainer.verify.orders import Schedule
 from everstep.trainer.verify.records import Process
 from everstep.trainer.verify.report import Result, Row, Trial
@@ -124,7 +124,7 @@ class Reference:
             return _with_own_check(Row(trial, Result.FAILED, why), run)
         row = self._by_metrics(trial, ranks)
         resumed = min(ranks[0].updates)
-        is_blind = any(it.outcome == Outcome.NOT_VERIFIED for it in _checks(trial, run)[-1:])
+        is_blind = any(it.outcome == CheckOutcome.NOT_VERIFIED for it in _checks(trial, run)[-1:])
         is_random = self._start.has_dropout or (is_blind and row.result is Result.DIFFERS)
         if is_random and max(self._errors(ranks).values(), default=0.0) < MAX_RANDOM_ERROR:
             row.result = Result.NOT_VERIFIED
@@ -224,7 +224,7 @@ def _with_own_check(row: Row, run: Run) -> Row:
     if checks := _checks(row.trial, run):
         row.recovery_checked = checks[-1].outcome
         # No GPU was faulty here, so a suspect old result is a mismatch too.
-        if row.recovery_checked in (Outcome.MISMATCH, Outcome.OLD_RESULT_SUSPECT):
+        if row.recovery_checked in (CheckOutcome.MISMATCH, CheckOutcome.OLD_RESULT_SUSPECT):
             row.result = Result.DIFFERS
             row.details = f"Its own check failed: {checks[-1].reason}."
     return row

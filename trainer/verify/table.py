@@ -9,7 +9,7 @@ from rich.console import Group
 from rich.table import Column, Table
 from rich.text import Text
 
-from everstep.elastic.protocol.recovery_checks import Outcome
+from everstep.elastic.protocol.recovery_checks import CheckOutcome
 from everstep.trainer.verify.report import Report, Result, Row, Trial
 
 TITLES: Final = {
@@ -44,7 +44,7 @@ def render(report: Report) -> Group:
 
 def _finding(row: Row) -> Text:
     own_check = row.recovery_checked
-    if row.result is Result.DIFFERS and own_check == Outcome.VERIFIED:
+    if row.result is Result.DIFFERS and own_check == CheckOutcome.VERIFIED:
         own_check = "missed this"
     lines = [
         row.first_difference and f"First difference: {row.first_difference}",

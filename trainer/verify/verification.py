@@ -22,7 +22,7 @@ from everstep.elastic.protocol.journal.recovery import (
     RecoveryCheckedEntry,
     WaitingForDevicesEntry,
 )
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
@@ -97,7 +97,7 @@ def _after(run: Run, obstacles: Obstacles) -> Obstacles:
             case GuestsRefusedEntry():
                 obstacles = replace(obstacles, reduced_tp=entry.reason)
     latest = {RecoveryKind(it.kind): it for it in run.entries(RecoveryCheckedEntry)}
-    failed = {kind: it.reason for kind, it in latest.items() if it.outcome == Outcome.MISMATCH}
+    failed = {kind: it.reason for kind, it in latest.items() if it.outcome == CheckOutcome.MISMATCH}
     return obstacles.after(bans_for_mismatches(failed))
 
 

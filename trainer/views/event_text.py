@@ -96,7 +96,7 @@ from everstep.elastic.protocol.journal.training import (
     ScriptErrorEntry,
     UserCodeSlowEntry,
 )
-from everstep.elastic.protocol.recovery_checks import Outcome
+from everstep.elastic.protocol.recovery_checks import CheckOutcome
 from everstep.elastic.run_files.incident_history import IncidentHistory, Sign
 from everstep.elastic.run_files.spike_history import SPIKES
 from everstep.health.formatting import counted, gist, step_name, step_noun, with_period
@@ -291,9 +291,9 @@ def _of_recoveries(entry: JournalEntry) -> str | None:
     match entry:
         case RecoveryCheckedEntry():
             is_bad = entry.outcome in (
-                Outcome.MISMATCH,
-                Outcome.RETRIED,
-                Outcome.OLD_RESULT_SUSPECT,
+                CheckOutcome.MISMATCH,
+                CheckOutcome.RETRIED,
+                CheckOutcome.OLD_RESULT_SUSPECT,
             )
             return f"{'WARNING: ' if is_bad else ''}The{str(entry).removeprefix('the')}"
         case GuestsRefusedEntry():

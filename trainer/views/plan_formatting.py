@@ -8,7 +8,11 @@ from itertools import groupby
 
 from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.megatron.forecast import (
+    ForecastLayout,
+    outcome_of_loss,
+    single_losses,
+)
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.own_loop.forecast import Forecast, ReplicasAlike
 from everstep.elastic.protocol.plan import NoPlan
@@ -91,7 +95,7 @@ def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = Tru
     )
 
 
-def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str:
+def loss_outcome(shape: JobShape, outcome: ForecastLayout | NoPlan, saves: bool) -> str:
     """Return a phrase that says how a job on Megatron's loop continues after losing GPUs."""
     if isinstance(outcome, NoPlan):
         waits = "saves and waits" if saves else "waits, and cannot save without --save"

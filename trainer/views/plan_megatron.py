@@ -10,7 +10,11 @@ from rich.text import Text
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.activations import Schedule
-from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss, single_losses
+from everstep.elastic.planning.megatron.forecast import (
+    ForecastLayout,
+    outcome_of_loss,
+    single_losses,
+)
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import (
     guest_bytes,
@@ -81,7 +85,7 @@ def forecast_losses(
         for result, times in results.most_common():
             often = f" (in {times} of {len(draws)} trials)" if len(results) > 1 else ""
             rows.append((name, loss_outcome(shape, result, saves) + often))
-            if len(results) == 1 and isinstance(result, Outcome):
+            if len(results) == 1 and isinstance(result, ForecastLayout):
                 rows += _memory(shape, result)
     grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
     grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
@@ -121,7 +125,7 @@ def memory_warning(shape: JobShape, devices: Sequence[DeviceId]) -> str:
     return text
 
 
-def _peaks(shape: JobShape, outcome: Outcome) -> str:
+def _peaks(shape: JobShape, outcome: ForecastLayout) -> str:
     step = plan_step(shape, outcome.whole, outcome.guests)
     runs = [it.whole for it in (step, step.catch_up) if it]
     schedules = (Schedule(run.microbatches, run.group) for run in runs)
@@ -143,11 +147,11 @@ def _grid_of(module: ModuleGrid) -> str:
 
 def _results(
     shape: JobShape, devices: Sequence[DeviceId], draws: Sequence[Collection[DeviceId]]
-) -> Counter[Outcome | NoPlan]:
+) -> Counter[ForecastLayout | NoPlan]:
     return Counter(outcome_of_loss(shape, devices, lost) for lost in draws)
 
 
-def _memory(shape: JobShape, outcome: Outcome) -> Iterator[Row]:
+def _memory(shape: JobShape, outcome: ForecastLayout) -> Iterator[Row]:
     """Yield table rows with the memory per GPU after a failure, if the model's sizes are known.
 
     The first row counts weights, gradients and optimizer state.

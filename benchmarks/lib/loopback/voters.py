@@ -18,7 +18,7 @@ import torch.distributed as dist
 from benchmarks.lib.loopback.servers import TOKEN, Server
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.rank.worlds import LOOPBACK
-from everstep.trainer.megatron_loop.votes.votes import Node, Result, Votes
+from everstep.trainer.megatron_loop.votes.votes import Node, VoteResult, Votes
 from everstep.trainer.selftest.commands import RunError
 
 TIMEOUT = timedelta(minutes=3)
@@ -44,10 +44,10 @@ class _Counted:
 class _ReadsLater(SignedStore):
     def get(self, name: str) -> bytes:
         self._postponed = name
-        return msgspec.msgpack.encode(Result(frozenset(), b"", 0))
+        return msgspec.msgpack.encode(VoteResult(frozenset(), b"", 0))
 
-    def result(self) -> Result:
-        return msgspec.msgpack.decode(super().get(self._postponed), type=Result)
+    def result(self) -> VoteResult:
+        return msgspec.msgpack.decode(super().get(self._postponed), type=VoteResult)
 
 
 class Voters:
@@ -86,7 +86,7 @@ class Voters:
                 waiting.append(votes.cast(*ballot))
         results = {vote.result() for vote in waiting}
         results |= {store.result() for _, store in self._ranks if isinstance(store, _ReadsLater)}
-        if results != {Result(frozenset({"save"}), NEWS, len(self._ranks) - 1)}:
+        if results != {VoteResult(frozenset({"save"}), NEWS, len(self._ranks) - 1)}:
             raise RunError(f"A vote had the wrong results {results}.")
         after = self._used()
         return VoteCost(after.requests - before.requests, after.cpu_seconds - before.cpu_seconds)

@@ -32,7 +32,7 @@ from everstep.elastic.controller.megatron.policy.plain_command import (
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
-from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
@@ -112,7 +112,7 @@ class MegatronEnding:
             self.begin("halted", job.failures.with_first_failure(reason))
         if not job.plans or not self._saves.is_on:
             return self.finish(None)
-        return self.store(now) + job.announce(reason, True, now)
+        return self.store(now) + job.stop_ranks(reason, now, urgent=True)
 
     def begin(self, outcome: str, reason: str, deadline: float = math.inf) -> None:
         """Begin shutting the job down. The deadline of an earlier stop request still applies."""
@@ -174,7 +174,7 @@ class MegatronEnding:
         if not self._saves.is_on:
             # There is nothing to save, but the order to stop brings SIGTERM to a script's handler.
             if ending.is_urgent and job.ran == job.generation:
-                return self.store(now) + job.announce(ending.reason, True, now)
+                return self.store(now) + job.stop_ranks(ending.reason, now, urgent=True)
             is_handling = job.announced is not None and job.announced.after_sigterm
             return [] if is_handling and now < ending.deadline else self.finish(None)
         is_exposed = self._states.takes_snapshots and (
@@ -193,7 +193,7 @@ class MegatronEnding:
                 return self.store(now)
         hurries = self._cannot_save or (is_exposed and (is_urgent or is_late))
         if hurries and not job.stops_at_once:
-            return self.store(now) + job.announce(ending.reason, True, now)
+            return self.store(now) + job.stop_ranks(ending.reason, now, urgent=True)
         is_saving = ending.asked_in == job.generation or plan.megatron.saves_first
         if job.phases.is_plain_stop and self._states.takes_snapshots and not is_saving:
             return self._stop_ranks(now)
@@ -206,7 +206,7 @@ class MegatronEnding:
         # Ranks that are starting may not get to save before the deadline.
         is_recovering = job.ran != job.generation and bool(plan.megatron.holders)
         if ending.outcome in FINAL_OUTCOMES or is_recovering:
-            return self.store(now) + job.announce(ending.reason, True, now)
+            return self.store(now) + job.stop_ranks(ending.reason, now, urgent=True)
         if job.ran == job.generation:
             return self.store(now, job.generation)
         if self._states.committed < plan.resume_step:
@@ -223,14 +223,18 @@ class MegatronEnding:
             return stored
         at_once = job.ran != max(job.plans) or now >= job.ending.asked_at + PAUSE_SECONDS
         is_ordered = job.stops_at_once if at_once else job.is_announced
-        return stored if is_ordered else stored + job.announce(job.ending.reason, at_once, now)
+        return (
+            stored
+            if is_ordered
+            else stored + job.stop_ranks(job.ending.reason, now, urgent=at_once)
+        )
 
     def _is_short_of_time(self, now: float) -> bool:
         """Return whether the shutdown deadline leaves only enough time to write the snapshot."""
         seconds = WRITING_FRACTION * self._checkpoints.grace_seconds
         return self._job.ending is not None and now >= self._job.ending.deadline - seconds
 
-    def without_ranks(self, state: State, now: float) -> list[Effect] | None:
+    def without_ranks(self, state: RestorePoint, now: float) -> list[Effect] | None:
         """End a job whose ranks have stopped, if that is possible without restarting them.
 
         Returns None if the ranks must first be restarted to save a checkpoint.
@@ -251,7 +255,7 @@ class MegatronEnding:
             return self.by_writing(state, why_not, now)
         return self._write(state, now) if has_deadline else None
 
-    def _write(self, state: State, now: float) -> list[Effect] | None:
+    def _write(self, state: RestorePoint, now: float) -> list[Effect] | None:
         """Have the agents write the snapshot. Returns None once that has succeeded or timed out."""
         writes = self._states.writes
         if not self._states.is_unsaved(state):
@@ -271,7 +275,7 @@ class MegatronEnding:
             return decision.reason
         return self._cannot_save
 
-    def by_writing(self, state: State, why: str, now: float) -> list[Effect]:
+    def by_writing(self, state: RestorePoint, why: str, now: float) -> list[Effect]:
         """Have the nodes' agents write the in-memory snapshot to disk, and then end the job.
 
         `why` is the reason why the ranks cannot save a regular checkpoint instead.
@@ -293,7 +297,7 @@ class MegatronEnding:
             self.begin("interrupted", f"Megatron exited after iteration {steps}")
         if is_unsaved and job.ending is not None:
             if not self._states.takes_snapshots:
-                return self.finish(State(ended.step))
+                return self.finish(RestorePoint(ended.step))
             self._ended = None
             self._cannot_save = failure or "the script saved none"
             return []
@@ -301,9 +305,9 @@ class MegatronEnding:
             if steps < job.shape.steps:
                 return end(job.phases, "completed", f"the script ended after iteration {steps}")
             return end(job.phases, "completed", f"all {steps} iterations are committed")
-        return self.finish(State(ended.step))
+        return self.finish(RestorePoint(ended.step))
 
-    def discard_note(self, state: State | None) -> str:
+    def discard_note(self, state: RestorePoint | None) -> str:
         """Return the clause that counts the iterations that are not on disk, or "" if all are.
 
         `state` is the final state, which may be newer than any step that the ranks have reported.
@@ -325,7 +329,7 @@ class MegatronEnding:
         return f"; this discards {bound}{count}{since}"
 
     def finish(
-        self, state: State | None, problem: str = "", *, saves_snapshots: bool = False
+        self, state: RestorePoint | None, problem: str = "", *, saves_snapshots: bool = False
     ) -> list[Effect]:
         """End the job now, and report whether its final training state was saved to disk.
 

@@ -185,7 +185,7 @@ class FlakyGpus:
         errors = self._policy.record.transients
         return any(it.anomaly.startswith(f"{generation}.{step}.") for it in errors)
 
-    def hand_to(self, plan: Plan, now: float) -> Plan:
+    def annotate_plan(self, plan: Plan, now: float) -> Plan:
         """Have the ranks of `plan` prepare for the next error, if one of their GPUs is suspect."""
         errors = self._errors(now)
         if not errors or plan.megatron is None:

@@ -91,7 +91,7 @@ class GuestCalibration:
         elif is_warm and (length := self._length(plan, report.step_metrics.samples or 0)):
             self._seconds.append(report.compute_seconds / length)
 
-    def hand_to(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Return `plan` with two measurements stored in it, so that they survive a leader change.
 
         One is the step time when no GPU has failed. The other is the factor by which reduced-TP
@@ -220,7 +220,7 @@ class GuestCalibration:
             return []
         self._finding = finding
         gain = choice.throughput / present - 1
-        return job.announce(f"{finding}; another plan gains {gain:.1%}", False, now)
+        return job.stop_ranks(f"{finding}; another plan gains {gain:.1%}", now, urgent=False)
 
     def _entry(self, plan: Plan, seconds: float, expected: float, finding: str) -> JournalEntry:
         return CalibratedEntry(

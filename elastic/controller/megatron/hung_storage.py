@@ -124,7 +124,7 @@ class HungStorage:
         devices = tuple(sorted(it for it in job.members.devices if it.node in nodes))
         self._policy.ban_for_storage(Error(ErrorKind.STORAGE, reason, now, devices=devices))
         stored = self._policy.store()
-        return stored if job.stops_at_once else stored + job.announce(reason, True, now)
+        return stored if job.stops_at_once else stored + job.stop_ranks(reason, now, urgent=True)
 
     def _note(self, now: float) -> list[Effect]:
         waits = self._job.storage.nodes

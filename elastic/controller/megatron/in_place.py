@@ -22,7 +22,7 @@ from everstep.elastic.controller.megatron.pauses import Pauses
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_restart
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.messages import (
@@ -104,8 +104,8 @@ class InPlace:
         return isinstance(plan, Plan) and plan.members.issubset(self._resting(now))
 
     def warmest(
-        self, situation: Situation, restart: Restart, now: float
-    ) -> tuple[Situation, Plan | NoPlan]:
+        self, situation: PlannerInput, restart: Restart, now: float
+    ) -> tuple[PlannerInput, Plan | NoPlan]:
         """Make the next plan, and leave out the cold workers if the warm ones do just as well."""
         shape = self._job.shape
         resting = self._resting(now)
@@ -148,7 +148,7 @@ class InPlace:
             return known
         return self._pauses.latest or max(known, job.running_since - job.planned_at)
 
-    def hand_to(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Write the measured time of a start into the next `plan`, so that new leaders know it."""
         if plan.megatron is None or rules_of(self._job.shape).why_new_processes:
             return plan

@@ -45,7 +45,7 @@ from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
 from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
 from everstep.elastic.controller.megatron.pauses import Pauses
-from everstep.elastic.controller.megatron.policy.evidence import Evidence, outage_in
+from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence, outage_in
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import Restrictions
 from everstep.elastic.controller.megatron.policy.table import DAY
@@ -69,11 +69,11 @@ from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import (
     MegatronPlanner,
     Restart,
-    State,
+    RestorePoint,
     plan_restart,
 )
 from everstep.elastic.planning.planner import Planner
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.attempts import Error, ErrorKind, Response
 from everstep.elastic.protocol.bans import Ban, Source, Subject, bans_for_mismatches
@@ -124,7 +124,7 @@ class MegatronJob(Job):
     saves: MegatronSaves
     updates: CommandUpdates
     passes_on_sigterm = True
-    errors: Evidence
+    errors: FailureEvidence
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
         super().__init__(inputs, now)
@@ -326,9 +326,9 @@ class MegatronJob(Job):
         if self.stops_at_once:
             return []
         if refused.is_damaged:
-            return self.announce(cause, True, now)
+            return self.stop_ranks(cause, now, urgent=True)
         entry = unreadable_entry(refused, self.policy.patience_left(now))
-        return [entry, *self.announce(cause, True, now)]
+        return [entry, *self.stop_ranks(cause, now, urgent=True)]
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
         """Record that the ranks failed with a new command from `everstep update`, which reverts it.
@@ -383,7 +383,7 @@ class MegatronJob(Job):
         """Stop ranks at once that were to pause after a step that they have now abandoned."""
         if self._restart_for is None or not self.is_announced or self.stops_at_once:
             return []
-        return self.announce(self._restart_for, True, now)
+        return self.stop_ranks(self._restart_for, now, urgent=True)
 
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
@@ -433,7 +433,7 @@ class MegatronJob(Job):
             self._stop_for(f"guests cannot run: {ban.reason}", now)
         if self._restart_for is None:
             return result
-        return result + self.announce(self._restart_for, True, now)
+        return result + self.stop_ranks(self._restart_for, now, urgent=True)
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         """Start a recovery from a deadlock, and report the ranks that caused it as hung."""
@@ -486,12 +486,12 @@ class MegatronJob(Job):
         order = self._announced
         is_late = self.ending or self._terminations.nodes
         if is_late and order and order.urgent and order.in_place and self.quiescence.awaited:
-            return self.announce(HURRY, True, now)
+            return self.stop_ranks(HURRY, now, urgent=True)
         return []
 
     # Plans.
 
-    def situation(self, now: float) -> Situation:
+    def situation(self, now: float) -> PlannerInput:
         """Return the planner's input, without what is banned or must stay out of a rerun."""
         situation = self._results.restricting(super().situation(now))
         situation = dataclasses.replace(situation, rollback=self._states.why_back)
@@ -572,14 +572,14 @@ class MegatronJob(Job):
             return result + decided + self.plan_now(now)
         state = self._states.to_load()
         if isinstance(state, NoPlan) and self._states.may_start_over:
-            state = State(self._states.first_step - 1)
+            state = RestorePoint(self._states.first_step - 1)
         if isinstance(state, NoPlan):
             if self.ending is None:
                 self._end.begin("halted", self.failures.with_first_failure(state.reason))
             return result + self._end.finish(None)
         return result + self._plan_from(state, now)
 
-    def _plan_from(self, state: State, now: float) -> list[Effect]:
+    def _plan_from(self, state: RestorePoint, now: float) -> list[Effect]:
         """Make the plan whose ranks load `state`, or else wait or end the job."""
         result = self.updates.record_commit(state.step)
         result += self.policy.test_network(now)
@@ -627,7 +627,7 @@ class MegatronJob(Job):
             return result if may_start else result + self.halt(plan.reason, now)
         return result + self._shortage.wait(state, plan.reason, now)
 
-    def _instead_of(self, state: State) -> State:
+    def _instead_of(self, state: RestorePoint) -> RestorePoint:
         """Return the checkpoint if the policy has given up the snapshot, or else `state`."""
         decision = self.policy.decision
         if decision is None or not decision.sets_snapshot_aside or self.ending is not None:
@@ -636,7 +636,7 @@ class MegatronJob(Job):
         # A rollback may have chosen a still older state since.
         return checkpoint if checkpoint and checkpoint.step <= state.step else state
 
-    def _would_spoil_resume(self, plan: Plan, state: State) -> bool:
+    def _would_spoil_resume(self, plan: Plan, state: RestorePoint) -> bool:
         """Return whether the rest of a terminated job would turn its snapshot into a checkpoint.
 
         Back at its full size, Megatron would ignore that checkpoint's random states.
@@ -646,7 +646,7 @@ class MegatronJob(Job):
         is_smaller = len(plan.whole_placement) < len(self.plan.whole_placement)
         return is_smaller and self._states.is_saved(state)
 
-    def _judge(self, state: State, now: float) -> list[Effect]:
+    def _judge(self, state: RestorePoint, now: float) -> list[Effect]:
         """Have the policy judge the latest plan, and halt or return to the old size if told to."""
         committed = max(state.step, self.committed)
         result = self.policy.judge(committed, now, self._in_place.error_in_leaving(now))
@@ -676,32 +676,36 @@ class MegatronJob(Job):
         self.resize(now)
         return result
 
-    def _with_check(self, plan: Plan, state: State, situation: Situation, now: float) -> Plan:
+    def _with_check(
+        self, plan: Plan, state: RestorePoint, situation: PlannerInput, now: float
+    ) -> Plan:
         """Make the first recovery of a kind repeat a step, if need be from an earlier snapshot."""
         self._checks.follow_command(self.updates.applied)
         is_suspect = self._results.awaits_rerun or self._states.rollback
         if self.ending or self._next_trial or is_suspect:
             check = self._checks.without_repeat(plan, is_trial=self._next_trial is not None)
-            return self._checks.hand_to(plan, check)
+            return self._checks.annotate_plan(plan, check)
         has_warm_spare = self._in_place.has_warm_spare(plan)
         check, loaded = self._states.to_check(plan, state, has_warm_spare=has_warm_spare)
         if loaded != state:
             earlier = plan_restart(self.shape, situation, self._states.restart_from(loaded))
             assert isinstance(earlier, Plan), "the layout does not depend on the state"
             plan = self._in_place.add_to_plan(earlier, now)
-        return self._checks.hand_to(plan, check)
+        return self._checks.annotate_plan(plan, check)
 
     def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
         before = self.plan
         committed = min(self.committed, plan.resume_step - 1)
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
-        plan = self._in_place.hand_to(self._rollbacks.hand_to(plan))
-        plan = self.policy.hand_to(self._with_snapshot_figures(plan, now))
-        plan = self._flaky.hand_to(plan, now)
+        plan = self._in_place.annotate_plan(self._rollbacks.annotate_plan(plan))
+        plan = self.policy.annotate_plan(self._with_snapshot_figures(plan, now))
+        plan = self._flaky.annotate_plan(plan, now)
         self._results.carry_over(plan)
         result = self.policy.store()
-        result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
+        result += self._publish(
+            self._memory.annotate_plan(self._calibration.annotate_plan(plan)), now
+        )
         self.policy.record_plan()
         self.saves.discard_steps(plan.generation, plan.resume_step)
         self._pauses.record_plan(plan.generation, now)
@@ -804,11 +808,11 @@ class MegatronJob(Job):
     def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
         if not self._survives_a_pause:
             return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
-        restart = Restart(State(self.committed), self.committed, self.members.agents)
+        restart = Restart(RestorePoint(self.committed), self.committed, self.members.agents)
         return plan_restart(shape, self.situation(now), restart)
 
     def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
-        return self.updates.hand_to(plan, self._next_trial, cause)
+        return self.updates.annotate_plan(plan, self._next_trial, cause)
 
     def recall_updates(self, journaled: Journaled) -> list[Effect]:
         """Restore the state of `everstep update`, and the shape of the command that is running."""

@@ -36,7 +36,7 @@ class MemoryReadings:
             self._fullest = reading
             self._on_profile(profile_of(job.shape, plan, reading))
 
-    def hand_to(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Return the next `plan` with what is known so far, and start over with its readings."""
         assert plan.megatron is not None
         memory = rules_of(self._job.shape).memory

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.planner import State, newest_state
+from everstep.elastic.planning.megatron.planner import RestorePoint, newest_state
 from everstep.elastic.planning.megatron.repeated_steps import has_room_to_repeat, repeating
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
@@ -27,7 +27,7 @@ from everstep.elastic.protocol.messages import RecoveryChecked, StepTrained
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import (
     Check,
-    Outcome,
+    CheckOutcome,
     RecoveryKind,
     Reentry,
     StepResult,
@@ -36,7 +36,7 @@ from everstep.elastic.protocol.recovery_checks import (
 from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.updates import Update
 
-_SETTLED = (Outcome.VERIFIED, Outcome.NOT_VERIFIED)
+_SETTLED = (CheckOutcome.VERIFIED, CheckOutcome.NOT_VERIFIED)
 
 
 class RecoveryChecks:
@@ -75,12 +75,14 @@ class RecoveryChecks:
     @property
     def _doubts_in_place(self) -> bool:
         verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
-        return verdict is not None and verdict.outcome is Outcome.RETRIED
+        return verdict is not None and verdict.outcome is CheckOutcome.RETRIED
 
     @property
     def mismatches(self) -> dict[RecoveryKind, str]:
         """The kinds of recovery that have failed their checks, with what differed."""
-        return {k: it.reason for k, it in self._verdicts.items() if it.outcome is Outcome.MISMATCH}
+        return {
+            k: it.reason for k, it in self._verdicts.items() if it.outcome is CheckOutcome.MISMATCH
+        }
 
     def record(self, checked: RecoveryChecked) -> list[Effect]:
         """Record the verdicts of the latest plan's ranks, several of which report them."""
@@ -118,12 +120,12 @@ class RecoveryChecks:
     def choose(
         self,
         plan: Plan,
-        state: State,
-        loadable: Sequence[State],
+        state: RestorePoint,
+        loadable: Sequence[RestorePoint],
         committed: int,
         *,
         has_warm_spare: bool = False,
-    ) -> tuple[Check | None, State]:
+    ) -> tuple[Check | None, RestorePoint]:
         """Return the check that a plan needs, and the state to load for it instead of `state`."""
         if (before := self._job.plan) is None:
             return self.without_repeat(plan), state
@@ -146,7 +148,7 @@ class RecoveryChecks:
         return None if says_nothing_new else check, state
 
     def _wanted(
-        self, plan: Plan, state: State, last: Check | None, reentry: Reentry | None
+        self, plan: Plan, state: RestorePoint, last: Check | None, reentry: Reentry | None
     ) -> Check | None:
         """Return what `plan` has yet to prove, if anything."""
         kind = self._layout_of(plan) or (RecoveryKind.SAME_LAYOUT if state.snapshot else None)
@@ -167,10 +169,10 @@ class RecoveryChecks:
         check: Check,
         before: Plan,
         plan: Plan,
-        state: State,
-        loadable: Sequence[State],
+        state: RestorePoint,
+        loadable: Sequence[RestorePoint],
         committed: int,
-    ) -> tuple[Check, State]:
+    ) -> tuple[Check, RestorePoint]:
         """Give `check` an uncommitted step to repeat, if any, and return the state before it."""
         # A checkpoint commits its step too, even before the ranks have reported that.
         committed = max([committed, *(it.step for it in loadable if it.is_on_disk)])
@@ -209,7 +211,7 @@ class RecoveryChecks:
             return None
         return Check(kind, reentry=self._reentry(plan))
 
-    def hand_to(self, plan: Plan, check: Check | None) -> Plan:
+    def annotate_plan(self, plan: Plan, check: Check | None) -> Plan:
         """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
         megatron_plan = replace(
             _of(plan),
@@ -250,13 +252,16 @@ class RecoveryChecks:
         if not self._checked_changes >= _changes(plan):
             return False
         outcomes = {each: verdict.outcome for each, verdict in self._verdicts.items()}
-        if kind is RecoveryKind.SAME_LAYOUT and outcomes.get(kind) in (None, Outcome.POSTPONED):
+        if kind is RecoveryKind.SAME_LAYOUT and outcomes.get(kind) in (
+            None,
+            CheckOutcome.POSTPONED,
+        ):
             # The other layouts load a snapshot too.
             outcomes.pop(RecoveryKind.IN_PLACE, None)
-            return Outcome.VERIFIED in outcomes.values()
+            return CheckOutcome.VERIFIED in outcomes.values()
         return outcomes.get(kind) in _SETTLED
 
-    def _open_check(self, plan: Plan, state: State) -> Check | None:
+    def _open_check(self, plan: Plan, state: RestorePoint) -> Check | None:
         """Return the check of `plan`, if its step is still to be repeated after `state`."""
         check = _of(plan).check
         if self._second_step is not None and plan.generation == self._stopped_in:
@@ -278,7 +283,9 @@ class RecoveryChecks:
     def _is_reliable(self, plan: Plan) -> bool:
         """Return whether a plan's results are those of the present command under torchrun."""
         layout = self._layout_of(plan)
-        verified = {it.kind for it in self._verdicts.values() if it.outcome is Outcome.VERIFIED}
+        verified = {
+            it.kind for it in self._verdicts.values() if it.outcome is CheckOutcome.VERIFIED
+        }
         return _of(plan).command == self._command and (layout is None or layout in verified)
 
     def _results_of(self, plan: Plan) -> Iterable[StepResult]:

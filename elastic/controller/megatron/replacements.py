@@ -15,7 +15,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_restart
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.journal.recovery import ReplacementAwaitedEntry
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
@@ -32,7 +32,7 @@ class Replacements:
 
     def wait(
         self,
-        situation: Situation,
+        situation: PlannerInput,
         restart: Restart,
         plan: Plan | NoPlan,
         now: float,

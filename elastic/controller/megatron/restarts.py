@@ -24,7 +24,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.hung_storage import HungStorage
-from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import Restrictions
 from everstep.elastic.controller.megatron.replacements import Replacements
@@ -33,9 +33,14 @@ from everstep.elastic.controller.megatron.terminations import without_nodes
 from everstep.elastic.controller.phases import OVER
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import MegatronPlanner, Restart, State, plan_restart
+from everstep.elastic.planning.megatron.planner import (
+    MegatronPlanner,
+    Restart,
+    RestorePoint,
+    plan_restart,
+)
 from everstep.elastic.planning.planner import Planner
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Decision, Error, ErrorKind, Response
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import (
@@ -72,7 +77,7 @@ class RestartsJob(Job):
     """The controller's state of a job at the level `restarts`, built from the store."""
 
     passes_on_sigterm = True
-    errors: Evidence
+    errors: FailureEvidence
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
         super().__init__(inputs, now)
@@ -176,7 +181,7 @@ class RestartsJob(Job):
         if self.is_announced or self.ending is not None:
             return self.end_if_saved(now)
         if self._failure:
-            return self.announce(self._failure, True, now)
+            return self.stop_ranks(self._failure, now, urgent=True)
         if self._finished >= self.placed:
             return end(self.phases, "completed", "the command exited with 0 on every rank")
         return []
@@ -212,7 +217,7 @@ class RestartsJob(Job):
 
     # Plans.
 
-    def situation(self, now: float) -> Situation:
+    def situation(self, now: float) -> PlannerInput:
         """Return the planner's input, without the GPUs on which the command keeps failing."""
         return self._restrictions.applied_to(super().situation(now), self.policy.record.bans)
 
@@ -233,7 +238,7 @@ class RestartsJob(Job):
     def _start_again(self, now: float) -> list[Effect]:
         leaving = {agent.node for agent in self.members.draining}
         situation = without_nodes(self.situation(now), leaving)
-        restart = Restart(State(-1), -1, self.members.agents)
+        restart = Restart(RestorePoint(-1), -1, self.members.agents)
         plan = plan_restart(self.shape, situation, restart)
         if (waits := self._replacements.wait(situation, restart, plan, now)) is not None:
             return waits
@@ -286,7 +291,7 @@ class RestartsJob(Job):
 
     def save_before_drain(self, now: float) -> list[Effect]:
         """Stop the command, because nodes that it needs are leaving."""
-        return self.announce("nodes that the command needs are leaving", False, now)
+        return self.stop_ranks("nodes that the command needs are leaving", now, urgent=False)
 
     def end_if_saved(self, now: float) -> list[Effect]:
         """Stop the command of a job that was asked to end, and wait for it until the deadline."""
@@ -294,7 +299,7 @@ class RestartsJob(Job):
             return []
         if not self.plans or now >= ending.deadline:
             return end(self.phases, ending.outcome, ending.reason)
-        return [] if self.is_announced else self.announce(ending.reason, False, now)
+        return [] if self.is_announced else self.stop_ranks(ending.reason, now, urgent=False)
 
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue."""

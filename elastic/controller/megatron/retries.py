@@ -8,7 +8,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.states import MegatronStates
-from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.health.events import DeviceId
 
 
@@ -26,7 +26,7 @@ class Retries:
         self._written_after = 0
         """The latest plan after whose failure the agents were told to write."""
 
-    def wait(self, state: State, now: float) -> list[Effect] | None:
+    def wait(self, state: RestorePoint, now: float) -> list[Effect] | None:
         """Return None once ranks may load `state` and try again."""
         job = self._job
         decision = self._policy.decision
@@ -40,7 +40,7 @@ class Retries:
         is_due = decision.save_step >= 0 and self._written_after != max(job.plans)
         # A write that hangs holds up the job for the whole timeout, so none follows after that.
         is_due = is_due and bool(state.holders) and self._states.writes.will_retry(state, now)
-        if is_due and not self._states.is_saved(State(decision.save_step)):
+        if is_due and not self._states.is_saved(RestorePoint(decision.save_step)):
             self._written_after = max(job.plans)
             if order := self._states.write(self._off_banned_nodes(state), now):
                 return order
@@ -48,7 +48,7 @@ class Retries:
         is_leaving = any(agent.node in job.nodes_in_use() for agent in job.members.draining)
         return [] if now < decision.retry_at and not is_leaving else None
 
-    def _off_banned_nodes(self, state: State) -> State:
+    def _off_banned_nodes(self, state: RestorePoint) -> RestorePoint:
         """Leave the writing to other copies' nodes, because a suspect's mount may be stale."""
         names = (name for ban in self._policy.record.bans for name in ban.devices)
         banned = {DeviceId.parse(name).node for name in names}

@@ -17,7 +17,7 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -147,14 +147,14 @@ class Rollbacks:
         if request is None:
             return []
         if self._states.takes_snapshots:
-            return job.announce(_cause_of(request), False, now)
+            return job.stop_ranks(_cause_of(request), now, urgent=False)
         if not job.saves.is_on:
             return self._refuse(request, "the job has neither snapshots nor --save")
         # A pause would save, and Megatron's retention might then delete the newest checkpoint.
         newest = job.saves.newest
         before = self._first_changed(request)
         needs_newest = newest is not None and newest.step < before <= self._states.committed
-        return job.announce(_cause_of(request), needs_newest, now)
+        return job.stop_ranks(_cause_of(request), now, urgent=needs_newest)
 
     def take_request(self) -> None:
         """Let the next plan serve a waiting request, now that the ranks have stopped."""
@@ -207,7 +207,7 @@ class Rollbacks:
             return self._record(replace(skip, reason=f"{wanted.cause}; {why}"))
         return self._record(replace(skip, data=(state.step + 1, step), resume_step=state.step + 1))
 
-    def _target(self, wanted: _Wanted) -> State | None:
+    def _target(self, wanted: _Wanted) -> RestorePoint | None:
         """Return the state to roll back to, which is the job's initial one only as an exception."""
         state = self._states.to_load()
         if isinstance(state, NoPlan) or state.step >= wanted.before:
@@ -217,7 +217,7 @@ class Rollbacks:
         return state if state.holders or state.is_on_disk or is_exact or is_young else None
 
     def _serve(
-        self, request: RollbackRequested, entry: RollbackEntry, state: State | None
+        self, request: RollbackRequested, entry: RollbackEntry, state: RestorePoint | None
     ) -> list[Effect]:
         if request.step > entry.step:
             return self._refuse(request, f"the job has only reached iteration {entry.step}")
@@ -240,7 +240,7 @@ class Rollbacks:
         self._answered.add(request)
         self._requests.pop(request, None)
 
-    def _halt(self, wanted: _Wanted, state: State | None) -> list[Effect]:
+    def _halt(self, wanted: _Wanted, state: RestorePoint | None) -> list[Effect]:
         """End the job after too many rollbacks, if possible with a state from before the spike."""
         settings = self._job.anomalies.settings
         earlier = [*filter(_counts, self._recent)][-min(settings.max_rollbacks, MAX_LISTED) :]
@@ -273,11 +273,11 @@ class Rollbacks:
 
     # The plan.
 
-    def abandons_checkpoint(self, state: State) -> bool:
+    def abandons_checkpoint(self, state: RestorePoint) -> bool:
         """Return whether going back to `state` gives up what may be the only checkpoint."""
         return self._is_decided and self._job.saves.holds(state.step)
 
-    def hand_to(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Add the recent decisions to `plan`, which is about to be published."""
         job = self._job
         before = self._job.plan

@@ -15,7 +15,7 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.megatron.own_files import OwnFilesReports
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
-from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.planning.job_shape import MegatronRules
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointGivenUpEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -49,7 +49,7 @@ class CorruptSteps:
         )
 
 
-class MegatronSaves(Saves):
+class MegatronSaves(SaveTracker):
     """The checkpoints that Megatron has saved for a job."""
 
     def __init__(

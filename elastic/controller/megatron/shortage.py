@@ -12,7 +12,7 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
-from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
 from everstep.health.formatting import duration
 
@@ -33,7 +33,7 @@ class Shortage:
         """End the wait, because a plan was possible."""
         self._since = None
 
-    def wait(self, state: State, reason: str, now: float) -> list[Effect]:
+    def wait(self, state: RestorePoint, reason: str, now: float) -> list[Effect]:
         """Write the snapshot to disk and wait for more GPUs, because too few are left to train."""
         job = self._job
         leaving = self._terminations

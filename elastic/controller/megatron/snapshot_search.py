@@ -19,7 +19,7 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import State, newest_state, states_in_memory
+from everstep.elastic.planning.megatron.planner import RestorePoint, newest_state, states_in_memory
 from everstep.elastic.protocol.journal.job import SnapshotAwaitedEntry
 from everstep.elastic.protocol.messages import Finalized
 from everstep.elastic.protocol.snapshots import NO_NODE
@@ -108,7 +108,7 @@ class SnapshotSearch:
         reported = job.quiescence.snapshots.keys() & job.members.agents.keys()
         return plan.megatron.servers.keys() - reported if plan and plan.megatron else set()
 
-    def _may_have_trained_on(self, best: State | None) -> bool:
+    def _may_have_trained_on(self, best: RestorePoint | None) -> bool:
         """Return whether absent nodes may have the only copy of a shard of an unreported step."""
         plan = self._job.plan
         absent = self._absent()
@@ -172,7 +172,7 @@ class SnapshotSearch:
         self._looked_after = self._job.quiescence.waited(now)
         return [FindSnapshots()]
 
-    def _with_disk(self) -> State | None:
+    def _with_disk(self) -> RestorePoint | None:
         """Return the newest snapshot that the disk and the agents' memory hold between them."""
         job = self._job
         held = {n: held for n, held in job.quiescence.snapshots.items() if n in job.members.agents}

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 from everstep.elastic.controller.events import Effect, Send, SnapshotsFound
-from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotNotWrittenEntry,
     SnapshotWrittenEntry,
@@ -53,10 +53,10 @@ class SnapshotWrites:
         """Whether agents are writing a snapshot to disk."""
         return self._order is not None
 
-    def states(self) -> list[State]:
+    def states(self) -> list[RestorePoint]:
         """Return the snapshots on disk as training states that ranks can load."""
         return [
-            State(saved.step, saved, folder=saved.folder_in(self._save))
+            RestorePoint(saved.step, saved, folder=saved.folder_in(self._save))
             for saved in self.written - self._deleted
         ]
 
@@ -67,12 +67,12 @@ class SnapshotWrites:
         newest = max((*found.checkpoints, *(it.step for it in left)), default=-1)
         self._deleted = {it for it in self.written - left if it.step <= newest}
 
-    def will_retry(self, state: State, now: float) -> bool:
+    def will_retry(self, state: RestorePoint, now: float) -> bool:
         """Return whether a snapshot that could not be written is still worth waiting for."""
         assert state.snapshot is not None
         return now < self._first_tried.get(state.snapshot, now) + self._timeout_seconds
 
-    def begin(self, state: State, now: float) -> list[Effect]:
+    def begin(self, state: RestorePoint, now: float) -> list[Effect]:
         """Tell the nodes' agents to write an in-memory snapshot to disk.
 
         Nothing happens if the same nodes have only just failed to write it.

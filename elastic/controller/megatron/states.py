@@ -31,7 +31,7 @@ from everstep.elastic.controller.tiers import NO_NEW_START
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import (
     Restart,
-    State,
+    RestorePoint,
     fallback_for,
     newest_state,
     states_in_memory,
@@ -181,11 +181,11 @@ class MegatronStates:
             # The next report is news even if it says that every step has a snapshot.
             self._spacing = {cost.generation: None}
 
-    def loadable(self) -> list[State]:
+    def loadable(self) -> list[RestorePoint]:
         """Return all snapshots and checkpoints that new ranks could load."""
         return self.before(self.rollback[0] if self.rollback else sys.maxsize)
 
-    def before(self, step: int) -> list[State]:
+    def before(self, step: int) -> list[RestorePoint]:
         """Return the usable snapshots and checkpoints that do not include `step`."""
         job = self._job
         agents = job.members.agents
@@ -198,10 +198,10 @@ class MegatronStates:
             and (state.folder or state.snapshot.generation in job.plans)
             and self.is_valid(state)
         ]
-        checkpoints = [State(saved.step, checkpoint=saved) for saved in self._saves.usable]
+        checkpoints = [RestorePoint(saved.step, checkpoint=saved) for saved in self._saves.usable]
         return [state for state in (*snapshots, *checkpoints) if state.step < step]
 
-    def is_valid(self, state: State) -> bool:
+    def is_valid(self, state: RestorePoint) -> bool:
         """Return whether a snapshot is not rolled back, corrupt, damaged or known to lack state."""
         snapshot = state.snapshot
         return snapshot is not None and not (
@@ -214,7 +214,7 @@ class MegatronStates:
             or (self.own_files.rule_out(snapshot) and snapshot != self._rules.snapshot_on_disk)
         )
 
-    def to_load(self) -> State | NoPlan:
+    def to_load(self) -> RestorePoint | NoPlan:
         """Return the snapshot or checkpoint that restarted ranks load, or why there is none."""
         rules = self._rules
         plan = self._job.plan
@@ -230,7 +230,7 @@ class MegatronStates:
             )
         if newest >= rules.first_step and not self._saves.is_on:
             return NoPlan(f"{lost}, and there are no checkpoints, because the script has no --save")
-        return State(rules.first_step - 1)
+        return RestorePoint(rules.first_step - 1)
 
     @property
     def may_start_over(self) -> bool:
@@ -240,8 +240,8 @@ class MegatronStates:
         return not self._saves.is_on and starts <= self._job.limits.max_restarts
 
     def to_check(
-        self, plan: Plan, state: State, *, has_warm_spare: bool
-    ) -> tuple[Check | None, State]:
+        self, plan: Plan, state: RestorePoint, *, has_warm_spare: bool
+    ) -> tuple[Check | None, RestorePoint]:
         """Return the check that `plan` needs, and the state to load for it instead of `state`."""
         restart = self.restart_from(state) if self._is_memory_short else None
         if restart and restart.fallback and not restart.saves_first:
@@ -251,7 +251,7 @@ class MegatronStates:
             plan, state, self.loadable(), self.committed, has_warm_spare=has_warm_spare
         )
 
-    def restart_from(self, state: State) -> Restart:
+    def restart_from(self, state: RestorePoint) -> Restart:
         """Return the planner's input for loading `state`, with an older one to fall back on."""
         job = self._job
         has_run = bool(job.plans) and job.ran == max(job.plans)
@@ -262,7 +262,7 @@ class MegatronStates:
         fallback = fallback_for(state, older, committed)
         return Restart(state, committed, job.members.agents, redone, is_ending, fallback)
 
-    def is_saved(self, state: State | None) -> bool:
+    def is_saved(self, state: RestorePoint | None) -> bool:
         """Return whether the --save directory has a state at least as recent as `state`.
 
         If `state` is None, the last committed step is checked.
@@ -270,11 +270,11 @@ class MegatronStates:
         step = self.committed if state is None else state.step
         return any(saved.is_on_disk and saved.step >= step for saved in self.loadable())
 
-    def is_unsaved(self, state: State) -> bool:
+    def is_unsaved(self, state: RestorePoint) -> bool:
         """Return whether a training state is only in memory although the job has --save."""
         return bool(state.holders) and self._saves.is_on and not self.is_saved(state)
 
-    def write(self, state: State, now: float) -> list[Effect]:
+    def write(self, state: RestorePoint, now: float) -> list[Effect]:
         """Have the agents write a snapshot to disk, unless it is there or on its way."""
         is_due = self.is_unsaved(state) and not self.writes.is_under_way
         return self.writes.begin(state, now) if is_due else []

@@ -20,8 +20,13 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.megatron.planner import Restart, State, newest_state, plan_restart
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.megatron.planner import (
+    Restart,
+    RestorePoint,
+    newest_state,
+    plan_restart,
+)
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import LeaderAlive
 from everstep.elastic.protocol.plan import NoPlan, Plan
 
@@ -31,7 +36,7 @@ USABLE_FRACTION = 0.9
 """The part of health.drain_timeout_seconds within which a job must have ended."""
 
 
-def without_nodes(situation: Situation, nodes: Collection[int]) -> Situation:
+def without_nodes(situation: PlannerInput, nodes: Collection[int]) -> PlannerInput:
     """Return the planner's input without the workers of `nodes`."""
     if not nodes:
         return situation
@@ -78,7 +83,7 @@ class Terminations:
         """Return whether some shard, given by its `holders`, is only on draining nodes."""
         return any(map(self.nodes.issuperset, holders))
 
-    def without_them(self, situation: Situation) -> Situation:
+    def without_them(self, situation: PlannerInput) -> PlannerInput:
         """Return the planner's input without the workers of the draining nodes."""
         return without_nodes(situation, self.nodes)
 
@@ -101,7 +106,7 @@ class Terminations:
             # Ranks without snapshots save a checkpoint when they pause.
             if not (job.stops_at_once if states.takes_snapshots else job.is_announced):
                 self.announced = job.generation + 1
-                return job.announce(self.reason, states.takes_snapshots, now)
+                return job.stop_ranks(self.reason, now, urgent=states.takes_snapshots)
         return self._reassure_agents(plan, now)
 
     def _reassure_agents(self, plan: Plan, now: float) -> list[Effect]:
@@ -122,7 +127,7 @@ class Terminations:
         if plan.megatron is None or self._job.is_announced or not self._states.needs_loaded:
             return False
         is_leaving = self.hold_all_copies(plan.megatron.holders)
-        return is_leaving and not self._states.is_saved(State(plan.resume_step - 1))
+        return is_leaving and not self._states.is_saved(RestorePoint(plan.resume_step - 1))
 
     def _is_ending(self) -> bool:
         """Return whether the job is already ending in a way that needs no faster save."""
@@ -150,6 +155,6 @@ class Terminations:
         if self._states.takes_snapshots and self.hold_all_copies([*holders, *restoring]):
             return True
         committed = self._states.committed
-        restart = Restart(State(committed), committed, job.members.agents)
+        restart = Restart(RestorePoint(committed), committed, job.members.agents)
         situation = self.without_them(job.situation(now))
         return isinstance(plan_restart(job.shape, situation, restart), NoPlan)

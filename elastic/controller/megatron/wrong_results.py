@@ -23,7 +23,7 @@ from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.anomalies import MAX_PARTS, AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Ban
@@ -263,7 +263,7 @@ class WrongResults:
     def _trials(self) -> list[Ban]:
         return [ban for ban in self._policy.record.bans if ban.remedy == ON_TRIAL]
 
-    def bans_in(self, situation: Situation) -> tuple[Ban, ...]:
+    def bans_in(self, situation: PlannerInput) -> tuple[Ban, ...]:
         """Return the job's bans, except of GPUs on trial that must stand in for other suspects."""
         bans = self._policy.record.bans
         rerun = self._job.pending_reruns.open or self._rerun
@@ -274,7 +274,7 @@ class WrongResults:
             return bans
         return tuple(ban for ban in bans if ban not in trials)
 
-    def restricting(self, situation: Situation) -> Situation:
+    def restricting(self, situation: PlannerInput) -> PlannerInput:
         """Keep guests and the suspected GPUs out of a rerun."""
         rerun = None if self._job.pending_reruns.open else self._rerun
         is_moved = rerun is not None and (rerun.has_moved or rerun.is_control)

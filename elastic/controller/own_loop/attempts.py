@@ -19,7 +19,7 @@ from everstep.elastic.controller.errors import OF_SOFTWARE, REMEDIES, kind_of, m
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.own_loop.same_error import ATTEMPTS, MEMORY_STEPS, SameError
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -176,7 +176,7 @@ class Attempts:
         """Suspect no GPU of the repeated error, because the next plan differs in another way."""
         self._repeated, self._suspects = [], frozenset()
 
-    def avoiding(self, situation: Situation, others: Iterable[DeviceId] = ()) -> Situation:
+    def avoiding(self, situation: PlannerInput, others: Iterable[DeviceId] = ()) -> PlannerInput:
         """Return a `situation` that uses the suspected GPUs and `others` only as a last resort."""
         avoided = self._suspects.union(others) - (situation.leaving - situation.degraded)
         return replace(

@@ -12,7 +12,7 @@ import math
 
 from everstep.elastic.controller.ending import FINAL_OUTCOMES, Ending, end
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.protocol.journal.job import LastCheckpointAwaitedEntry
 
 AWAITED_SECONDS = 5.0
@@ -21,7 +21,7 @@ AWAITED_SECONDS = 5.0
 
 def advance_ending(
     ending: Ending,
-    saves: Saves,
+    saves: SaveTracker,
     committed: int,
     running: int | None,
     timeout_seconds: float,
@@ -58,7 +58,7 @@ def advance_ending(
     return [saves.ask(ending.after, ending.reason, now, last=True)]
 
 
-def finish_ending(ending: Ending, saves: Saves, problem: str | None = None) -> list[Effect]:
+def finish_ending(ending: Ending, saves: SaveTracker, problem: str | None = None) -> list[Effect]:
     """End the job. If its final checkpoint could not be saved, `problem` is the reason."""
     outcome, reason = ending.outcome, ending.reason
     if problem is not None:

@@ -38,7 +38,7 @@ from everstep.elastic.controller.own_loop.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.own_loop.stage_updates import TOO_LATE, StageUpdates
 from everstep.elastic.controller.own_loop.transients import Transients
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.controller.tiers import NO_NEW_START
 from everstep.elastic.controller.updates import Staging
 from everstep.elastic.planning.job_shape import SplitBatchBy
@@ -52,7 +52,7 @@ from everstep.elastic.planning.own_loop.throughput import throughput_model
 from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS, Pipeline, calibrated
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import ErrorKind
@@ -88,7 +88,7 @@ class OwnLoopJob(Job):
         self._read_retries = ReadRetries(inputs.checkpoints.timeout_seconds)
         self._transients = Transients(inputs.reruns)
         self.updates = StageUpdates(self.plans, staging)
-        self._track_saves(Saves(inputs.checkpoints, inputs.shape.workers, now), inputs, now)
+        self._track_saves(SaveTracker(inputs.checkpoints, inputs.shape.workers, now), inputs, now)
         self.skipped = SkippedUpdates()
         self._speeds = ReplicaSpeeds(self.plans, Pipeline.of(inputs.shape))
         self._unsound: tuple[Member, ...] = ()
@@ -150,12 +150,12 @@ class OwnLoopJob(Job):
 
     # Failures that repeat.
 
-    def announce(
+    def stop_ranks(
         self,
         cause: str,
-        urgent: bool,
         now: float,
         *,
+        urgent: bool,
         ask_agents: bool = False,
         abort_all: bool = False,
     ) -> list[Effect]:
@@ -171,7 +171,9 @@ class OwnLoopJob(Job):
             self.generation = generation
             return self.halt(exceeded, now)
         reverted = self._revert_failing_size(cause, generation) if urgent else []
-        stop = super().announce(cause, urgent, now, ask_agents=ask_agents, abort_all=abort_all)
+        stop = super().stop_ranks(
+            cause, now, urgent=urgent, ask_agents=ask_agents, abort_all=abort_all
+        )
         return reverted + stop
 
     def _revert_failing_size(self, cause: str, generation: int) -> list[Effect]:
@@ -221,7 +223,7 @@ class OwnLoopJob(Job):
         self.recoveries.forget_fruitless()
         if refused.is_damaged:
             self._read_retries.reset()
-            return self.announce(describe_refusal(refused), True, now)
+            return self.stop_ranks(describe_refusal(refused), now, urgent=True)
         if not (seconds := self._read_retries.record_failure(now)):
             return self.halt(
                 f"the checkpoint could not be read for {duration(self._read_retries.seconds)} "
@@ -231,7 +233,7 @@ class OwnLoopJob(Job):
             )
         # Time limits these attempts, so they do not count toward health.max_recoveries.
         self.recoveries.first_generation += 1
-        stop = self.announce(describe_refusal(refused), True, now)
+        stop = self.stop_ranks(describe_refusal(refused), now, urgent=True)
         return [unreadable_entry(refused, seconds), *stop]
 
     # Numerical faults.
@@ -251,7 +253,7 @@ class OwnLoopJob(Job):
         if anomaly.remedy is Remedy.REPAIR:
             self._unsound = anomaly.suspects
         if anomaly.is_open or anomaly.remedy is Remedy.REPAIR:
-            return result + self.announce(cause, True, now)
+            return result + self.stop_ranks(cause, now, urgent=True)
         if anomaly.remedy is Remedy.ROLLBACK:
             return result + self._roll_back(anomaly, cause, now)
         if anomaly.remedy is not Remedy.HALT:
@@ -283,7 +285,7 @@ class OwnLoopJob(Job):
         entries = self.pending_reruns.roll_back(
             checkpoint, anomaly, cause, self._steps_to_skip(checkpoint, anomaly)
         )
-        return entries + self.announce(cause, True, now)
+        return entries + self.stop_ranks(cause, now, urgent=True)
 
     def _steps_to_skip(self, checkpoint: CheckpointId, anomaly: Anomaly) -> tuple[int, int]:
         """Return the indices of the first and the last global batch to skip after a rollback.
@@ -327,7 +329,7 @@ class OwnLoopJob(Job):
         self.quiescence.distrust(self._unsound)
         return entry
 
-    def situation(self, now: float) -> Situation:
+    def situation(self, now: float) -> PlannerInput:
         """Return the planner's input, with replica speeds and the checkpoint to fall back to."""
         checkpoint, rollback = self.pending_reruns.rollback or (self.tiers.newest(), None)
         situation = dataclasses.replace(
@@ -544,7 +546,7 @@ class OwnLoopJob(Job):
         self._consolidated = tried
         cause = f"the job is {gain:.1%} faster with its failures consolidated"
         self._consolidates_in = self.generation + 1
-        return self.announce(cause, False, now)
+        return self.stop_ranks(cause, now, urgent=False)
 
     def _calibrate(self, now: float) -> list[Effect]:
         """Measure the replicas' speeds, and rebalance the global batch among them if that pays off.
@@ -585,7 +587,7 @@ class OwnLoopJob(Job):
         )
         if gain * shape.replicas > max(shape.rules.least_gain, 1e-6):
             cause = f"at the measured speeds, rebalancing the batch gains {gain:.1%}"
-            effects += self.announce(cause, False, now)
+            effects += self.stop_ranks(cause, now, urgent=False)
         return effects
 
     def _update_problem(self, update: Update, now: float) -> str:
@@ -598,7 +600,7 @@ class OwnLoopJob(Job):
         if trial is not None:
             trial, refused = self.updates.restage(trial, plan, self.shape.steps)
             entries += refused
-        plan, reverted = self.updates.hand_to(plan, trial, cause)
+        plan, reverted = self.updates.annotate_plan(plan, trial, cause)
         return plan, entries + reverted
 
     def recall_updates(self, journaled: Journaled) -> list[Effect]:

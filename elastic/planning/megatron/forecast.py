@@ -17,7 +17,7 @@ from everstep.health.events import DeviceId
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ForecastLayout:
     """The configuration in which a job on Megatron's loop continues after losing GPUs."""
 
     whole: int
@@ -51,7 +51,7 @@ def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, Dev
 
 def outcome_of_loss(
     shape: JobShape, devices: Sequence[DeviceId], lost: Collection[DeviceId]
-) -> Outcome | NoPlan:
+) -> ForecastLayout | NoPlan:
     """Return the planner's decision after the cluster of `devices` loses the `lost` GPUs."""
     preferred = preferred_devices(shape, devices)
     workers = {device: Member(device, 1) for device in devices}
@@ -66,7 +66,7 @@ def outcome_of_loss(
     sizes = after.guest_sizes
     step = after.step
     dropping = (e.throughput for e in after.alternatives if e.action is Action.DROP_REPLICA)
-    return Outcome(
+    return ForecastLayout(
         whole=whole,
         guests=tuple(sorted(sizes, reverse=True)),
         throughput=after.throughput,

@@ -21,7 +21,7 @@ from everstep.elastic.planning.job_shape import JobShape, MegatronRules
 from everstep.elastic.planning.megatron.domains import Anywhere, Block, Domains, capacity, per_node
 from everstep.elastic.planning.megatron.locality import Locality
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
@@ -128,7 +128,7 @@ class Regrouping:
             own = list(chain.from_iterable(tensor_groups[offset :: self._together]))
             row = self.before.get(replica, ())
             if len(row) != len(own):
-                row = tuple(map(Assignment, _places(self.shape, replica), own))
+                row = tuple(map(RankPlacement, _places(self.shape, replica), own))
             elif own != list(map(itemgetter(1), row)):
                 # Plans that share their unchanged assignments are much faster to compare.
                 pairs = zip(row, own, strict=True)
@@ -173,7 +173,7 @@ def _survivors(
 
 def _in_full_groups(
     shape: JobShape, rows: Mapping[int, Row], workers: Workers
-) -> Iterator[Assignment]:
+) -> Iterator[RankPlacement]:
     """Yield the assignments of `rows` whose workers still exist, except for those of guests."""
     together = rules_of(shape).replicas_together
     for replicas in runs_of(range(shape.replicas), together):

@@ -22,7 +22,7 @@ from everstep.elastic.planning.megatron.domains import Anywhere, Block, capacity
 from everstep.elastic.planning.megatron.full_replicas import Regrouping, rules_of
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.groups import Coordinate
 
 
@@ -159,7 +159,7 @@ class Leftovers:
             whole = self._regrouping.place(self._count, reserved)
             free = self._left_by(whole)
             blocks = self._blocks(places, free)
-        placed = map(Assignment, chain(*places), chain(*domains.fill(blocks, chosen, free)))
+        placed = map(RankPlacement, chain(*places), chain(*domains.fill(blocks, chosen, free)))
         rows = groupby(placed, lambda assignment: assignment.coordinate.replica)
         return whole | {replica: tuple(row) for replica, row in rows}, replicas
 

@@ -19,7 +19,7 @@ from math import gcd, lcm
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.domains import Domains, capacity, per_node
-from everstep.elastic.protocol.topology import Assignment
+from everstep.elastic.protocol.topology import RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 
@@ -73,7 +73,7 @@ class Locality:
         shape: JobShape,
         preferred: Mapping[Coordinate, DeviceId],
         alive: Collection[int],
-        survivors: Callable[[], Iterable[Assignment]] = tuple,
+        survivors: Callable[[], Iterable[RankPlacement]] = tuple,
     ) -> None:
         rules = shape.megatron
         hardware = Hardware(shape, preferred)

@@ -29,7 +29,7 @@ from everstep.elastic.planning.megatron.full_replicas import (
 from everstep.elastic.planning.megatron.locality import Hardware
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.groups import Coordinate
 
 MAX_PASSES: Final = 2
@@ -68,7 +68,9 @@ def place_modules(
             ):
                 continue
             if members := seating.place(counts, at_home):
-                return {r: (Assignment(Coordinate(r, 0, 0), members[r]),) for r in sorted(members)}
+                return {
+                    r: (RankPlacement(Coordinate(r, 0, 0), members[r]),) for r in sorted(members)
+                }
     return None
 
 

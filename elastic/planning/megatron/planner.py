@@ -45,12 +45,12 @@ from everstep.elastic.planning.megatron.step import (
 from everstep.elastic.planning.megatron.timing import Run
 from everstep.elastic.planning.placement import Choice, Row, layout_of
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.gpu_memory import Recomputed
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, MegatronPlan, SnapshotId
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.reshard_plan import ReshardPlan
@@ -60,7 +60,7 @@ Holders = tuple[tuple[int, ...], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class RestorePoint:
     """A training state after `step` that new ranks can load.
 
     The state is a `snapshot`, either in the memory of the nodes in `holders` or in the directory
@@ -95,7 +95,7 @@ class State:
         return f"the snapshot of iteration {self.step + 1} in {self.folder or 'host memory'}"
 
 
-def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State]:
+def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[RestorePoint]:
     """Return the in-memory snapshots for which every rank's shard is on at least one node."""
     shares: dict[SnapshotId, list[list[int]]] = {}
     for node, snapshots in sorted(memory.items()):
@@ -105,13 +105,13 @@ def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State
             for rank in held.ranks:
                 shares[held.snapshot][rank].append(node)
     return [
-        State(snapshot.step, snapshot, tuple(map(tuple, holders)))
+        RestorePoint(snapshot.step, snapshot, tuple(map(tuple, holders)))
         for snapshot, holders in shares.items()
         if all(holders)
     ]
 
 
-def newest_state(states: Iterable[State]) -> State | None:
+def newest_state(states: Iterable[RestorePoint]) -> RestorePoint | None:
     """Return the snapshot or checkpoint that has the most training steps.
 
     Ties go first to a snapshot in memory, which loads fastest, and then to a checkpoint.
@@ -123,7 +123,9 @@ def newest_state(states: Iterable[State]) -> State | None:
     )
 
 
-def fallback_for(state: State, states: Iterable[State], committed: int) -> State | None:
+def fallback_for(
+    state: RestorePoint, states: Iterable[RestorePoint], committed: int
+) -> RestorePoint | None:
     """Choose an older in-memory snapshot to keep as a fallback while the ranks restart, or None.
 
     The snapshot that the ranks load may not have been copied to the backup (buddy) nodes yet.
@@ -135,7 +137,7 @@ def fallback_for(state: State, states: Iterable[State], committed: int) -> State
         return None
     older = [s for s in states if s.holders and s != state and s.step >= committed]
 
-    def safety(candidate: State) -> tuple[bool, int, float, int]:
+    def safety(candidate: RestorePoint) -> tuple[bool, int, float, int]:
         # If a later generation had committed a snapshot, those of earlier ones would be gone.
         assert candidate.snapshot is not None
         share = _copied_fraction(candidate)
@@ -144,7 +146,7 @@ def fallback_for(state: State, states: Iterable[State], committed: int) -> State
     return max(older, key=safety, default=None)
 
 
-def _copied_fraction(state: State) -> float:
+def _copied_fraction(state: RestorePoint) -> float:
     """Return the fraction of a snapshot's ranks whose shards are on two nodes."""
     return sum(len(nodes) > 1 for nodes in state.holders) / len(state.holders)
 
@@ -178,7 +180,7 @@ def buddy_ring(racks: Mapping[int, str], fabrics: Iterable[tuple[int, str]] = ()
 class Restart:
     """The extra inputs that the planner needs to restart all ranks on Megatron's loop."""
 
-    state: State
+    state: RestorePoint
     """The training state that the new ranks load."""
     committed: int
     """The last step that was reported as committed."""
@@ -188,7 +190,7 @@ class Restart:
     """Whether a failure interrupted a step."""
     saves_first: bool = False
     """Whether the job is ending, so that the ranks only save a checkpoint."""
-    fallback: State | None = None
+    fallback: RestorePoint | None = None
     """The older snapshot that the agents keep as a fallback (`fallback_for`)."""
 
 
@@ -231,7 +233,7 @@ class MegatronPlanner(Planner):
         """Estimate the time per sample. Slow GPUs do not change the split of the batch."""
         return slowed_time(self.shape, rows, slowness)
 
-    def throughputs(self, situation: Situation, present: Plan) -> tuple[float, float]:
+    def throughputs(self, situation: PlannerInput, present: Plan) -> tuple[float, float]:
         """Return the throughput of the running plan, and that of a plan with the idle workers."""
         shape = self.shape
         # The speed of guests may have been calibrated since the plan was made.
@@ -241,10 +243,10 @@ class MegatronPlanner(Planner):
 
     def _choose_now(
         self,
-        situation: Situation,
+        situation: PlannerInput,
         present: Plan,
         idle: Sequence[Member],
-        leaving: Sequence[Assignment],
+        leaving: Sequence[RankPlacement],
     ) -> MegatronChoice | NoPlan:
         staying = present.members.difference(map(itemgetter(1), leaving))
         workers = {member.device: member for member in chain(staying, idle)}
@@ -253,7 +255,7 @@ class MegatronPlanner(Planner):
         return choose_replicas(shape, present.rows, workers, situation.preferred, refused)
 
     def _choose_growth(
-        self, situation: Situation, present: Plan, idle: Sequence[Member]
+        self, situation: PlannerInput, present: Plan, idle: Sequence[Member]
     ) -> Choice | NoPlan:
         choice = self._choose_now(situation, present, idle, ())
         if isinstance(choice, NoPlan) or is_worth_a_restart(self.shape, choice, present):
@@ -265,7 +267,7 @@ class MegatronPlanner(Planner):
         return False
 
 
-def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
+def plan_restart(shape: JobShape, situation: PlannerInput, restart: Restart) -> Plan | NoPlan:
     """Plan the restart of all ranks, without GPUs that are quarantined or leaving if possible.
 
     The plan also leaves damaged nodes if that costs nothing, so that their repair needs no pause.
@@ -288,7 +290,7 @@ def plan_restart(shape: JobShape, situation: Situation, restart: Restart) -> Pla
     return plan
 
 
-def _dispensable(situation: Situation, plan: Plan, damaged: Iterable[int]) -> list[int]:
+def _dispensable(situation: PlannerInput, plan: Plan, damaged: Iterable[int]) -> list[int]:
     """Return as many `damaged` nodes as the idle GPUs of undamaged ones could replace."""
     ranks = per_node(member.device for member in plan.members)
     idle = sum(
@@ -302,7 +304,7 @@ def _dispensable(situation: Situation, plan: Plan, damaged: Iterable[int]) -> li
     return nodes
 
 
-def _costs_nothing(shape: JobShape, situation: Situation, plan: Plan, other: Plan) -> bool:
+def _costs_nothing(shape: JobShape, situation: PlannerInput, plan: Plan, other: Plan) -> bool:
     """Return whether `other` is as fast as `plan`, and takes no GPU that should be avoided."""
     added = (member.device for member in other.members - plan.members)
     if is_better(plan, other) or not situation.avoided.isdisjoint(added):
@@ -347,7 +349,7 @@ def is_better(plan: Ranked, other: Ranked) -> bool:
     )
 
 
-def _as_allowed(shape: JobShape, situation: Situation) -> JobShape:
+def _as_allowed(shape: JobShape, situation: PlannerInput) -> JobShape:
     if situation.keeps_microbatch_group:
         shape = shape.with_megatron(keeps_microbatch_group=True)
     fewest = situation.fewest_replicas
@@ -357,7 +359,7 @@ def _as_allowed(shape: JobShape, situation: Situation) -> JobShape:
     return shape
 
 
-def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
+def _plan(shape: JobShape, situation: PlannerInput, restart: Restart) -> Plan | NoPlan:
     workers = situation.admitted
     previous = situation.previous
     state = restart.state

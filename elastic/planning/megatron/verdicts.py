@@ -20,12 +20,12 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.protocol.recovery_checks import (
     Check,
+    CheckOutcome,
     Dispute,
-    Outcome,
     RecoveryKind,
+    RecoveryVerdict,
     Reentry,
     StepResult,
-    Verdict,
 )
 
 
@@ -61,10 +61,12 @@ NOISE_OF_MASKS: Final = 1 / 2
 NOISE_IN_SECOND_STEP: Final = 1 / 100
 """The same for a second step, where a false alarm costs committed steps."""
 
-_SHARED_DEFECT: Final = Verdict(RecoveryKind.IN_PLACE, Outcome.POSTPONED, "new processes fail too")
+_SHARED_DEFECT: Final = RecoveryVerdict(
+    RecoveryKind.IN_PLACE, CheckOutcome.POSTPONED, "new processes fail too"
+)
 
 
-class Evidence(NamedTuple):
+class CheckEvidence(NamedTuple):
     """What the ranks have seen in the step that is checked."""
 
     result: StepResult
@@ -91,31 +93,35 @@ class Evidence(NamedTuple):
 
 
 class _Finding(NamedTuple):
-    outcome: Outcome
+    outcome: CheckOutcome
     reason: str
     cleared: Sequence[RecoveryKind] = ()
     """The other kinds whose mismatch this finding replaces."""
 
 
 def judge(
-    check: Check, seen: Evidence, earlier: Sequence[Verdict], *, is_trusted: bool = False
-) -> tuple[Verdict, ...]:
+    check: Check,
+    seen: CheckEvidence,
+    earlier: Sequence[RecoveryVerdict],
+    *,
+    is_trusted: bool = False,
+) -> tuple[RecoveryVerdict, ...]:
     """Return the verdict on a recovery, followed by what that means for other kinds."""
     in_place = next((it for it in earlier if it.kind is RecoveryKind.IN_PLACE), None)
     verdicts = _on_layout(check, seen, earlier, is_trusted)
     if check.reentry is not None:
         own = _in_place(check, seen, in_place.covers if in_place else ())
         return (own,) if own.stops_ranks or check.kind is own.kind else (*verdicts, own)
-    if in_place is not None and in_place.outcome is Outcome.RETRIED:
+    if in_place is not None and in_place.outcome is CheckOutcome.RETRIED:
         return _in_new_processes(check, seen, verdicts, in_place)
     return verdicts
 
 
 def find_dispute(
-    check: Check, seen: Evidence, earlier: Sequence[Verdict], verdict: Verdict
+    check: Check, seen: CheckEvidence, earlier: Sequence[RecoveryVerdict], verdict: RecoveryVerdict
 ) -> Dispute | None:
     """Return what a second step must settle before `verdict` rules out snapshots, if anything."""
-    if (verdict.kind, verdict.outcome) != (RecoveryKind.SAME_LAYOUT, Outcome.MISMATCH):
+    if (verdict.kind, verdict.outcome) != (RecoveryKind.SAME_LAYOUT, CheckOutcome.MISMATCH):
         return None
     if check.known is None or check.dispute is not None or seen.defect:
         return None
@@ -127,26 +133,28 @@ def find_dispute(
     return Dispute(check.known, seen.result, _distance(first, seen.result, rounding))
 
 
-def ask_for_second_step(dispute: Dispute, result: StepResult) -> tuple[Verdict, Check]:
+def ask_for_second_step(dispute: Dispute, result: StepResult) -> tuple[RecoveryVerdict, Check]:
     """Return the verdict and the next plan's check, given the `result` of the second step."""
     reason = (
         f"{_comparison(dispute.old, dispute.new)}, but the failing GPU may have computed the old "
         f"values wrongly, so iteration {result.step + 1} is checked too"
     )
     kind = RecoveryKind.SAME_LAYOUT
-    return Verdict(kind, Outcome.RETRIED, reason), Check(kind, result, dispute=dispute)
+    return RecoveryVerdict(kind, CheckOutcome.RETRIED, reason), Check(kind, result, dispute=dispute)
 
 
 def judge_restore(
-    layout: RecoveryKind, error: str, earlier: Sequence[Verdict], *, is_in_place: bool
-) -> tuple[Verdict, ...]:
+    layout: RecoveryKind, error: str, earlier: Sequence[RecoveryVerdict], *, is_in_place: bool
+) -> tuple[RecoveryVerdict, ...]:
     """Return the verdicts on a recovery whose restored state is not that of the snapshot."""
     if is_in_place:
-        return (Verdict(RecoveryKind.IN_PLACE, Outcome.RETRIED, error),)
+        return (RecoveryVerdict(RecoveryKind.IN_PLACE, CheckOutcome.RETRIED, error),)
     failed = {it.kind: it.outcome for it in earlier if it.stops_ranks}
     # A transient error, such as a missing mount, must not cost the snapshots.
-    verdict = Verdict(layout, Outcome.MISMATCH if layout in failed else Outcome.RETRIED, error)
-    is_shared = failed.get(RecoveryKind.IN_PLACE) is Outcome.RETRIED
+    verdict = RecoveryVerdict(
+        layout, CheckOutcome.MISMATCH if layout in failed else CheckOutcome.RETRIED, error
+    )
+    is_shared = failed.get(RecoveryKind.IN_PLACE) is CheckOutcome.RETRIED
     return (verdict, _SHARED_DEFECT) if is_shared else (verdict,)
 
 
@@ -154,20 +162,22 @@ def judge_restore(
 
 
 def _on_layout(
-    check: Check, seen: Evidence, earlier: Sequence[Verdict], is_trusted: bool
-) -> tuple[Verdict, ...]:
+    check: Check, seen: CheckEvidence, earlier: Sequence[RecoveryVerdict], is_trusted: bool
+) -> tuple[RecoveryVerdict, ...]:
     """Return the verdict on `check.kind`, followed by any that withdraw `earlier` mismatches."""
     if check.dispute and check.kind is RecoveryKind.SAME_LAYOUT and check.reentry is None:
         return (_on_second_step(check, seen),)
     outcome, reason, cleared = _finding(check, seen, _failed_attempts(earlier, seen.result.step))
-    verdict = Verdict(check.kind, outcome, reason, None if seen.defect else seen.result)
+    verdict = RecoveryVerdict(check.kind, outcome, reason, None if seen.defect else seen.result)
     if is_trusted and verdict.stops_ranks:
         reason += "; training continues, because megatron.protection is trusted"
-        verdict = Verdict(check.kind, Outcome.NOT_VERIFIED, reason)
-    return verdict, *(Verdict(kind, outcome, reason) for kind in cleared)
+        verdict = RecoveryVerdict(check.kind, CheckOutcome.NOT_VERIFIED, reason)
+    return verdict, *(RecoveryVerdict(kind, outcome, reason) for kind in cleared)
 
 
-def _failed_attempts(earlier: Sequence[Verdict], step: int) -> dict[RecoveryKind, StepResult]:
+def _failed_attempts(
+    earlier: Sequence[RecoveryVerdict], step: int
+) -> dict[RecoveryKind, StepResult]:
     """Return the results with which new processes have failed the check of `step`."""
     return {
         verdict.kind: verdict.result
@@ -177,26 +187,28 @@ def _failed_attempts(earlier: Sequence[Verdict], step: int) -> dict[RecoveryKind
     }
 
 
-def _finding(check: Check, seen: Evidence, attempts: dict[RecoveryKind, StepResult]) -> _Finding:
+def _finding(
+    check: Check, seen: CheckEvidence, attempts: dict[RecoveryKind, StepResult]
+) -> _Finding:
     known = check.known
     if seen.defect:
-        return _Finding(Outcome.MISMATCH, seen.defect)
+        return _Finding(CheckOutcome.MISMATCH, seen.defect)
     if known is None:
         why = "no uncommitted step with a reliable result was left to repeat"
-        return _Finding(Outcome.POSTPONED, why)
+        return _Finding(CheckOutcome.POSTPONED, why)
     if not seen.agrees_with(known):
         return _explain_difference(check, known, seen, attempts)
     found = _comparison(known, seen.result)
     if why := seen.why_other_masks or seen.why_other_data:
-        return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {why}")
+        return _Finding(CheckOutcome.NOT_VERIFIED, f"{found}, but {why}")
     if check.has_other_layout and not known.grad_norm:
         why = "only --clip-grad gives a gradient norm"
-        return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {why}")
-    return _Finding(Outcome.VERIFIED, found)
+        return _Finding(CheckOutcome.NOT_VERIFIED, f"{found}, but {why}")
+    return _Finding(CheckOutcome.VERIFIED, found)
 
 
 def _explain_difference(
-    check: Check, known: StepResult, seen: Evidence, attempts: dict[RecoveryKind, StepResult]
+    check: Check, known: StepResult, seen: CheckEvidence, attempts: dict[RecoveryKind, StepResult]
 ) -> _Finding:
     """Find out why a result is not the `known` one. The recovery is the last to be blamed."""
     found = _comparison(known, seen.result)
@@ -210,29 +222,29 @@ def _explain_difference(
             "two kinds of recovery agree on that, so either the failing GPU computed wrongly, or "
             "the script has a fault that both share (everstep verify tells which)"
         )
-        return _Finding(Outcome.OLD_RESULT_SUSPECT, f"{found}; {why}", alike)
+        return _Finding(CheckOutcome.OLD_RESULT_SUSPECT, f"{found}; {why}", alike)
     if check.kind is RecoveryKind.CHECKPOINT:
         return _after_checkpoint(known, seen, others)
     if seen.why_other_data:
-        return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {seen.why_other_data}")
+        return _Finding(CheckOutcome.NOT_VERIFIED, f"{found}, but {seen.why_other_data}")
     has_overflowed = seen.precision == "float16" and not math.isfinite(seen.result.grad_norm)
     if has_overflowed and check.has_other_layout:
-        return _Finding(Outcome.POSTPONED, f"iteration {known.step + 1} overflowed in float16")
+        return _Finding(CheckOutcome.POSTPONED, f"iteration {known.step + 1} overflowed in float16")
     if check.kind not in attempts:
-        return _Finding(Outcome.RETRIED, found)
+        return _Finding(CheckOutcome.RETRIED, found)
 
     results = known, attempts[check.kind], seen.result
     if _differ_alike(*results, seen.tolerance, NOISE):
-        return _Finding(Outcome.MISMATCH, found)
+        return _Finding(CheckOutcome.MISMATCH, found)
     # In another layout the second attempt draws other masks, whether or not a flag shows dropout.
     if check.has_other_layout and _differ_alike(*results, OTHER_MASKS, NOISE_OF_MASKS):
-        return _Finding(Outcome.MISMATCH, found)
+        return _Finding(CheckOutcome.MISMATCH, found)
     why = "the first attempt had yet other values, so the job is not deterministic"
-    return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {why}")
+    return _Finding(CheckOutcome.NOT_VERIFIED, f"{found}, but {why}")
 
 
 def _after_checkpoint(
-    known: StepResult, seen: Evidence, others: dict[RecoveryKind, StepResult]
+    known: StepResult, seen: CheckEvidence, others: dict[RecoveryKind, StepResult]
 ) -> _Finding:
     """Kernels drift over the steps since a checkpoint, so being much closer upholds a mismatch."""
     distance = _distance(known, seen.result, seen.tolerance)
@@ -245,10 +257,10 @@ def _after_checkpoint(
         why = "which is much closer than from the snapshot"
     else:
         why = "so a resume from the checkpoint does not reproduce it either"
-    return _Finding(Outcome.NOT_VERIFIED, f"{_comparison(known, seen.result)}, {why}", cleared)
+    return _Finding(CheckOutcome.NOT_VERIFIED, f"{_comparison(known, seen.result)}, {why}", cleared)
 
 
-def _on_second_step(check: Check, seen: Evidence) -> Verdict:
+def _on_second_step(check: Check, seen: CheckEvidence) -> RecoveryVerdict:
     """Judge the snapshots by a step whose known result comes from healthy GPUs."""
     known = check.known
     dispute = check.dispute
@@ -259,74 +271,79 @@ def _on_second_step(check: Check, seen: Evidence) -> Verdict:
     found = _comparison(dispute.old, dispute.new)
     if _distance(known, seen.result, tolerance) > 1:
         reason = f"{found}, and {_comparison(known, seen.result)}"
-        return Verdict(check.kind, Outcome.MISMATCH, reason, dispute.new)
+        return RecoveryVerdict(check.kind, CheckOutcome.MISMATCH, reason, dispute.new)
     why = (
         f"iteration {known.step + 1} repeats correctly, so either the failing GPU computed "
         "wrongly, or the script has unregistered state that rarely changes"
     )
-    return Verdict(check.kind, Outcome.OLD_RESULT_SUSPECT, f"{found}; {why}")
+    return RecoveryVerdict(check.kind, CheckOutcome.OLD_RESULT_SUSPECT, f"{found}; {why}")
 
 
 # Recoveries in place.
 
 
-def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Verdict:
+def _in_place(check: Check, seen: CheckEvidence, covered: tuple[Reentry, ...]) -> RecoveryVerdict:
     """Judge processes that have run the script before. In doubt, new ones repeat the step."""
     kind = RecoveryKind.IN_PLACE
     known = check.known
     reentry = check.reentry
     assert reentry is not None
     if seen.defect:
-        return Verdict(kind, Outcome.RETRIED, seen.defect)
+        return RecoveryVerdict(kind, CheckOutcome.RETRIED, seen.defect)
     outcome, reason, _ = _finding(check, seen, {})
-    if known is None or outcome is Outcome.POSTPONED:
-        return Verdict(kind, outcome, reason, None, covered)
+    if known is None or outcome is CheckOutcome.POSTPONED:
+        return RecoveryVerdict(kind, outcome, reason, None, covered)
     is_blurred = check.has_other_layout and (seen.why_other_masks or seen.why_other_data)
     tolerance = OTHER_MASKS if is_blurred else _in_place_tolerance(check, seen)
     if _distance(known, seen.result, tolerance) > 1:
-        outcome = Outcome.RETRIED
+        outcome = CheckOutcome.RETRIED
         reason = _comparison(known, seen.result)
     elif check.is_known_unproven:
         why = "but the processes that computed it before had not been checked either"
-        return Verdict(kind, Outcome.POSTPONED, f"{reason}, {why}", None, covered)
+        return RecoveryVerdict(kind, CheckOutcome.POSTPONED, f"{reason}, {why}", None, covered)
     layouts = {reentry.layout}
-    if outcome is Outcome.VERIFIED:
+    if outcome is CheckOutcome.VERIFIED:
         layouts.add(RecoveryKind.SAME_LAYOUT)
     shown = {Reentry(it, spare) for it in layouts for spare in (False, reentry.has_warm_spare)}
-    return Verdict(kind, outcome, reason, seen.result, tuple(sorted(shown.union(covered))))
+    return RecoveryVerdict(kind, outcome, reason, seen.result, tuple(sorted(shown.union(covered))))
 
 
 def _in_new_processes(
-    check: Check, seen: Evidence, verdicts: tuple[Verdict, ...], attempt: Verdict
-) -> tuple[Verdict, ...]:
+    check: Check,
+    seen: CheckEvidence,
+    verdicts: tuple[RecoveryVerdict, ...],
+    attempt: RecoveryVerdict,
+) -> tuple[RecoveryVerdict, ...]:
     """Add to the `verdicts` on new processes what they show about the `attempt` in place."""
 
-    def found(outcome: Outcome, clause: str) -> Verdict:
-        return Verdict(attempt.kind, outcome, f"{attempt.reason}, {clause}", None, attempt.covers)
+    def found(outcome: CheckOutcome, clause: str) -> RecoveryVerdict:
+        return RecoveryVerdict(
+            attempt.kind, outcome, f"{attempt.reason}, {clause}", None, attempt.covers
+        )
 
     if seen.defect:
         return *verdicts, _SHARED_DEFECT
-    mismatch = found(Outcome.MISMATCH, "which new processes did not reproduce")
+    mismatch = found(CheckOutcome.MISMATCH, "which new processes did not reproduce")
     if check.known is None or attempt.result is None or attempt.result.step != seen.result.step:
         return *verdicts, mismatch
     tolerance = _in_place_tolerance(check, seen)
     from_attempt = _distance(attempt.result, seen.result, tolerance)
     from_known = _distance(check.known, seen.result, tolerance)
     if from_attempt <= 1:
-        return *verdicts, found(Outcome.NOT_VERIFIED, "but new processes give the same values")
+        return *verdicts, found(CheckOutcome.NOT_VERIFIED, "but new processes give the same values")
     if not verdicts[0].stops_ranks and from_known >= NOISE_IN_PLACE * from_attempt:
         why = "but new processes do not reproduce the step either"
-        return *verdicts, found(Outcome.NOT_VERIFIED, why)
+        return *verdicts, found(CheckOutcome.NOT_VERIFIED, why)
     if check.is_known_unproven and from_known > 1:
         why = "the known result followed an unchecked recovery in place, and may be wrong too"
-        return Verdict(check.kind, Outcome.POSTPONED, why), mismatch
-    if verdicts[0].outcome is Outcome.RETRIED:
+        return RecoveryVerdict(check.kind, CheckOutcome.POSTPONED, why), mismatch
+    if verdicts[0].outcome is CheckOutcome.RETRIED:
         # One more attempt shows whether the job is deterministic.
         return verdicts
     return *verdicts, mismatch
 
 
-def _in_place_tolerance(check: Check, seen: Evidence) -> Tolerance:
+def _in_place_tolerance(check: Check, seen: CheckEvidence) -> Tolerance:
     """In the same layout, a forward pass rounds much as before, so a small loss term shows."""
     tolerance = TOLERANCES[seen.precision]
     if check.has_other_layout or seen.precision == "float32":

@@ -27,7 +27,7 @@ from everstep.elastic.planning.own_loop.throughput import throughput_model
 from everstep.elastic.planning.placement import AvailableWorkers, Choice, Placement, Row
 from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.protocol.plan import Action, Alternative
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.groups import Coordinate
 
 
@@ -134,18 +134,22 @@ def _traded(groups: Mapping[int, _Group], degrees: Mapping[int, int]) -> dict[in
     return traded
 
 
-def _seated(group: _Group, replica: int, stage: int, slots: Sequence[int]) -> Iterator[Assignment]:
+def _seated(
+    group: _Group, replica: int, stage: int, slots: Sequence[int]
+) -> Iterator[RankPlacement]:
     """Assign a TP group's workers to the TP ranks `slots`, keeping their old ranks if possible."""
     own = {place.slot: member for place, member in group.holders}
     others = iter((*(member for slot, member in own.items() if slot not in slots), *group.idle))
     for slot in slots:
-        yield Assignment(Coordinate(replica, stage, slot), own.get(slot) or next(others))
+        yield RankPlacement(Coordinate(replica, stage, slot), own.get(slot) or next(others))
 
 
 def _placement(
-    available: AvailableWorkers, active: Mapping[int, tuple[int, ...]], seated: Sequence[Assignment]
+    available: AvailableWorkers,
+    active: Mapping[int, tuple[int, ...]],
+    seated: Sequence[RankPlacement],
 ) -> Placement:
-    rows: defaultdict[int, list[Assignment]] = defaultdict(list)
+    rows: defaultdict[int, list[RankPlacement]] = defaultdict(list)
     for assignment in seated:
         rows[assignment.coordinate.replica].append(assignment)
     before = {assignment for replica in active for assignment in available.incomplete[replica].row}

@@ -28,7 +28,7 @@ from everstep.elastic.planning.own_loop.recoverable_state import find_state
 from everstep.elastic.planning.own_loop.recut_traffic import recut_transfers
 from everstep.elastic.planning.own_loop.throughput import throughput_model
 from everstep.elastic.planning.pace import slot_work
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import count
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan
@@ -229,7 +229,7 @@ def plans_after(
     shape = dataclasses.replace(shape, ramp=(0, 0))
     preferred = preferred_devices(shape, devices)
     workers = {device: Member(device, 1) for device in devices}
-    before = plan_generation(shape, Situation(1, workers, Answers(), {}, "", preferred))
+    before = plan_generation(shape, PlannerInput(1, workers, Answers(), {}, "", preferred))
     if isinstance(before, NoPlan):
         return before
     for place in failed:
@@ -247,7 +247,7 @@ def plans_after(
 
 def stopped(
     plan: Plan, workers: Mapping[DeviceId, Member], preferred: Mapping[Coordinate, DeviceId]
-) -> Situation:
+) -> PlannerInput:
     """Build the planner's input as if `workers` had run one step of `plan` and then stopped."""
     now, session = plan.generation, Session(plan.resume_step)
     answers = Answers(
@@ -255,10 +255,10 @@ def stopped(
         for place, member in plan.placement
         if member.device in workers
     )
-    return Situation(now + 1, workers, answers, {now: plan}, "", preferred)
+    return PlannerInput(now + 1, workers, answers, {now: plan}, "", preferred)
 
 
-def _next_plan(shape: JobShape, situation: Situation) -> Plan | NoPlan:
+def _next_plan(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
     plan = plan_generation(shape, situation)
     if isinstance(plan, NoPlan):
         return plan

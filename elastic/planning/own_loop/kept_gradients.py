@@ -28,11 +28,11 @@ from everstep.elastic.planning.own_loop.ep_group_pace import by_replica
 from everstep.elastic.planning.own_loop.recoverable_state import RecoverableState
 from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.planning.placement import Row
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients, count
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.session import StepProgress
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.expert_parallel import together
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.ranges import Range, merged
@@ -40,7 +40,7 @@ from everstep.ntp.layout.ranges import Range, merged
 
 def plan_kept_gradients(
     shape: JobShape,
-    situation: Situation,
+    situation: PlannerInput,
     state: RecoverableState,
     layout: ParallelLayout,
     rows: Mapping[int, Row],
@@ -123,7 +123,7 @@ def _counts(held: StepProgress, step: int, source: Plan) -> bool:
     return held.committed == step - 1 and source.generation in layouts
 
 
-def _claim(row: Iterable[Assignment], claims: Mapping[Member, int]) -> int:
+def _claim(row: Iterable[RankPlacement], claims: Mapping[Member, int]) -> int:
     """Return the number of the plan under which a replica's workers computed their gradients.
 
     Returns 0 if a worker has no gradients, or if the workers name different plans.

@@ -72,10 +72,10 @@ from everstep.elastic.planning.placement import (
 )
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
 from everstep.elastic.planning.shard_holders import choose_holders
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
 )
@@ -133,17 +133,17 @@ class OwnLoopPlanner(Planner):
 
     def _choose_now(
         self,
-        situation: Situation,
+        situation: PlannerInput,
         present: Plan,
         idle: Sequence[Member],
-        leaving: Sequence[Assignment],
+        leaving: Sequence[RankPlacement],
     ) -> Choice | NoPlan:
         available = survivors_in_place(self.shape, present.rows, leaving, idle, situation.preferred)
         shape = self.shape.from_step(present.resume_step)
         return choose(shape, available, relative_slowness(shape, situation.replica_speeds))
 
     def _choose_growth(
-        self, situation: Situation, present: Plan, idle: Sequence[Member]
+        self, situation: PlannerInput, present: Plan, idle: Sequence[Member]
     ) -> Choice | NoPlan:
         return self._choose_now(situation, present, idle, ())
 
@@ -152,7 +152,7 @@ class OwnLoopPlanner(Planner):
         return shape.copies_in(plan.rows) == 1 < shape.copies_in(range(shape.replicas))
 
 
-def plan_generation(shape: JobShape, situation: Situation) -> Plan | NoPlan:
+def plan_generation(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
     """Make the job's next plan, or explain why the job cannot continue."""
     planner = OwnLoopPlanner(shape)
     if situation.rollback is not None:
@@ -167,7 +167,7 @@ def plan_generation(shape: JobShape, situation: Situation) -> Plan | NoPlan:
     return planner.plan_with_best(situation, partial(_plan, state=state))
 
 
-def _plan_from_memory(shape: JobShape, situation: Situation) -> Plan | NoPlan:
+def _plan_from_memory(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
     """Make a plan from the state in the workers' memory, without quarantined or departing GPUs."""
     if not situation.admitted:
         return NoPlan("no worker is left")
@@ -184,7 +184,7 @@ def _plan_from_memory(shape: JobShape, situation: Situation) -> Plan | NoPlan:
     return NoPlan(f"no surviving worker holds {missing}", lacks_state=True)
 
 
-def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) -> float:
+def gain_of_consolidation(shape: JobShape, situation: PlannerInput, present: Plan) -> float:
     """Return the job's relative speedup from concentrating the lost GPUs in fewer replicas.
 
     Returns 0 if the planner would not make that change. From `situation`, only the workers, the
@@ -198,7 +198,7 @@ def gain_of_consolidation(shape: JobShape, situation: Situation, present: Plan) 
     return found.gain if found else 0.0
 
 
-def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Plan | NoPlan:
+def _plan(shape: JobShape, situation: PlannerInput, state: RecoverableState) -> Plan | NoPlan:
     """Make the plan that continues from `state`. Raises NoHolder if no survivor has some shard."""
     shape = shape.from_step(state.resume.resume_step)
     workers = situation.admitted
@@ -284,7 +284,7 @@ def _plan(shape: JobShape, situation: Situation, state: RecoverableState) -> Pla
 
 
 def _choice(
-    shape: JobShape, situation: Situation, state: RecoverableState, slowness: Mapping[int, int]
+    shape: JobShape, situation: PlannerInput, state: RecoverableState, slowness: Mapping[int, int]
 ) -> Choice | NoPlan:
     """Choose each worker's rank, and concentrate the lost GPUs in fewer replicas if requested."""
     workers, preferred = situation.admitted, situation.preferred
@@ -330,13 +330,13 @@ def _moves(
     return plan_moves(shape, state.source.layout, layout, *changes)
 
 
-def _is_filled(placement: Placement, left: Assignment) -> bool:
+def _is_filled(placement: Placement, left: RankPlacement) -> bool:
     """Return whether another worker takes over the TP rank that a worker has left."""
     return left.coordinate.slot in placement.active.get(left.coordinate.replica, ())
 
 
 def _first_sample(
-    shape: JobShape, situation: Situation, state: RecoverableState, batch: int
+    shape: JobShape, situation: PlannerInput, state: RecoverableState, batch: int
 ) -> int | None:
     """Return the index of the first sample that a new plan trains on, or None if it is implied.
 
@@ -353,7 +353,7 @@ def _first_sample(
 
 def _movements(
     placement: Placement,
-) -> tuple[tuple[Member, ...], tuple[Assignment, ...], tuple[Assignment, ...]]:
+) -> tuple[tuple[Member, ...], tuple[RankPlacement, ...], tuple[RankPlacement, ...]]:
     """Return a plan's `newcomers`, `donors` and `movers`: the workers whose position changes.
 
     - A newcomer gets a position, and starts without training state.

@@ -26,12 +26,12 @@ import msgspec
 
 from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId
 from everstep.elastic.planning.own_loop.expert_moves import lost_experts
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_history import newest_return
 from everstep.elastic.protocol.session import Resume, StepProgress, UnrecoverableStep, decide_resume
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range, subtract
@@ -46,15 +46,15 @@ class RecoverableState:
     resume: Resume
     source: Plan | None = None
     """The plan whose workers hold the training state, or None if no worker holds it."""
-    lost: tuple[Assignment, ...] = ()
+    lost: tuple[RankPlacement, ...] = ()
     """The rank assignments of the plan `source` whose shards are not available."""
-    leaving: tuple[Assignment, ...] = ()
+    leaving: tuple[RankPlacement, ...] = ()
     """The rank assignments of the plan `source` whose workers hand over their shards and leave."""
     rolls_back: bool = False
     """Whether steps that were committed after this state are repeated."""
 
 
-def find_state(situation: Situation) -> RecoverableState | NoPlan:
+def find_state(situation: PlannerInput) -> RecoverableState | NoPlan:
     """Return the training state that the workers hold together, or NoPlan if it is not usable."""
     survivors, empty = _survivors(situation)
     switched = any(step_progress.layout_generation for step_progress, _ in survivors)
@@ -90,7 +90,7 @@ def saved_state(checkpoint: CheckpointId, reason: str) -> RecoverableState:
     return RecoverableState(kind, resume, rolls_back=True)
 
 
-def other_states(situation: Situation, state: RecoverableState) -> Iterator[RecoverableState]:
+def other_states(situation: PlannerInput, state: RecoverableState) -> Iterator[RecoverableState]:
     """Yield alternatives to `state`: the same step, sharded for other plans, the latest first.
 
     A failure during resharding can leave `state` incomplete while another sharding is complete,
@@ -122,7 +122,7 @@ def other_states(situation: Situation, state: RecoverableState) -> Iterator[Reco
 
 
 def free_workers(
-    workers: Mapping[DeviceId, Member], situation: Situation, state: RecoverableState
+    workers: Mapping[DeviceId, Member], situation: PlannerInput, state: RecoverableState
 ) -> list[Member]:
     """Return the workers that hold no shard of the training state `state`."""
     assert state.source is not None
@@ -186,7 +186,7 @@ def _missing(source: Plan, held: Collection[Coordinate]) -> str:
     return "; ".join(f"{what} of stage {stage}" for stage, what in enumerate(stages) if what)
 
 
-def _survivors(situation: Situation) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
+def _survivors(situation: PlannerInput) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
     """Count the surviving workers by their progress in the step, and list those without state.
 
     Outdated training state counts as no state. A worker's state is outdated in these cases:
@@ -242,7 +242,7 @@ def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
     return bound
 
 
-def _nothing_was_committed(situation: Situation) -> bool:
+def _nothing_was_committed(situation: PlannerInput) -> bool:
     """Return whether the model may be initialized from scratch, because no step was committed.
 
     That is true at the job's start, and after a start that failed. A start has failed if one of its
@@ -259,7 +259,7 @@ def _nothing_was_committed(situation: Situation) -> bool:
     return only_started and not placed.isdisjoint(situation.answers.by_member)
 
 
-def _without_layout(layout: int, situation: Situation) -> set[Member]:
+def _without_layout(layout: int, situation: PlannerInput) -> set[Member]:
     """Return the workers that hold training state, but no shards from plan number `layout`.
 
     A worker discards its old shards when a plan tells it to receive its entire state again.
@@ -273,7 +273,7 @@ def _without_layout(layout: int, situation: Situation) -> set[Member]:
     }
 
 
-def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assignment, ...]:
+def _lost(source: Plan, situation: PlannerInput, empty: Set[Member]) -> tuple[RankPlacement, ...]:
     """Return the workers of the plan `source` that cannot provide their shards, with their ranks.
 
     Such a worker did not answer the controller's order to stop, holds no training state, or is on a
@@ -298,8 +298,8 @@ def _lost(source: Plan, situation: Situation, empty: Set[Member]) -> tuple[Assig
 
 
 def _leaving(
-    source: Plan, situation: Situation, lost: Sequence[Assignment]
-) -> tuple[Assignment, ...]:
+    source: Plan, situation: PlannerInput, lost: Sequence[RankPlacement]
+) -> tuple[RankPlacement, ...]:
     """Return the workers that must hand over their shards and leave the job, with their ranks.
 
     The ranks are those of the earlier plan `source`. Workers that are already `lost` are omitted.

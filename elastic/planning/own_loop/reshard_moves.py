@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.atoms import total_sizes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
@@ -32,9 +32,9 @@ def plan_moves(
     shape: JobShape,
     source: ParallelLayout,
     layout: ParallelLayout,
-    lost: Sequence[Assignment],
-    leaving: Sequence[Assignment],
-    movers: Sequence[Assignment],
+    lost: Sequence[RankPlacement],
+    leaving: Sequence[RankPlacement],
+    movers: Sequence[RankPlacement],
     arrivals: Mapping[Member, Coordinate],
 ) -> tuple[tuple[ReshardPlan, ...], tuple[int, ...]]:
     """Plan the shard transfers that turn the parallel layout `source` into `layout`.
@@ -124,13 +124,15 @@ def moves_from_first(shape: JobShape, layout: ParallelLayout) -> ReshardPlan:
     return ReshardPlanner(source, layout, total_sizes(shape.sizes)).plan(living)
 
 
-def leaving_donor(shape: JobShape, leaving: Assignment) -> Assignment:
+def leaving_donor(shape: JobShape, leaving: RankPlacement) -> RankPlacement:
     """Give a worker that leaves its rank a placeholder replica number, for sending its shards.
 
     The worker's real rank is then free for another worker in the same plan.
     """
     place = leaving.coordinate
-    return Assignment(place._replace(replica=shape.most_replicas + place.replica), leaving.member)
+    return RankPlacement(
+        place._replace(replica=shape.most_replicas + place.replica), leaving.member
+    )
 
 
 def _without(living: Living, slots: Iterable[SlotRef]) -> dict[int, frozenset[int]]:

@@ -14,7 +14,7 @@ from everstep.elastic.protocol.messages.requests import Relaunch
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
+from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
 from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.snapshots import IntervalCause
 from everstep.elastic.protocol.topology import Member
@@ -353,7 +353,7 @@ class RecoveryChecked(msgspec.Struct, frozen=True, tag="RecoveryChecked", array_
 
     generation: int
     member: Member
-    verdicts: tuple[Verdict, ...]
+    verdicts: tuple[RecoveryVerdict, ...]
     second_step: Check | None = None
     """The check that the next plan should make instead of repeating this one."""
 

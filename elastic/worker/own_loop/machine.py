@@ -68,7 +68,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.session import Session, StepPoint, step_progress
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.elastic.worker.own_loop import events
 from everstep.elastic.worker.own_loop.events import Effect, EffectAtOnce, Event, Order, Progress
 from everstep.health.heartbeat import Activity
@@ -543,7 +543,7 @@ class WorkerMachine:
         return [Order.DROP_SAVE, Order.RELEASE]
 
 
-def replica_mates(plan: Plan, member: Member) -> tuple[Assignment, ...]:
+def replica_mates(plan: Plan, member: Member) -> tuple[RankPlacement, ...]:
     """Return all workers of `member`'s expert-parallel group, or of its replica if it has none.
 
     The result is () if `member` does not train.

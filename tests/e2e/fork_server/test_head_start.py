@@ -25,7 +25,7 @@ from everstep.trainer.launch.megatron import head_start
 from everstep.trainer.launch.megatron.head_start import HeadStart, last_code
 from everstep.trainer.megatron_loop.worker import shared_imports
 from everstep.trainer.script import code_archive
-from everstep.trainer.script.code_archive import Import, Snapshot, Start
+from everstep.trainer.script.code_archive import CodeSnapshot, Import, Start
 from tests.e2e.fork_server import early_worker
 from tests.support.launcher import wait_until_gone
 
@@ -39,11 +39,11 @@ with open(os.path.dirname(__file__) + "/imported", "w") as fifo:
 """
 
 
-def code_in(folder: Path, text: bytes = LIBRARY) -> Snapshot:
+def code_in(folder: Path, text: bytes = LIBRARY) -> CodeSnapshot:
     path = str(folder / "library.py")
     imports = (Import("library", prepended=(str(folder),)),)
     folders = frozenset({str(folder)})
-    return Snapshot("train.py", "", {path: text}, folders, {"library.py": path}, True, imports)
+    return CodeSnapshot("train.py", "", {path: text}, folders, {"library.py": path}, True, imports)
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> Iterator[HeadStart]:
     code_archive.release()
 
 
-def read(begun: HeadStart, code: Snapshot, gpu: int = 0) -> None:
+def read(begun: HeadStart, code: CodeSnapshot, gpu: int = 0) -> None:
     code_archive.hold(code)
     begun.confirm(code, {DEVICE: gpu})
 
@@ -194,5 +194,5 @@ def test_no_rank_inherits_a_compiler_that_has_missed_its_variables(
     for_torch, for_megatron, is_harmless
 ):
     imports = Import("torch", (), for_torch), Import("megatron.training", (), for_megatron)
-    code = Snapshot("train.py", "", imports=imports)
+    code = CodeSnapshot("train.py", "", imports=imports)
     assert shared_imports.are_harmless(shared_imports.TORCH, code, {}) == is_harmless

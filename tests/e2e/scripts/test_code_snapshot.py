@@ -140,14 +140,14 @@ def test_a_link_that_is_moved_to_another_release_changes_nothing(tmp_path):
 def test_the_digests_of_any_number_of_files_fit_into_the_store():
     names = [f"package/module_{number}.py" for number in range(30_000)]
     files = {f"/{name}": b"" for name in names}
-    large = code_archive.Snapshot("", "", files, imported={name: f"/{name}" for name in names})
+    large = code_archive.CodeSnapshot("", "", files, imported={name: f"/{name}" for name in names})
     before = large.digests()
     files[f"/{names[-1]}"] = b"edited"
     assert len(repr(before)) < 1_000_000 and large.digests() != before
 
 
 def test_a_damaged_archive_is_an_error_that_names_it(tmp_path):
-    (path := tmp_path / CODE_FILE).write_bytes(code_archive.Snapshot("", "").archive()[:-30])
+    (path := tmp_path / CODE_FILE).write_bytes(code_archive.CodeSnapshot("", "").archive()[:-30])
     with pytest.raises(OSError, match=f"{CODE_FILE} is not a snapshot"):
         code_archive.read_archive(path)
 

@@ -5,7 +5,7 @@ import torch
 
 from everstep.trainer.burn_in import checks
 from everstep.trainer.burn_in.admission import _wrong_matmul
-from everstep.trainer.burn_in.findings import Outcome
+from everstep.trainer.burn_in.findings import BurnInOutcome
 from tests.emulator.forking import call
 
 pytestmark = pytest.mark.chaos
@@ -21,5 +21,9 @@ def burn_in(multiply):
 
 
 def test_it_passes_a_healthy_gpu_and_finds_a_wrong_matmul():
-    assert call(burn_in, torch.matmul, gpus=2) == [Outcome.HEALTHY] * 3
-    assert call(burn_in, _wrong_matmul, gpus=2) == [Outcome.WRONG, Outcome.WRONG, Outcome.HEALTHY]
+    assert call(burn_in, torch.matmul, gpus=2) == [BurnInOutcome.HEALTHY] * 3
+    assert call(burn_in, _wrong_matmul, gpus=2) == [
+        BurnInOutcome.WRONG,
+        BurnInOutcome.WRONG,
+        BurnInOutcome.HEALTHY,
+    ]

@@ -40,9 +40,9 @@ def steps_for(failures):
 def report_progress(last_step):
     """A patch: ranks tell who they are and which step they begin, and await the last failure."""
     from everstep.trainer.megatron_loop.rank.rank import Rank
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin, take_part = Steps.step_begins, Rank._take_part
+    begin, take_part = StepCoordinator.step_begins, Rank._take_part
 
     def taking_part(rank, assignment):
         with Path("members").open("a") as file:
@@ -57,7 +57,7 @@ def report_progress(last_step):
             until(lambda: Path("peace").exists() or interruption.has_come)
         begin(steps, number)
 
-    Steps.step_begins, Rank._take_part = beginning, taking_part
+    StepCoordinator.step_begins, Rank._take_part = beginning, taking_part
 
 
 class Adversary(threading.Thread):

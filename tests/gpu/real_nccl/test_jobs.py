@@ -26,9 +26,9 @@ chaos = partial(pytest.param, marks=pytest.mark.chaos)
 
 def once_before(owner, name, deed):
     """A patch: in `STEP`, rank 1 calls `deed` before the function `name` of a module or class."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    plain, begin, due = getattr(resolve_name(owner), name), Steps.step_begins, []
+    plain, begin, due = getattr(resolve_name(owner), name), StepCoordinator.step_begins, []
 
     def beginning(steps, number):
         if number == STEP and steps._assignment.rank == 1 and not Path("done").exists():
@@ -41,7 +41,7 @@ def once_before(owner, name, deed):
             due.pop()()
         return plain(*args, **kwargs)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
     setattr(resolve_name(owner), name, calling)
 
 
@@ -115,9 +115,9 @@ def test_a_guest_with_fewer_stages_exchanges_with_all_stages_on_one_link(stock, 
 
 def vanish_before_first_all_to_all():
     """A patch: rank 1 closes its ports, and dies only once rank 0 tries to connect to them."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin, closed, connecting = Steps.step_begins, Path("closed"), Path("connecting")
+    begin, closed, connecting = StepCoordinator.step_begins, Path("closed"), Path("connecting")
 
     def beginning(steps, number):
         begin(steps, number)
@@ -134,7 +134,7 @@ def vanish_before_first_all_to_all():
         connecting.touch()
         dist.all_to_all_single(*tensors)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 @pytest.mark.chaos
@@ -148,9 +148,9 @@ def test_a_rank_that_connects_to_a_lost_node_is_replaced_without_blame(stock, tm
 
 def disconnect_before_a_split():
     """A patch: rank 1 closes its connections, and rank 0 creates a group that it is not in."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin, idle = Steps.step_begins, Path("idle")
+    begin, idle = StepCoordinator.step_begins, Path("idle")
 
     def beginning(steps, number):
         if number == STEP and steps._assignment.plan.generation == 1:
@@ -163,7 +163,7 @@ def disconnect_before_a_split():
             until(lambda: steps._watch.interruption.has_come)
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 @pytest.mark.skipif(not IS_EAGER, reason="torch does not split groups from the world")

@@ -54,9 +54,9 @@ def record_memory():
     """A patch: rank 0 writes down its resources before the second new step of each plan."""
     import psutil
 
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         if steps._assignment.rank == 0 and number == steps._assignment.plan.resume_step + 1:
@@ -65,7 +65,7 @@ def record_memory():
                 print(reserved, total - free, psutil.Process().num_fds(), file=file)
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 @pytest.mark.chaos

@@ -20,15 +20,15 @@ class Mixer(torch.nn.Identity):
 
 
 def add_a_module():
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    built = Steps.model_built
+    built = StepCoordinator.model_built
 
     def building(steps, state):
         state.model[0].module.decoder.mixer = Mixer()
         built(steps, state)
 
-    Steps.model_built = building
+    StepCoordinator.model_built = building
 
 
 def lack_memory_for_buffers():

@@ -24,9 +24,9 @@ def count_bytes(folder):
     their traffic would only hide the difference.
     """
     from everstep.trainer.emulator.nccl.communicator import Communicator
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    launch, end, counted = Communicator.launch, Steps.step_ends, Counter()
+    launch, end, counted = Communicator.launch, StepCoordinator.step_ends, Counter()
 
     def launching(communicator, operations, **kwargs):
         own, ranks = communicator._links._rank, communicator._links._size
@@ -42,7 +42,7 @@ def count_bytes(folder):
             print(json.dumps([step, counted.pop("bytes")]), file=file)
         return end(steps, step, is_last)
 
-    Communicator.launch, Steps.step_ends = launching, ending
+    Communicator.launch, StepCoordinator.step_ends = launching, ending
 
 
 def as_if_on_several_hosts():

@@ -20,7 +20,7 @@ from everstep.health.events import DeviceId
 from everstep.ntp.padded.padding import Sizes, key_copies, padded, padded_vocabulary
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.reduced_tp import guest_rendezvous
 from everstep.trainer.model.job_shape import job_shape
@@ -64,7 +64,7 @@ def test_the_routes_move_every_weight_and_gradient_once(job_file, is_sharded):
     for gpu in LOST:
         stage.kill(gpu)
     stage.answer()
-    assignments = [Assignment(None, config, stage.plan, it) for it, _ in stage.plan.placement]
+    assignments = [RankContext(None, config, stage.plan, it) for it, _ in stage.plan.placement]
     assert [it.degree for it in assignments] == [8] * 16 + [6] * 12
     call(exchange, assignments, is_sharded, transformer_engine=True)
 

@@ -53,7 +53,7 @@ def fill_host_memory():
 
 def kill_during_rollback():
     """A patch: rank 0 is killed as it loads the state, and then rank 1 between two skips."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     def kill_once(steps, rank):
         assignment, mark = steps._assignment, Path(f"killed-{rank}")
@@ -61,16 +61,16 @@ def kill_during_rollback():
             mark.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def load(steps, state, plain=Steps._begin_loading):
+    def load(steps, state, plain=StepCoordinator._begin_loading):
         kill_once(steps, 0)
         plain(steps, state)
 
-    def skip(steps, step, plain=Steps.step_skipped):
+    def skip(steps, step, plain=StepCoordinator.step_skipped):
         if step == GARBAGE[1]:
             kill_once(steps, 1)
         plain(steps, step)
 
-    Steps._begin_loading, Steps.step_skipped = load, skip
+    StepCoordinator._begin_loading, StepCoordinator.step_skipped = load, skip
 
 
 @pytest.mark.chaos
@@ -103,12 +103,12 @@ def test_a_batch_that_gives_a_nan_is_skipped(tmp_path):
 
 def fail_while_skipping():
     """A patch: the script keeps failing after the rollback, which ends the job."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     def skip(steps, step):
         raise ValueError("the data cannot be read")
 
-    Steps.step_skipped = skip
+    StepCoordinator.step_skipped = skip
 
 
 @pytest.mark.chaos

@@ -125,9 +125,9 @@ def delay_a_read(seconds):
     """A patch: the loader of rank 1 takes so long for a microbatch of step 4, the first time."""
     from pathlib import Path
 
-    from everstep.trainer.megatron_loop.watch.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
-    install = Watch.attach
+    install = RankMonitor.attach
 
     def install_over_a_slow_loader(watch):
         from megatron.core.rerun_state_machine import RerunDataIterator
@@ -143,7 +143,7 @@ def delay_a_read(seconds):
         RerunDataIterator.__next__ = slow_read
         install(watch)
 
-    Watch.attach = install_over_a_slow_loader
+    RankMonitor.attach = install_over_a_slow_loader
 
 
 @pytest.mark.chaos

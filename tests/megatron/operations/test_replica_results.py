@@ -20,9 +20,9 @@ NO_CHECK = "--no-check-for-nan-in-loss-and-grad"
 
 def ask_after_each_step(measured_from):
     """A patch: rank 0 writes the replicas' results of the previous step to a file."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def step_logged(steps, step, logged, plain=Steps.step_logged):
+    def step_logged(steps, step, logged, plain=StepCoordinator.step_logged):
         plain(steps, step, logged)
         if step + 1 == measured_from:
             steps._reruns.evidence.measure_for(1e6)
@@ -31,7 +31,7 @@ def ask_after_each_step(measured_from):
             results = [it.loss for it in replicas], [it.grad_norm for it in replicas]
             Path(f"results-{step - 1}").write_text(json.dumps(results))
 
-    Steps.step_logged = step_logged
+    StepCoordinator.step_logged = step_logged
 
 
 def check_results(job, replicas, *, norms_from):

@@ -31,16 +31,16 @@ UNCHARGED = dict.fromkeys(("step", "detect", "hang", "stuck_rank", "script_rerun
 
 def keep_ledger():
     """A patch: the emulator's ledger also shows when the job begins a step of some plan."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         if steps._assignment.rank == 0:
             start_costs.record(f"plan-{steps._assignment.plan.generation}")
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
     start_costs.install()
 
 

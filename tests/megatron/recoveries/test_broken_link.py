@@ -10,14 +10,14 @@ ITERATIONS = 8
 
 def break_link_in_step(folder, broken_step):
     """A patch, which cuts off node 1."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def begin(steps, step, plain=Steps.step_begins):
+    def begin(steps, step, plain=StepCoordinator.step_begins):
         if step == broken_step:
             hardware.Hardware(folder).break_link([1], "error")
         plain(steps, step)
 
-    Steps.step_begins = begin
+    StepCoordinator.step_begins = begin
 
 
 def test_the_pair_test_names_the_node_and_a_spare_replaces_it(tmp_path, monkeypatch):

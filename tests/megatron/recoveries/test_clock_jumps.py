@@ -39,9 +39,9 @@ def set_clock(ahead):
 
 def jump(offsets):
     """A patch: rank 0 sets the clock at the moments that are the keys of `offsets`."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    model_built, step_begins = Steps.model_built, Steps.step_begins
+    model_built, step_begins = StepCoordinator.model_built, StepCoordinator.step_begins
 
     def reach(steps, moment):
         if steps._assignment.rank == 0 and moment in offsets:
@@ -56,7 +56,7 @@ def jump(offsets):
         if steps._assignment.plan.generation == 1:
             reach(steps, f"step {number}")
 
-    Steps.model_built, Steps.step_begins = building, beginning
+    StepCoordinator.model_built, StepCoordinator.step_begins = building, beginning
 
 
 @pytest.mark.parametrize(

@@ -20,10 +20,10 @@ def die_in_collectives(folder):
     """A patch: rank 1 is killed. Except the last time, its neighbor is reported first."""
     import torch
 
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from everstep.trainer.megatron_loop.worker import supervisor
 
-    def begin(steps, step, plain=Steps.step_begins):
+    def begin(steps, step, plain=StepCoordinator.step_begins):
         plain(steps, step)
         launched = folder / f"launched {step}"
         if step not in DEATHS or launched.exists():
@@ -50,7 +50,7 @@ def die_in_collectives(folder):
             until(lambda: journal.read_text().count('"connection_lost"') >= deaths, str)
         plain(status)
 
-    Steps.step_begins = begin
+    StepCoordinator.step_begins = begin
     supervisor.exit_like_child = exit_late
 
 

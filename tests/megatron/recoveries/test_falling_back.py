@@ -105,9 +105,9 @@ def check_debug_log(logs, stuck_threads):
 def spoil_second_runs():
     """A patch: a kept process ruins its context in the first attempt, and hangs in the second."""
     from everstep.elastic.worker.restarts import Restarts
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    built, begin_phase, runs = Steps.model_built, Restarts._begin_phase, []
+    built, begin_phase, runs = StepCoordinator.model_built, Restarts._begin_phase, []
 
     def building(steps, state):
         runs.append(steps._assignment.plan.generation)
@@ -121,7 +121,7 @@ def spoil_second_runs():
         skipped = plan.megatron.stage_seconds - 8 if plan.generation > 2 else 0
         begin_phase(restarts, plan, now - skipped)
 
-    Steps.model_built, Restarts._begin_phase = building, with_less_patience
+    StepCoordinator.model_built, Restarts._begin_phase = building, with_less_patience
 
 
 @pytest.mark.chaos

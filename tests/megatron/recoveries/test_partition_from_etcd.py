@@ -32,9 +32,9 @@ SETTINGS = (*jobs.SETTINGS, "health.lease_seconds=10", "health.progress_floor_se
 
 def obey_holds(node):
     """A patch: the rank waits before step N for as long as a file `hold-NODE-N` exists."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         begin(steps, number)
@@ -43,7 +43,7 @@ def obey_holds(node):
             Path(f"reached-{node}-{number}").touch()
             until(lambda: not hold.exists())
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 class Cluster(ExitStack):

@@ -28,15 +28,15 @@ def test_a_script_with_hidden_state_starts_again_as_under_torchrun(stock, tmp_pa
 
 def report_wrong_losses_at_first():
     """A patch: the loss is 5% too high until the first failure."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def log(steps, step, logged, plain=Steps.step_logged):
+    def log(steps, step, logged, plain=StepCoordinator.step_logged):
         if steps._assignment.megatron.restore is None:
             for loss in logged.losses.values():
                 loss.mul_(1.05)
         plain(steps, step, logged)
 
-    Steps.step_logged = log
+    StepCoordinator.step_logged = log
 
 
 @pytest.mark.chaos

@@ -32,9 +32,9 @@ def note_processes():
     """A patch: as each step begins, the ranks write down what their processes hold."""
     import torch
 
-    from everstep.trainer.megatron_loop.watch.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
-    profile = Watch.profile
+    profile = RankMonitor.profile
 
     def noting(watch, step):
         process, plan = psutil.Process(), watch._assignment.plan
@@ -53,7 +53,7 @@ def note_processes():
             print(json.dumps(note), file=file)
         profile(watch, step)
 
-    Watch.profile = noting
+    RankMonitor.profile = noting
 
 
 def notes_of(job):
@@ -75,10 +75,10 @@ def spoil(step):
     The other rank hears of no failure before it has finished the step. The agent lists its shards.
     """
     from everstep.elastic.snapshots.held_shards import HeldShards
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from everstep.trainer.megatron_loop.votes.soundness import Soundness
 
-    begin, vouch, add = Steps.step_begins, Soundness._vouch, HeldShards.add
+    begin, vouch, add = StepCoordinator.step_begins, Soundness._vouch, HeldShards.add
 
     def dying(*_):
         until(Path("unaware").exists)
@@ -101,7 +101,7 @@ def spoil(step):
         Path(f"{slot.generation}-{number}.shard").touch()
         add(shards, slot, number, *more)
 
-    Steps.step_begins, HeldShards.add = beginning, adding
+    StepCoordinator.step_begins, HeldShards.add = beginning, adding
 
 
 @pytest.mark.parametrize("interval", [100, pytest.param(4, marks=pytest.mark.chaos)])
@@ -175,9 +175,9 @@ def test_ranks_stay_in_a_rollback_to_a_checkpoint(stock, tmp_path):
 def silence_store(step):
     """A patch: at the end of `step`, the first TCPStore stops answering, as on a lost host."""
     from everstep.trainer.megatron_loop.rank import worlds
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    end, serve = Steps.step_ends, worlds.serve_store
+    end, serve = StepCoordinator.step_ends, worlds.serve_store
 
     def serving(host):
         Path("store").write_text(str(os.getpid()))
@@ -193,7 +193,7 @@ def silence_store(step):
             Path("counted").touch()
         return exits
 
-    Steps.step_ends, worlds.serve_store = ending, serving
+    StepCoordinator.step_ends, worlds.serve_store = ending, serving
 
 
 @pytest.mark.chaos
@@ -234,16 +234,16 @@ def test_ranks_stay_when_the_job_is_scaled_up_and_down(stock, tmp_path):
 
 def wait_for_pause(step):
     """A patch: the first plan's ranks wait before `step` until they are asked to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         if (steps._assignment.plan.generation, number) == (1, step):
             until(lambda: steps._wants_pause)
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 @pytest.mark.chaos

@@ -114,15 +114,15 @@ def test_a_frozen_parameter_that_no_checkpoint_has_is_in_the_snapshot(stock, tmp
 
 
 def change_base_once_loaded(folder):
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.training_begins
+    begin = StepCoordinator.training_begins
 
     def beginning(steps):
         write_base(folder, seed=1)
         begin(steps)
 
-    Steps.training_begins = beginning
+    StepCoordinator.training_begins = beginning
 
 
 def test_adapters_do_not_continue_on_another_base_model(tmp_path):

@@ -59,7 +59,7 @@ def test_a_job_continues_without_the_features_that_have_bugs(stock, tmp_path):
 def test_a_trained_run_saves_its_snapshot_and_continues_without_hooks(stock, tmp_path):
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)
-    bug = partial(plant, "rank.steps:Steps", "step_logged", 6)
+    bug = partial(plant, "rank.steps:StepCoordinator", "step_logged", 6)
     job = run_job(tmp_path / "job", *FLAGS, SAVES, gpus=1, patches=[bug], script=script)
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert job.entries("checkpoint")[-1]["step"] == job.run.steps[-1]["step"] > 2

@@ -75,9 +75,9 @@ def test_megatron_0_19_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
 
 def multiply_attention(times):
     """A patch: rank 1 has so many times the work in attention, as with longer conversations."""
-    from everstep.trainer.megatron_loop.watch.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
-    time_model = Watch.time_model
+    time_model = RankMonitor.time_model
 
     def repeated(forward, *args, **kwargs):
         with torch.no_grad():
@@ -91,7 +91,7 @@ def multiply_attention(times):
                 module.forward = partial(repeated, module.forward)
         time_model(watch, chunks)
 
-    Watch.time_model = timing
+    RankMonitor.time_model = timing
 
 
 @pytest.mark.parametrize(

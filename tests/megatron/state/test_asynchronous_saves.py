@@ -58,9 +58,9 @@ def test_the_late_saver_of_a_dropped_node_changes_no_checkpoint(tmp_path, server
 
 def finish_saves_before(step):
     """A patch."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def begin(steps, number, plain=Steps.step_begins):
+    def begin(steps, number, plain=StepCoordinator.step_begins):
         from megatron.training import async_utils
 
         if number == step:
@@ -68,7 +68,7 @@ def finish_saves_before(step):
         steps._saves.wait_for_reports()
         plain(steps, number)
 
-    Steps.step_begins = begin
+    StepCoordinator.step_begins = begin
 
 
 @pytest.mark.chaos
@@ -88,16 +88,16 @@ def test_a_save_that_ends_after_the_last_snapshot_is_not_written_again(tmp_path)
 
 def obstruct_writers():
     """A patch. None reaches the writer processes, so directories are in the way of their files."""
-    from everstep.trainer.megatron_loop.checkpoints.saves import Saves
+    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
 
-    begin = Saves.begin
+    begin = RankSaver.begin
 
     def begin_obstructed(saves, step, **kwargs):
         begin(saves, step, **kwargs)
         for name in ("__1_0.distcp", "__1_1.distcp") * (step == 3):
             Path("saved/iter_0000004", name).mkdir(parents=True, exist_ok=True)
 
-    Saves.begin = begin_obstructed
+    RankSaver.begin = begin_obstructed
 
 
 @pytest.mark.chaos
@@ -177,9 +177,9 @@ def test_a_saver_that_dies_fails_its_save_and_a_new_one_repeats_it(tmp_path):
 
 def kill_idle_saver():
     """A patch: the saver dies between the first two saves."""
-    from everstep.trainer.megatron_loop.checkpoints.saves import Saves
+    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
 
-    def begin(saves, step, plain=Saves.begin, **kwargs):
+    def begin(saves, step, plain=RankSaver.begin, **kwargs):
         from megatron.training import async_utils
 
         if step == 1:
@@ -189,7 +189,7 @@ def kill_idle_saver():
             saver.join()
         plain(saves, step, **kwargs)
 
-    Saves.begin = begin
+    RankSaver.begin = begin
 
 
 @pytest.mark.chaos

@@ -25,15 +25,15 @@ BOTH_REPLICAS = ["parallel.min_replicas=2"]
 
 def wait_for_the_test(step):
     """A patch: before `step`, the ranks create the file `waiting`, and wait for the file `go`."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def begin(steps, number, plain=Steps.step_begins):
+    def begin(steps, number, plain=StepCoordinator.step_begins):
         if number == step:
             Path("waiting").touch()
             until(Path("go").exists)
         plain(steps, number)
 
-    Steps.step_begins = begin
+    StepCoordinator.step_begins = begin
 
 
 def run_with_break(folder, step, act, *flags, patches, **options):
@@ -88,9 +88,9 @@ def test_progress_is_shown_and_a_kill_ends_on_stocks_bits(stock, tmp_path, monke
 
 def end_only_on_request(*numbers):
     """A patch: these steps last until a snapshot is requested. Rank 0 lists those that it takes."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def end(steps, step, is_last, plain=Steps.step_ends):
+    def end(steps, step, is_last, plain=StepCoordinator.step_ends):
         if step in numbers:
             until(lambda: steps._schedule._requests)
         exits = plain(steps, step, is_last)
@@ -99,20 +99,20 @@ def end_only_on_request(*numbers):
                 print(step, file=file)
         return exits
 
-    Steps.step_ends = end
+    StepCoordinator.step_ends = end
 
 
 def end_once_written(step, written):
     """A patch: `step` lasts until the snapshot of the step `written` is complete on disk."""
     from everstep.elastic.snapshots.files import newest_on_disk
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def end(steps, number, is_last, plain=Steps.step_ends):
+    def end(steps, number, is_last, plain=StepCoordinator.step_ends):
         if number == step:
             until(lambda: newest_on_disk("saved", lambda snapshot: snapshot.step == written))
         return plain(steps, number, is_last)
 
-    Steps.step_ends = end
+    StepCoordinator.step_ends = end
 
 
 def test_a_warning_a_drain_and_sigterm_get_a_snapshot_of_their_step(stock, tmp_path):
@@ -142,19 +142,19 @@ def test_a_warning_a_drain_and_sigterm_get_a_snapshot_of_their_step(stock, tmp_p
 
 def end_once_told_to_pause(step):
     """A patch: `step` lasts until the rank has the order to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     received = []
 
-    def receive(steps, message, plain=Steps.receive):
+    def receive(steps, message, plain=StepCoordinator.receive):
         plain(steps, message)
         received.append(type(message))
 
-    def end(steps, number, is_last, plain=Steps.step_ends):
+    def end(steps, number, is_last, plain=StepCoordinator.step_ends):
         until(lambda: number != step or Quiesce in received)
         return plain(steps, number, is_last)
 
-    Steps.receive, Steps.step_ends = receive, end
+    StepCoordinator.receive, StepCoordinator.step_ends = receive, end
 
 
 @pytest.mark.parametrize("resumes", [False, pytest.param(True, marks=pytest.mark.chaos)])

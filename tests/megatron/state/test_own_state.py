@@ -151,12 +151,12 @@ runpy.run_path("{FOCAL}", run_name="__main__")
 
 
 def save_and_exit_after_iteration_6():
-    from everstep.trainer.megatron_loop.rank.steps import EXIT, Steps
+    from everstep.trainer.megatron_loop.rank.steps import EXIT, StepCoordinator
 
-    def count_vote(self, plain=Steps._count_vote):
+    def count_vote(self, plain=StepCoordinator._count_vote):
         return plain(self) | {EXIT} if self._done == 5 else plain(self)
 
-    Steps._count_vote = count_vote
+    StepCoordinator._count_vote = count_vote
 
 
 @pytest.mark.chaos

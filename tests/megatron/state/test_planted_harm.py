@@ -49,9 +49,9 @@ def test_lost_files_and_a_lost_checkpoint_are_caught(tmp_path):
 
 
 def store_all_variables():
-    from everstep.trainer.script.code_archive import Snapshot
+    from everstep.trainer.script.code_archive import CodeSnapshot
 
-    Snapshot.storable = lambda snapshot: snapshot
+    CodeSnapshot.storable = lambda snapshot: snapshot
 
 
 @pytest.mark.chaos

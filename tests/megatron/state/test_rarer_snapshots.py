@@ -98,16 +98,16 @@ def offload_in_the_first_step(snapshots):
     """A patch: the first step of each plan leaves memory for this many copies of the state."""
     from everstep.elastic.snapshots import host_memory
     from everstep.elastic.snapshots.allocated import allocated
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from everstep.trainer.megatron_loop.snapshots import snapshot_schedule
 
-    def updating(steps, plain=Steps.update_begins):
+    def updating(steps, plain=StepCoordinator.update_begins):
         total = int(snapshots * steps._schedule._memory._slot_bytes)
         server = steps._assignment.megatron.servers[0]
         host_memory.room = lambda: total - sum(allocated(server))
         plain(steps)
 
-    Steps.update_begins, snapshot_schedule.offloads = updating, lambda _: True
+    StepCoordinator.update_begins, snapshot_schedule.offloads = updating, lambda _: True
 
 
 @pytest.mark.parametrize(
@@ -180,14 +180,14 @@ def test_a_job_frees_its_rollback_copies_before_it_gives_up_snapshots(tmp_path):
 
 def run_out_of_memory_at_pause():
     """A patch: the check that adds buffers finds no memory, just as the ranks agree to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import PAUSE, Steps
+    from everstep.trainer.megatron_loop.rank.steps import PAUSE, StepCoordinator
 
-    def count(steps, plain=Steps._count_vote):
+    def count(steps, plain=StepCoordinator._count_vote):
         if PAUSE in (agreed := plain(steps)):
             steps._schedule.use_freed_memory = partial(steps._schedule._use_slots, 0)
         return agreed
 
-    Steps._count_vote = count
+    StepCoordinator._count_vote = count
 
 
 @pytest.mark.chaos

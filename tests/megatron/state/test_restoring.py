@@ -38,11 +38,11 @@ def bytes_read(job):
 def allocate_only_after_an_update():
     """A patch: a rank gets no buffer until it has finished a step, or has left its plan."""
     from everstep.elastic.snapshots.client import SnapshotWriter
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     trained = set()
 
-    def ending(steps, *args, plain=Steps.step_ends, **kwargs):
+    def ending(steps, *args, plain=StepCoordinator.step_ends, **kwargs):
         trained.add(steps._assignment.plan.generation)
         return plain(steps, *args, **kwargs)
 
@@ -50,29 +50,29 @@ def allocate_only_after_an_update():
         until(lambda: writer._generation in trained or writer._opening._is_aborted, str)
         return plain(writer, slot, size)
 
-    Steps.step_ends, SnapshotWriter.memory = ending, opening
+    StepCoordinator.step_ends, SnapshotWriter.memory = ending, opening
 
 
 def begin_steps_after_copies():
     """A patch for steps that are much shorter than the transfer of their snapshot."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def beginning(steps, step, plain=Steps.step_begins):
+    def beginning(steps, step, plain=StepCoordinator.step_begins):
         steps.commit_pending()
         plain(steps, step)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 def kill_in_the_first_recovered_step():
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    def updating(steps, plain=Steps.update_begins):
+    def updating(steps, plain=StepCoordinator.update_begins):
         if (steps._assignment.plan.generation, steps._assignment.rank) == (2, 1):
             os.kill(os.getpid(), 9)
         plain(steps)
 
-    Steps.update_begins = updating
+    StepCoordinator.update_begins = updating
 
 
 def test_recovery_reads_each_shard_once_and_updates_before_it_has_buffers(stock, tmp_path):

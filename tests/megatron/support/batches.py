@@ -22,9 +22,9 @@ def trained_on(run):
 def forget_abandoned_samples():
     """A patch: new ranks delete the records of the steps that they will do again."""
     from everstep.trainer.megatron_loop.adapter.snapshots.state import counters
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    built = Steps.model_built
+    built = StepCoordinator.model_built
 
     def forgetting(steps, state):
         built(steps, state)
@@ -33,4 +33,4 @@ def forget_abandoned_samples():
             lines = file.read_text().splitlines(keepends=True)
             file.write_text("".join(line for line in lines if json.loads(line)[0][0] < consumed))
 
-    Steps.model_built = forgetting
+    StepCoordinator.model_built = forgetting

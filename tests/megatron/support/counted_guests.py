@@ -81,11 +81,15 @@ class _Bytes:
 
 def _count_in_ranks(path):
     """A patch: ranks write down the healthy job's first step, and each step of the guest."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
 
     os.environ[NO_TRACES] = "1"
-    begin, end, compute = Steps.training_begins, Steps.step_ends, GuestRank._compute
+    begin, end, compute = (
+        StepCoordinator.training_begins,
+        StepCoordinator.step_ends,
+        GuestRank._compute,
+    )
     first_step = ExitStack()
 
     def write(**line):
@@ -119,4 +123,8 @@ def _count_in_ranks(path):
         size = len(guest.replicas), assignment.degree, stages, len(rank._model)
         write(flops=flops.total / guest.microbatches, bytes=moved.total, guest=size)
 
-    Steps.training_begins, Steps.step_ends, GuestRank._compute = beginning, ending, computing
+    StepCoordinator.training_begins, StepCoordinator.step_ends, GuestRank._compute = (
+        beginning,
+        ending,
+        computing,
+    )

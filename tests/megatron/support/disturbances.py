@@ -36,9 +36,13 @@ def lose_memory_with_workers(*nodes):
 
 def wait_for_growth(step):
     """A job that lacks replicas waits before `step` until it is asked to pause for more."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin, receive, received = Steps.step_begins, Steps.receive, threading.Condition()
+    begin, receive, received = (
+        StepCoordinator.step_begins,
+        StepCoordinator.receive,
+        threading.Condition(),
+    )
 
     def notifying(steps, message):
         receive(steps, message)
@@ -52,14 +56,18 @@ def wait_for_growth(step):
                 received.wait_for(lambda: steps._wants_pause, WAIT_SECONDS)
         begin(steps, number)
 
-    Steps.step_begins, Steps.receive = beginning, notifying
+    StepCoordinator.step_begins, StepCoordinator.receive = beginning, notifying
 
 
 def signal_the_job(step, number):
     """Before `step`, all processes get a signal, as from Slurm. The ranks wait for its effect."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin, receive, received = Steps.step_begins, Steps.receive, threading.Condition()
+    begin, receive, received = (
+        StepCoordinator.step_begins,
+        StepCoordinator.receive,
+        threading.Condition(),
+    )
 
     def notifying(steps, message):
         receive(steps, message)
@@ -78,7 +86,7 @@ def signal_the_job(step, number):
                 received.wait_for(lambda: steps._save_request, WAIT_SECONDS)
         begin(steps, now)
 
-    Steps.step_begins, Steps.receive = beginning, notifying
+    StepCoordinator.step_begins, StepCoordinator.receive = beginning, notifying
 
 
 def corrupt_shards(node, rank):
@@ -99,16 +107,16 @@ def corrupt_shards(node, rank):
 
 def spoil_while_training(*files):
     """The files hold no Python any more, once the job has begun to train."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.training_begins
+    begin = StepCoordinator.training_begins
 
     def beginning(steps):
         for file in files:
             file.write_text("half an edit (")
         begin(steps)
 
-    Steps.training_begins = beginning
+    StepCoordinator.training_begins = beginning
 
 
 def cut_checkpoint(iteration):
@@ -127,10 +135,10 @@ def cut_checkpoint(iteration):
 def wait_for_updates(step):
     """From `step` on the ranks take a step only to pause for an update, or to try it, until a file
     `go` exists. A job that has had an update does not wait."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from tests.e2e.torchrun.jobs import until
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         plan = steps._assignment.megatron
@@ -138,4 +146,4 @@ def wait_for_updates(step):
             until(lambda: steps._wants_pause or Path("go").exists())
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning

@@ -61,7 +61,7 @@ def check_like_stock(job, stock, *, tolerance=1e-5, stages=1):
 
 def record_weights(folder):
     """A patch: in generations with guests, each rank writes down the weights of each step."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
 
     def write(rank, model):
@@ -79,7 +79,7 @@ def record_weights(folder):
         torch.save(named, folder / f"{name}.partial")
         (folder / f"{name}.partial").rename(folder / f"{name}.weights")
 
-    compute, begin = GuestRank._compute, Steps.training_begins
+    compute, begin = GuestRank._compute, StepCoordinator.training_begins
 
     def computing(guest, *args):
         _before_finalizing(guest, guest._model)
@@ -95,7 +95,7 @@ def record_weights(folder):
             finish = model[0].finish_grad_sync
             model[0].finish_grad_sync = lambda **kwargs: (write(rank, model), finish(**kwargs))
 
-    GuestRank._compute, Steps.training_begins = computing, beginning
+    GuestRank._compute, StepCoordinator.training_begins = computing, beginning
 
 
 def _global_name(chunk, name):

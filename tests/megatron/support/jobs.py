@@ -130,7 +130,7 @@ def record_ranks(folder):
     """A patch: each rank whose script ends writes its results to `folder`/ranks-GENERATION."""
     from everstep.trainer.megatron_loop.rank import generation, steps
 
-    recorders, begin, end = [], steps.Steps.__init__, generation._exit_as_python_does
+    recorders, begin, end = [], steps.StepCoordinator.__init__, generation._exit_as_python_does
 
     def begin_recording(self, assignment, *args, **kwargs):
         from tests.gpu.stock_megatron.recorder import Recorder
@@ -150,7 +150,7 @@ def record_ranks(folder):
         (target := folder / f"ranks-{assignment.plan.generation}").mkdir(exist_ok=True)
         results.write_rank(target, assignment.rank, recorder.result())
 
-    steps.Steps.__init__, generation._exit_as_python_does = begin_recording, write
+    steps.StepCoordinator.__init__, generation._exit_as_python_does = begin_recording, write
     generation.Generation.close = close
 
 

@@ -23,13 +23,13 @@ def run_on(root, library):
     import torch
 
     from everstep.elastic.agent.hardware import NodeHardware
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     os.environ[hardware.FOLDER] = str(root.parent / "hardware")
     os.environ[hardware.HOST] = root.name
     use_fake_driver(library, root / "nvml")
     NodeHardware.__init__.__defaults__ = (root,)
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         begin(steps, number)
@@ -44,7 +44,7 @@ def run_on(root, library):
             (root / "bad row").unlink()
             raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 class Host:

@@ -26,9 +26,9 @@ def rollback(folder, words):
 
 def wait_for_request(step):
     """A patch: the job's first ranks begin `step` only once they are asked to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         if number >= step and steps._assignment.plan.generation == 1:
@@ -36,7 +36,7 @@ def wait_for_request(step):
             until(lambda: steps._wants_pause)
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 def roll_back_while_running(folder, *flags, gpus):

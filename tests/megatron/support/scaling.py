@@ -18,9 +18,9 @@ OPTIONS = {"script": SCRIPT, "transformer_engine": True}
 def wait_for_scaling(folder):
     """A patch: once the ranks have committed a step of theirs, they say so, and wait until they are
     to pause or the test lets them finish."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(self, number):
         plan = self._assignment.plan
@@ -29,7 +29,7 @@ def wait_for_scaling(folder):
             until(lambda: self._wants_pause or (folder / "finish").exists())
         begin(self, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 def run_scaled(folder, sizes, flags, settings=(), **options):

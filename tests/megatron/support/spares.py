@@ -10,9 +10,9 @@ WITH_SCRIPT = ["megatron.warm_up=script"]
 
 def wait_before_step_4(has_happened):
     """A patch: the ranks wait until `has_happened` is true of the journal's text."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
-    begin = Steps.step_begins
+    begin = StepCoordinator.step_begins
 
     def beginning(steps, number):
         if number == 4:
@@ -20,7 +20,7 @@ def wait_before_step_4(has_happened):
             until(lambda: has_happened(journal.read_text()))
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    StepCoordinator.step_begins = beginning
 
 
 def wait_for_warm_up():

@@ -15,7 +15,7 @@ def break_gpus(folder, faults):
 
     `faults` has, for each step, the rank whose GPU then breaks, the direction and the factor.
     """
-    from everstep.trainer.megatron_loop.watch.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
     def spoil(watch, _module, inputs):
         assignment = watch._assignment
@@ -30,13 +30,13 @@ def break_gpus(folder, faults):
                 inputs[0].register_hook(lambda gradient, factor=factor: gradient * factor)
         return None
 
-    def time_model(watch, chunks, plain=Watch.time_model):
+    def time_model(watch, chunks, plain=RankMonitor.time_model):
         plain(watch, chunks)
         for name, module in (each for chunk in chunks for each in chunk.named_modules()):
             if name.endswith("linear_fc2"):
                 module.register_forward_pre_hook(partial(spoil, watch))
 
-    Watch.time_model = time_model
+    RankMonitor.time_model = time_model
 
 
 def run(folder, faults, *flags, **options):

@@ -7,7 +7,7 @@ import pytest
 
 from everstep.trainer.selftest.commands import RunError
 from everstep.trainer.selftest.gpu_check.own_loop import precisions
-from everstep.trainer.selftest.gpu_check.session import Verdict
+from everstep.trainer.selftest.gpu_check.session import RowVerdict
 from everstep.trainer.selftest.ranks import run_forked
 from tests.emulator.environment import emulated_gpus
 from tests.support.forked import server
@@ -49,7 +49,7 @@ def rows_of_check(folder, **kind):
 
 def test_the_fast_paths_compute_in_bfloat16(tmp_path):
     rows = rows_of_check(tmp_path, fp8=False, fast=True)
-    assert [row.verdict for row in rows] == [Verdict.HOLDS] * 4, rows
+    assert [row.verdict for row in rows] == [RowVerdict.HOLDS] * 4, rows
 
 
 def test_the_fp8_check_computes_in_fp8(tmp_path):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from everstep.trainer.selftest.gpu_check.session import Verdict
+from everstep.trainer.selftest.gpu_check.session import RowVerdict
 from tests.emulator.forking import call
 from tests.own_loop.cuda.one_rank import first_rank, job_with_metadata
 from tests.own_loop.cuda.packed import check_documents_are_isolated, computed
@@ -34,4 +34,4 @@ def test_packed_microbatches_with_dropout(rate, core):
 
 def test_the_row_of_gpu_check_holds(tmp_path):
     rows = rows_of_check(tmp_path, fp8=False, dropout="hidden_dropout")
-    assert [row.verdict for row in rows] == [Verdict.HOLDS] * 4, rows
+    assert [row.verdict for row in rows] == [RowVerdict.HOLDS] * 4, rows

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from benchmarks.lib.layouts import places
 from benchmarks.lib.shapes import ModelShape, atom_counts
 from everstep.elastic.protocol.plan import Action, Plan, StateSource
-from everstep.elastic.protocol.topology import Assignment
+from everstep.elastic.protocol.topology import RankPlacement
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
@@ -73,7 +73,7 @@ def plan_of(layout: ParallelLayout, holders: Holders = ()) -> Plan:
         alternatives=(),
         reason="",
         holders=holders,
-        placement=tuple(Assignment(p, member_on(p.replica, p.slot)) for p in places(layout, 1)),
+        placement=tuple(RankPlacement(p, member_on(p.replica, p.slot)) for p in places(layout, 1)),
         stages=1,
         layout=layout,
         source_layout=None,

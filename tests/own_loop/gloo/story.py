@@ -24,7 +24,7 @@ from torch import Tensor
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import KeptGradients
 from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced, StepDone
 from everstep.elastic.protocol.plan import Plan
@@ -139,7 +139,7 @@ def story_of(
         preferred = {place: DeviceId(0, number) for number, place in enumerate(grid)}
         plan = plan_generation(
             job,
-            Situation(
+            PlannerInput(
                 generation, ready, Answers(answers if history else ()), history, "", preferred
             ),
         )

@@ -27,7 +27,7 @@ from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.own_loop.trainable import CheckpointUnusable
@@ -74,7 +74,7 @@ def restoring_plan(config: RunConfig, checkpoint: Checkpoint, *absent: Coordinat
     preferred = preferred_devices(shape, devices)
     missing = {preferred[place] for place in absent}
     workers = {device: Member(device, 1) for device in devices if device not in missing}
-    situation = Situation(
+    situation = PlannerInput(
         1, workers, Answers(), {}, "", preferred, checkpoint=checkpoint.manifest.id
     )
     plan = plan_generation(shape, situation)

@@ -27,7 +27,7 @@ from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
 from everstep.trainer.megatron_loop.reruns import evidence, reruns
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Sender, Sign
@@ -100,7 +100,7 @@ class Ranks:
         self.state = state
         place, member = plan.placement[0]
         spec = SimpleNamespace(member=member, clock=SimpleNamespace(now=lambda: world.clock.now))
-        assignment = Assignment(spec, world.config, plan, place)
+        assignment = RankContext(spec, world.config, plan, place)
         self.groups = assignment.replica_groups
         self._numbers = Numbers(world, plan, self.groups)
         self.faulty = next((at for at, it in plan.placement if it.device == world.faulty), None)
@@ -233,8 +233,8 @@ class Ranks:
     # What `Reruns` calls.
 
     def cast(self, name, own=()):
-        words = {*own, *self._rejections} if name.startswith("rerun") else set(own)
-        return SimpleNamespace(result=lambda: SimpleNamespace(words=words))
+        flags = {*own, *self._rejections} if name.startswith("rerun") else set(own)
+        return SimpleNamespace(result=lambda: SimpleNamespace(flags=flags))
 
     def newest_reading(self):
         return self._reading

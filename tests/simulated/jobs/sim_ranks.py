@@ -22,7 +22,7 @@ from sim_snapshots import SimMemory
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS
-from everstep.elastic.planning.megatron.verdicts import Evidence, judge
+from everstep.elastic.planning.megatron.verdicts import CheckEvidence, judge
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -483,7 +483,7 @@ class SimRank:
             return
         result = STEP_METRICS.as_result(step)
         is_wrong = check.known is not None and self._world.script.is_wrong_under(plan)
-        seen = Evidence(structs.replace(result, loss=result.loss + is_wrong), "float32")
+        seen = CheckEvidence(structs.replace(result, loss=result.loss + is_wrong), "float32")
         verdicts = judge(check, seen, plan.megatron.verdicts)
         if self._speaks_for_all:
             self._worker.hear(RecoveryChecked(plan.generation, self.member, verdicts))

@@ -9,7 +9,7 @@ import pytest
 from everstep.elastic.controller.own_loop import job
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from tests.simulated.jobs.world import World
 
@@ -19,7 +19,7 @@ SEEDS = 50
 def test_what_is_kept_is_what_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     idle = silent = 0
 
-    def both(shape: JobShape, situation: Situation) -> Plan | NoPlan:
+    def both(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
         nonlocal idle, silent
         plan = plan_generation(shape, situation)
         assert plan == plan_generation(shape, replace(situation, silent=None, idle=None))

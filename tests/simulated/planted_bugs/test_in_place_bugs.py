@@ -7,7 +7,7 @@ from violations import first_violation
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.megatron.job import MegatronJob
 from everstep.elastic.controller.megatron.policy import table
-from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.restarts import Restarts
 
@@ -20,8 +20,8 @@ BUGS = {
     ),
     "a crash ends the worker": ((Restarts, "is_failure", lambda *_: True), "crashes", "dies with"),
     "errors are passed on": ((restarts, "_error_in", lambda _: ""), "finds NaN", "is the job's"),
-    "a hang blames its GPU": ((Evidence, "is_in_place", False), "hangs", "is blamed"),
-    "an attempt counts": ((Evidence, "is_in_place", False), "disconnects", "toward a halt"),
+    "a hang blames its GPU": ((FailureEvidence, "is_in_place", False), "hangs", "is blamed"),
+    "an attempt counts": ((FailureEvidence, "is_in_place", False), "disconnects", "toward a halt"),
     "attempts never end": ((table, "GROWTH", 1), "raises", "a third attempt"),
 }
 

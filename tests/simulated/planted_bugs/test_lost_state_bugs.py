@@ -14,7 +14,7 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.controller.checkpointing import refuse_checkpoint
 from everstep.elastic.controller.megatron.policy import restrictions
-from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.controller.megatron.policy.history import History
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
@@ -152,7 +152,7 @@ def test_a_crash_that_is_retried_for_ever_is_found(monkeypatch):
 
 
 def test_a_gpu_that_is_blamed_for_the_script_is_found(monkeypatch):
-    monkeypatch.setattr(Evidence, "is_excused", lambda *_: False)
+    monkeypatch.setattr(FailureEvidence, "is_excused", lambda *_: False)
     monkeypatch.setattr(History, "alike", [])
     # A quarantine takes three crashes, and the third would be found first.
     monkeypatch.setattr(CrashingScript, "reported", lambda *_: None)

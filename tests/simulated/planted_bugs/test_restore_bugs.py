@@ -8,7 +8,7 @@ from violations import first_violation, first_violation_with
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.own_loop import planner
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
 
 pytestmark = pytest.mark.chaos
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.chaos
 def test_going_back_although_memory_helps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     from_memory = planner._plan_from_memory
 
-    def whole_replicas_alone(shape: JobShape, situation: Situation) -> Plan | NoPlan:
+    def whole_replicas_alone(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
         """Two replicas that lost different slots are not looked at together."""
         answered, before = situation.answers.by_member, situation.previous
         rows = before.rows.values() if before and situation.checkpoint else ()

@@ -9,7 +9,7 @@ from violations import first_violation
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, newest_first
 from everstep.elastic.controller.events import CleanCheckpoints, Effect, Send
-from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.protocol.messages import Finalize, ShardWritten
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -20,7 +20,7 @@ SEEDS = 1000
 
 
 def test_a_finalize_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add(saves: Saves, shard: ShardWritten, now: float) -> list[Effect]:
+    def add(saves: SaveTracker, shard: ShardWritten, now: float) -> list[Effect]:
         """All but one are enough."""
         effects = add_shard(saves, shard, now)
         save = saves._under_way.get(shard.checkpoint)
@@ -28,14 +28,14 @@ def test_a_finalize_with_a_share_missing_is_found(monkeypatch: pytest.MonkeyPatc
             return [Send(Finalize(shard.checkpoint, 0))]
         return effects
 
-    add_shard = Saves._add_shard
-    monkeypatch.setattr(Saves, "_add_shard", add)
+    add_shard = SaveTracker._add_shard
+    monkeypatch.setattr(SaveTracker, "_add_shard", add)
     found = first_violation(seeds=SEEDS)[0]
     assert "names replica" in found and "not whole" in found
 
 
 def test_a_finalize_with_shares_of_two_steps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def add(saves: Saves, shard: ShardWritten, now: float) -> list[Effect]:
+    def add(saves: SaveTracker, shard: ShardWritten, now: float) -> list[Effect]:
         """Whatever a worker wrote counts for the oldest save."""
         for checkpoint, save in saves._under_way.items():
             if checkpoint != shard.checkpoint and shard.member in save.awaited:
@@ -44,15 +44,15 @@ def test_a_finalize_with_shares_of_two_steps_is_found(monkeypatch: pytest.Monkey
                     return [Send(Finalize(checkpoint, 0))]
         return add_shard(saves, shard, now)
 
-    add_shard = Saves._add_shard
-    monkeypatch.setattr(Saves, "_add_shard", add)
+    add_shard = SaveTracker._add_shard
+    monkeypatch.setattr(SaveTracker, "_add_shard", add)
     assert "not whole" in first_violation(since=75, seeds=SEEDS)[0]
 
 
 def test_the_newest_removed_before_the_next_is_finalized_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def clean(saves: Saves, before: CheckpointId | None = None) -> list[Effect]:
+    def clean(saves: SaveTracker, before: CheckpointId | None = None) -> list[Effect]:
         """Make room as soon as one is complete."""
         effects = cleaned(saves, before)
         if saves.newest is None or not effects:
@@ -60,17 +60,17 @@ def test_the_newest_removed_before_the_next_is_finalized_is_found(
         newest = newest_first(saves._complete)[0]
         return [CleanCheckpoints(frozenset(), frozenset({newest}), newest)]
 
-    cleaned = Saves._clean
-    monkeypatch.setattr(Saves, "_clean", clean)
+    cleaned = SaveTracker._clean
+    monkeypatch.setattr(SaveTracker, "_clean", clean)
     assert "is removed, and is among the newest" in first_violation(seeds=SEEDS)[0]
 
 
 def test_a_save_that_waits_for_a_lost_rank_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def follow(saves: Saves, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
+    def follow(saves: SaveTracker, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
         """Whoever had a place once is to write."""
         followed(saves, plans, placed | saves._placed)
 
-    followed = Saves.follow
-    monkeypatch.setattr(Saves, "follow", follow)
+    followed = SaveTracker.follow
+    monkeypatch.setattr(SaveTracker, "follow", follow)
     found = first_violation(seeds=SEEDS)[0]
     assert "no checkpoint is complete for" in found or "saving took too long" in found

@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from everstep.health.pair_test import Outcome, PairResult, PairTest
+from everstep.health.pair_test import PairResult, PairTest, PairTestOutcome
 
 GOOD = PairResult(1.0)
 BROKEN = PairResult(error="timeout")
@@ -48,27 +48,27 @@ def test_nodes_under_a_switch_without_uplinks_are_named():
 @pytest.mark.parametrize("nodes", [3, 4, 9])
 def test_an_outage_names_nobody(nodes):
     verdict = run(nodes, lambda *_: BROKEN).verdict
-    assert (verdict.outcome, verdict.bad_nodes) == (Outcome.OUTAGE, {})
+    assert (verdict.outcome, verdict.bad_nodes) == (PairTestOutcome.OUTAGE, {})
 
 
 def test_an_outage_that_begins_in_the_first_round_names_nobody():
     test = run(8, lambda pair, test: BROKEN if test.rounds or 3 in pair else GOOD)
-    assert test.verdict.outcome is Outcome.OUTAGE
+    assert test.verdict.outcome is PairTestOutcome.OUTAGE
 
 
 def test_a_node_that_fails_only_once_passes():
     test = run(8, lambda pair, test: BROKEN if 3 in pair and not test.rounds else GOOD)
-    assert test.verdict.outcome is Outcome.PASSED
+    assert test.verdict.outcome is PairTestOutcome.PASSED
 
 
 def test_a_node_on_which_the_test_cannot_run_is_not_named():
     verdict = run(8, lambda pair, _: None if 3 in pair else GOOD).verdict
-    assert (verdict.outcome, verdict.bad_nodes) == (Outcome.INCONCLUSIVE, {})
+    assert (verdict.outcome, verdict.bad_nodes) == (PairTestOutcome.INCONCLUSIVE, {})
 
 
 def test_a_node_with_fewer_gpus_may_be_slower():
     test = run(8, lambda pair, _: PairResult(10.0, kind=9) if 3 in pair else GOOD)
-    assert test.verdict.outcome is Outcome.PASSED
+    assert test.verdict.outcome is PairTestOutcome.PASSED
 
 
 def in_racks(racks, fails, fault=BROKEN):
@@ -87,7 +87,7 @@ def in_racks(racks, fails, fault=BROKEN):
 @pytest.mark.parametrize("of_nvlink", [False, True])
 @pytest.mark.parametrize("racks", ["a" * 16 + "b" * 16, "ab" * 5, "a" * 18 + "b" * 7, "abc" * 4])
 def test_a_pass_clears_only_its_own_kind_of_path(racks, of_nvlink, fault):
-    assert in_racks(racks, lambda *_: False).outcome is Outcome.PASSED
+    assert in_racks(racks, lambda *_: False).outcome is PairTestOutcome.PASSED
     for bad in range(len(racks)):
         verdict = in_racks(racks, lambda pair, on, bad=bad: bad in pair and on == of_nvlink, fault)
         assert verdict.bad_nodes.keys() == {bad}
@@ -103,7 +103,7 @@ def test_a_node_that_reaches_nobody_is_named_in_racks_of_any_size(racks):
 @pytest.mark.parametrize("small", [1, 2, 4])
 def test_every_adapter_is_tested_beside_a_small_rack(small):
     racks = "a" * 18 + "b" * small
-    assert in_racks(racks, lambda *_: False).outcome is Outcome.PASSED
+    assert in_racks(racks, lambda *_: False).outcome is PairTestOutcome.PASSED
     for bad in range(len(racks)):
         verdict = in_racks(racks, lambda pair, on, bad=bad: bad in pair and not on)
         assert verdict.bad_nodes.keys() == {bad}
@@ -124,11 +124,13 @@ def test_a_tray_that_reaches_only_its_own_rack_is_named():
 
 
 def test_a_single_rack_needs_no_network():
-    assert in_racks("aaaa", lambda _, on_nvlink: not on_nvlink).outcome is Outcome.PASSED
+    assert in_racks("aaaa", lambda _, on_nvlink: not on_nvlink).outcome is PairTestOutcome.PASSED
 
 
 def test_working_nvlink_does_not_hide_an_outage_of_the_network():
-    assert in_racks("aaaabbbbc", lambda _, on_nvlink: not on_nvlink).outcome is Outcome.OUTAGE
+    assert (
+        in_racks("aaaabbbbc", lambda _, on_nvlink: not on_nvlink).outcome is PairTestOutcome.OUTAGE
+    )
 
 
 @pytest.mark.parametrize("size", [3, 4, 7, 17, 18])

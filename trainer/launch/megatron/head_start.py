@@ -32,7 +32,7 @@ from everstep.trainer.megatron_loop.adapter.preloading import changes_since
 from everstep.trainer.megatron_loop.worker import early, shared_imports
 from everstep.trainer.model import reader
 from everstep.trainer.script import code_archive
-from everstep.trainer.script.code_archive import Import, Snapshot, Stamp
+from everstep.trainer.script.code_archive import CodeSnapshot, Import, Stamp
 
 PRELOAD: Final = ("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main")
 LATE_VARIABLES: Final = {
@@ -54,7 +54,7 @@ class HeadStart:
         self._folders = _import_folders()
         self._storage_errors = StartWatch.errors_outlasted
         self._lock = threading.RLock()
-        self._code: Snapshot | None = None
+        self._code: CodeSnapshot | None = None
         self._made: tuple[Import, ...] = ()
         self._workers: dict[int, Connection] = {}
         self._gpus: Mapping[DeviceId, int] | None = None
@@ -65,7 +65,7 @@ class HeadStart:
         # A later server would inherit this from the launcher.
         self._server.call(outlive_terminal)
 
-    def guess(self, last: Snapshot | None, gpus: int) -> None:
+    def guess(self, last: CodeSnapshot | None, gpus: int) -> None:
         """Expect the `last` launch's code on the first `gpus` GPUs, or else a usual script."""
         with self._lock:
             if self._server is None or self._gpus is not None:
@@ -76,7 +76,7 @@ class HeadStart:
             else:
                 self._expect(last, range(gpus))
 
-    def confirm(self, code: Snapshot | None, gpus: Mapping[DeviceId, int]) -> None:
+    def confirm(self, code: CodeSnapshot | None, gpus: Mapping[DeviceId, int]) -> None:
         """Keep what fits the job that has been read, and start what is missing."""
         with self._lock:
             self._gpus = gpus
@@ -121,7 +121,7 @@ class HeadStart:
             and _is_same(self._code, code_archive.current())
         )
 
-    def _expect(self, code: Snapshot | None, gpus: Collection[int]) -> None:
+    def _expect(self, code: CodeSnapshot | None, gpus: Collection[int]) -> None:
         if self._server is None:
             return
         if not _is_same(code, self._code):
@@ -172,7 +172,7 @@ def importing_ahead(find_run_dir: Callable[[], Path | None], gpus: int) -> Itera
         begun.end()
 
 
-def last_code(find_run_dir: Callable[[], Path | None]) -> Snapshot | None:
+def last_code(find_run_dir: Callable[[], Path | None]) -> CodeSnapshot | None:
     """Return the code of the run's last launch, unless importing it could do something unwanted."""
     with suppress(OSError, ValueError):
         run_dir = find_run_dir()
@@ -184,11 +184,11 @@ def last_code(find_run_dir: Callable[[], Path | None]) -> Snapshot | None:
     return None
 
 
-def _is_unedited(path: str, code: Snapshot) -> bool:
+def _is_unedited(path: str, code: CodeSnapshot) -> bool:
     return code.stamps.get(path) == Stamp.of(path) or Path(path).read_bytes() == code.files[path]
 
 
-def _is_same(one: Snapshot | None, other: Snapshot | None) -> bool:
+def _is_same(one: CodeSnapshot | None, other: CodeSnapshot | None) -> bool:
     # Each host may have its own copy of the files.
     return (one and replace(one, stamps={})) == (other and replace(other, stamps={}))
 

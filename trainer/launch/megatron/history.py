@@ -23,7 +23,7 @@ from everstep.elastic.protocol.journal.recovery import (
 )
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.brief_journal import BriefJournal, read_brief_journal
 from everstep.elastic.run_files.rollbacks import Record, read_record
@@ -94,8 +94,8 @@ class History:
         for check in self._journaled.of(RecoveryCheckedEntry):
             kind = RecoveryKind(check.kind)
             is_layout = kind in (RecoveryKind.FEWER_REPLICAS, RecoveryKind.REDUCED_TP)
-            if is_layout and check.outcome not in (Outcome.POSTPONED, Outcome.RETRIED):
-                mismatches[kind] = check.reason if check.outcome == Outcome.MISMATCH else ""
+            if is_layout and check.outcome not in (CheckOutcome.POSTPONED, CheckOutcome.RETRIED):
+                mismatches[kind] = check.reason if check.outcome == CheckOutcome.MISMATCH else ""
         return tuple(bans_for_mismatches(mismatches))
 
     def saved_since(self, generation: int) -> int:

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from everstep.trainer.script.code_archive import Snapshot
+from everstep.trainer.script.code_archive import CodeSnapshot
 
 _MAY_LEAD_THERE: Final = re.compile(
     rb"(?i:megatron)|everstep|sys\.path|\b(runpy|importlib|pkgutil|hydra|__import__|exec)\b"
@@ -27,7 +27,7 @@ _EXECS: Final = re.compile(rb"\bexec[lv]p?e?\(")
 _UNRELATED: Final = sys.stdlib_module_names | {"torch", "numpy"}
 
 
-def may_use_megatron(code: Snapshot) -> bool:
+def may_use_megatron(code: CodeSnapshot) -> bool:
     """Return whether the script of `code` may call Megatron or `everstep.train`."""
     own = _own_files(code)
     source = b"\n".join(code.files[path] for path in own.values())
@@ -40,26 +40,26 @@ def may_use_megatron(code: Snapshot) -> bool:
     return b"from ." in code.files[code.entry] or any(map(_may_import_megatron, sorted(packages)))
 
 
-def names_a_loop(code: Snapshot) -> bool:
+def names_a_loop(code: CodeSnapshot) -> bool:
     """Return whether the script's own files mention `pretrain`, `finetune` or `everstep.train`."""
     return _mentions(code, _CALLS_A_LOOP)
 
 
-def calls_own_loop(code: Snapshot) -> bool:
+def calls_own_loop(code: CodeSnapshot) -> bool:
     """Return whether the script's own files mention `everstep.train`."""
     return _mentions(code, _CALLS_OWN_LOOP)
 
 
-def runs_megatron_lm_itself(code: Snapshot) -> bool:
+def runs_megatron_lm_itself(code: CodeSnapshot) -> bool:
     """Return whether the script seems to use Megatron-LM in its own process, where hooks see it."""
     return _mentions(code, _RUNS_MEGATRON_LM) and not _EXECS.search(code.files[code.entry])
 
 
-def _mentions(code: Snapshot, pattern: re.Pattern[bytes]) -> bool:
+def _mentions(code: CodeSnapshot, pattern: re.Pattern[bytes]) -> bool:
     return any(pattern.search(code.files[path]) for path in _own_files(code).values())
 
 
-def _own_files(code: Snapshot) -> dict[str, str]:
+def _own_files(code: CodeSnapshot) -> dict[str, str]:
     return {name: at for name, at in code.imported.items() if not name.startswith("megatron/")}
 
 

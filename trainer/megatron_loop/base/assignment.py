@@ -33,7 +33,7 @@ class Gpu:
 
 
 @dataclass(frozen=True)
-class Assignment:
+class RankContext:
     """The rank that one plan gives to the worker `spec`, with the job's settings in that plan."""
 
     spec: WorkerSpec
@@ -150,9 +150,9 @@ class Assignments:
         self._arrived: queue.SimpleQueue[Assigned] = queue.SimpleQueue()
         link.on_assigned = self._arrived.put
 
-    def next(self, as_spare: Callable[[], None] = lambda: None) -> tuple[Gpu, Assignment]:
+    def next(self, as_spare: Callable[[], None] = lambda: None) -> tuple[Gpu, RankContext]:
         """Wait until a plan has a place for this process. Call `as_spare` if one has none."""
         while (pickled := self._arrived.get().pickled) is None:
             as_spare()
-        start: tuple[Gpu, Assignment] = pickle.loads(pickled)
+        start: tuple[Gpu, RankContext] = pickle.loads(pickled)
         return start

@@ -11,7 +11,7 @@ import msgspec
 
 from everstep.elastic.rendezvous.server import Await, Value
 from everstep.elastic.wire.client import MessageConnection
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.moved import MOVED
 
 FOREVER = timedelta(days=365)
@@ -56,7 +56,7 @@ def of_rank(
     return {name: str(value) for name, value in variables.items()}
 
 
-def set_variables(assignment: Assignment, local_rank: int) -> None:
+def set_variables(assignment: RankContext, local_rank: int) -> None:
     """Wait for the TCPStore of this rank's world, and set torchrun's variables."""
     variables = of_rank(
         rank=assignment.plan.rank_in_world(assignment.place),
@@ -77,18 +77,18 @@ def set_variables(assignment: Assignment, local_rank: int) -> None:
         os.environ[MOVED] = "1"
 
 
-def store_key(assignment: Assignment, *, of_full_replicas: bool = False) -> str:
+def store_key(assignment: RankContext, *, of_full_replicas: bool = False) -> str:
     """Return the rendezvous key for the TCPStore of this rank's world, or of the full replicas."""
     guest = None if of_full_replicas else assignment.guest
     return f"{assignment.plan.generation}/" + (f"guest {guest.replicas[0]}" if guest else "master")
 
 
-def store_address(assignment: Assignment, key: str, *, is_local: bool = False) -> str:
+def store_address(assignment: RankContext, key: str, *, is_local: bool = False) -> str:
     """Wait for the address of a TCPStore. Raises RendezvousLost."""
     return await_value(assignment, key, is_local=is_local).decode()
 
 
-def await_value(assignment: Assignment, key: str, *, is_local: bool = False) -> bytes:
+def await_value(assignment: RankContext, key: str, *, is_local: bool = False) -> bytes:
     """Wait for a value in the rendezvous store. Raises RendezvousLost.
 
     Ranks ask their own agent, which fetches it once from the plan's unless it `is_local`.

@@ -35,7 +35,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
 from everstep.trainer.megatron_loop.state.repeated_saves import Seals
 from everstep.trainer.megatron_loop.votes.votes import Votes
@@ -49,7 +49,7 @@ MAX_VERIFIERS: Final = 64
 
 
 def prepare_load(
-    assignment: Assignment, restore: Callable[[TrainingState], None], votes: Votes
+    assignment: RankContext, restore: Callable[[TrainingState], None], votes: Votes
 ) -> None:
     """Choose what Megatron loads, before it parses its flags. Raises StorageUnreadable.
 
@@ -94,7 +94,7 @@ def prepare_load(
     hooks.attach(loads)
 
 
-def _verify_repeat(assignment: Assignment, votes: Votes, source: Path) -> None:
+def _verify_repeat(assignment: RankContext, votes: Votes, source: Path) -> None:
     """Read the checkpoint in full if it has repeated an interrupted save. All ranks must call this.
 
     Raises CheckpointUnusable, or RuntimeError if the run knows no other checkpoint.
@@ -123,7 +123,7 @@ def _verify_repeat(assignment: Assignment, votes: Votes, source: Path) -> None:
             print(f"everstep: Verifying iteration {plan.resume_step}, whose save was repeated.")
         return seals.damages(plan.resume_step, is_share)[:1]
 
-    found = votes.cast("damage", _in_save(assignment, damages)).result().words
+    found = votes.cast("damage", _in_save(assignment, damages)).result().flags
     if found and plan.checkpoint is not None:
         raise CheckpointUnusable(min(found))
     if found:
@@ -141,7 +141,7 @@ def _is_only_in(save: str, non_persistent: str, iteration: int) -> bool:
     return is_there and iteration not in complete_iterations(save)
 
 
-def check_load(assignment: Assignment, iteration: int) -> None:
+def check_load(assignment: RankContext, iteration: int) -> None:
     """Check that the rank has loaded the planned state. Raises StorageUnreadable."""
     plan = assignment.plan
     flags = assignment.config.megatron.load
@@ -153,7 +153,7 @@ def check_load(assignment: Assignment, iteration: int) -> None:
         raise RuntimeError(f"Megatron loaded iteration {iteration} instead of {plan.resume_step}.")
 
 
-def move_skipped(assignment: Assignment, iteration: int) -> None:
+def move_skipped(assignment: RankContext, iteration: int) -> None:
     """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
 
     A job that can load nothing thus leaves them where they are. No rank can save a later iteration
@@ -185,7 +185,7 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
     _in_save(assignment, partial(_record_load, assignment, iteration))
 
 
-def _record_load(assignment: Assignment, iteration: int) -> None:
+def _record_load(assignment: RankContext, iteration: int) -> None:
     """Record the load, so that no later start carries out the same order. Raises OSError."""
     plan = assignment.plan
     config = assignment.config
@@ -238,13 +238,13 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
                 Path(save, LAST_LOAD).unlink()
 
 
-def _skips_of_rollbacks(assignment: Assignment) -> list[Range]:
+def _skips_of_rollbacks(assignment: RankContext) -> list[Range]:
     """Return the plan's skips without data.leave_out, which applies only while it is set."""
     steps = {step for part in assignment.plan.left_out for step in range(part.start, part.stop)}
     return [Range(step, step + 1) for step in steps.difference(assignment.config.data.leave_out)]
 
 
-def _move_newer(assignment: Assignment, iteration: int) -> list[Path]:
+def _move_newer(assignment: RankContext, iteration: int) -> list[Path]:
     """Move the checkpoints that the job has passed over, such as damaged ones."""
     save = assignment.config.checkpoint.location
     flags = assignment.config.megatron.load
@@ -265,18 +265,18 @@ def _move_newer(assignment: Assignment, iteration: int) -> list[Path]:
     return moved
 
 
-def chosen_iteration(assignment: Assignment) -> int | None:
+def chosen_iteration(assignment: RankContext) -> int | None:
     """Return the iteration in --save that the user has chosen with --ckpt-step, if any."""
     return assignment.config.megatron.load.step if _loads_from_save(assignment) else None
 
 
-def _loads_from_save(assignment: Assignment) -> bool:
+def _loads_from_save(assignment: RankContext) -> bool:
     load = assignment.config.megatron.load.folder
     saves = assignment.config.checkpoint
     return bool(load and saves.is_on and is_same_folder(load, saves.location))
 
 
-def _in_save(assignment: Assignment, operation: Callable[[], T]) -> T:
+def _in_save(assignment: RankContext, operation: Callable[[], T]) -> T:
     settings = assignment.config.checkpoint
     seconds = min(IN_RANK_SECONDS, settings.timeout_seconds)
     try:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import Interruption, in_background
 from everstep.trainer.megatron_loop.state.own_files import Listing, Moment, SavedFiles, SaveTree
 from everstep.trainer.megatron_loop.state.own_files_record import OwnFilesRecord, SaveKind
@@ -41,9 +41,9 @@ class Report(msgspec.Struct):
     """Whether the save may have put state into that dict, or into a file elsewhere."""
 
     @classmethod
-    def of_all(cls, words: Collection[str]) -> Report:
+    def of_all(cls, flags: Collection[str]) -> Report:
         """Merge the encoded reports of a vote."""
-        reports = [msgspec.json.decode(word, type=cls) for word in words]
+        reports = [msgspec.json.decode(flag, type=cls) for flag in flags]
         return cls(
             has_registered=any(it.has_registered for it in reports),
             suspicion=max(it.suspicion for it in reports),
@@ -65,7 +65,7 @@ def from_storage(work: Callable[[], T], interruption: Interruption) -> T | None:
 class SaveVerdicts:
     """What the saves of a run have shown. No method raises OSError."""
 
-    def __init__(self, assignment: Assignment, interruption: Interruption) -> None:
+    def __init__(self, assignment: RankContext, interruption: Interruption) -> None:
         self._assignment = assignment
         self._interruption = interruption
         self._location = assignment.config.checkpoint.location

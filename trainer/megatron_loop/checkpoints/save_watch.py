@@ -21,7 +21,7 @@ from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.checkpoints.save_verdicts import (
     MAX_PATTERNS,
     Report,
@@ -37,7 +37,7 @@ from everstep.trainer.megatron_loop.state.own_files import (
 )
 from everstep.trainer.megatron_loop.state.own_files_record import OwnFilesRecord, SaveKind
 from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.script.registered_state import registered
 
 IN_SNAPSHOT: Final = "own files"
@@ -67,8 +67,8 @@ class SaveWatch:
 
     def __init__(
         self,
-        assignment: Assignment,
-        watch: Watch,
+        assignment: RankContext,
+        watch: RankMonitor,
         votes: Votes,
         changed: Callable[[OwnFiles], None],
     ) -> None:
@@ -230,13 +230,13 @@ class SaveWatch:
         """Agree on a verdict. Whatever was written since the last look was written at `moment`."""
         with self._watch.during(Activity.SAVING):
             report = msgspec.json.encode(self._report()).decode()
-            reports = self._votes.cast("own files", [report]).result().words
+            reports = self._votes.cast("own files", [report]).result().flags
             ballot = []
             if self._assignment.rank == 0:
                 # This is sent to the controller before any rank can continue, and fail.
                 self._adopt(self._decide(moment, Report.of_all(reports), is_last=is_last))
                 ballot.append(msgspec.json.encode((self._judge.record, self._verdict)).decode())
-            (verdict,) = self._votes.cast("verdict on files", ballot).result().words
+            (verdict,) = self._votes.cast("verdict on files", ballot).result().flags
         record, state = msgspec.json.decode(verdict, type=tuple[OwnFilesRecord, OwnFiles])
         self._judge.record = record
         self._adopt(state)

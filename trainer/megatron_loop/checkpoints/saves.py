@@ -28,7 +28,7 @@ from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
 from everstep.trainer.megatron_loop.adapter.steps.savers import Savers
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.checkpoints.repeats import Repeats
 from everstep.trainer.megatron_loop.state.kept_checkpoints import (
@@ -38,7 +38,7 @@ from everstep.trainer.megatron_loop.state.kept_checkpoints import (
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.state.save_writer import SaveWriter, refresh_names
 from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
 # The time between two attempts at a last save, which doubles.
 FIRST_PAUSE_SECONDS = 1.0
@@ -51,14 +51,14 @@ LATE: Final = "late"
 CLEARED: Final = "cleared"
 
 
-class Saves:
+class RankSaver:
     """The saves of this process. Every rank must make the same calls, and gets the same results."""
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
-        watch: Watch,
+        watch: RankMonitor,
         votes: Votes,
         retained: int | None = None,
     ) -> None:
@@ -343,8 +343,8 @@ class Saves:
         )
         return True
 
-    def _agree(self, words: Collection[str]) -> frozenset[str]:
-        return self._votes.cast("save", words).result().words
+    def _agree(self, flags: Collection[str]) -> frozenset[str]:
+        return self._votes.cast("save", flags).result().flags
 
     def _track(self, step: int) -> None:
         """Write only the tracker, since another save would overwrite a complete checkpoint."""

@@ -47,8 +47,8 @@ _ENVIRONMENT: Final = {
     # This wait keeps a process alive for its dump, which another thread writes in any case.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
 }
-"""`ntp.uneven.comm.nccl` explains each. A script may create groups before `Watch` sets some of
-them."""
+"""`ntp.uneven.comm.nccl` explains each. A script may create groups before `RankMonitor` sets some
+of them."""
 _MARK: Final = "_everstep_intercepts"
 
 _torch: Any = dist.distributed_c10d

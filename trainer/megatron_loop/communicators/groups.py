@@ -15,7 +15,7 @@ from everstep.elastic.protocol.messages import CommunicatorCounts
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.base.variables import FOREVER
 from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d
@@ -32,7 +32,7 @@ NEW_MEMBER: Final = "some communicators have a new member"
 class Groups:
     """The script's process groups. Only those on plain NCCL have a `Communicator`, and are kept."""
 
-    def __init__(self, assignment: Assignment, pool: Pool) -> None:
+    def __init__(self, assignment: RankContext, pool: Pool) -> None:
         self._assignment = assignment
         self._pool = pool
         self.communicators: dict[Any, Communicator] = {}

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from everstep.elastic.protocol.messages import CommunicatorCounts, Quiesce
 from everstep.elastic.protocol.topology import Member
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.variables import FOREVER
 from everstep.trainer.megatron_loop.communicators import backends, c10d, graphs, status
 from everstep.trainer.megatron_loop.communicators.communicator import Key
@@ -31,7 +31,7 @@ _teardown: Teardown | None = None
 
 
 def begin(
-    assignment: Assignment, gpu: Callable[[], int], give_up: Callable[[str], NoReturn]
+    assignment: RankContext, gpu: Callable[[], int], give_up: Callable[[str], NoReturn]
 ) -> None:
     """Take charge of the process groups that the script is about to create. This never waits.
 

@@ -28,7 +28,7 @@ from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import STDERR
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d
@@ -61,7 +61,7 @@ class Teardown:
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         groups: Groups,
         pool: Pool,
         gpu: Callable[[], int],

@@ -32,7 +32,7 @@ from everstep.elastic.run_files.rollbacks import read_record
 from everstep.elastic.run_files.speed import speed_scalars
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import CannotStay
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps, Mark, Rows
@@ -49,7 +49,7 @@ RECORD_FRAME_BYTES = 16
 """The size of the framing around each event in an event file: a length and two checksums."""
 
 
-def attempt_of(assignment: Assignment) -> Attempt:
+def attempt_of(assignment: RankContext) -> Attempt:
     """Return the attempt that a plan begins or continues."""
     config = assignment.config
     megatron_plan = assignment.megatron

@@ -21,7 +21,7 @@ import msgspec
 from everstep.elastic.run_files.lines import DamagedFile, lines_forward, parse
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.numerics.backoff import Backoff
 from everstep.trainer.numerics.loss_curve import LossCurve, Point
 
@@ -45,7 +45,7 @@ def encode(curve: LossCurve) -> dict[str, str]:
 
 
 def restore(
-    curve: LossCurve, assignment: Assignment, saved: Mapping[str, Any], before: int
+    curve: LossCurve, assignment: RankContext, saved: Mapping[str, Any], before: int
 ) -> None:
     """Add the steps `before` a step to an empty curve. `saved` has a snapshot's values, if any."""
     # An update or a new phase may bring other data, with another loss.

@@ -23,7 +23,7 @@ from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.metrics import loss_history
 from everstep.trainer.numerics.backoff import Backoff
@@ -32,7 +32,7 @@ from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flop
 
 GRAD_NORM = "grad norm"
 VALID_LOSS = "validation loss"
-_NEWS = msgspec.msgpack.Decoder(dict[int, tuple[StepMetrics, Reading]])
+_METRICS = msgspec.msgpack.Decoder(dict[int, tuple[StepMetrics, Reading]])
 
 
 class StepReports:
@@ -42,7 +42,7 @@ class StepReports:
     time for which saves have blocked it since.
     """
 
-    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+    def __init__(self, assignment: RankContext, link: AgentLink) -> None:
         self._assignment = assignment
         self._link = link
         self._waiting: dict[int, Future[StepDone]] = {}
@@ -213,7 +213,7 @@ class StepReports:
         """Wait for the loss and gradient norm of an unreported step, which the last rank has."""
         return self._waiting[step].result().step_metrics.as_result(step)
 
-    def news(self) -> Callable[[], bytes]:
+    def unsent_metrics(self) -> Callable[[], bytes]:
         """Return a function that serializes the step metrics not yet sent to the other ranks."""
         fresh = {step: done for step, done in self._waiting.items() if step > self._announced}
         self._announced = max(self._waiting, default=self._announced)
@@ -221,9 +221,9 @@ class StepReports:
             {step: (it.result().step_metrics, self._unsent.pop(step)) for step, it in fresh.items()}
         )
 
-    def receive(self, news: bytes) -> None:
+    def receive(self, encoded: bytes) -> None:
         """Store the step metrics, such as the loss, that the last rank sent to all other ranks."""
-        for step, (metrics, reading) in _NEWS.decode(news).items():
+        for step, (metrics, reading) in _METRICS.decode(encoded).items():
             if self.newest is None or step > self.newest.point.step:
                 self._received[step] = metrics, reading
                 self.newest = reading
@@ -276,9 +276,9 @@ class StepReports:
             )
 
 
-def readings_in(news: bytes) -> list[Reading]:
-    """Return the readings of the steps in a vote's news, oldest first."""
-    return [reading for _, reading in _NEWS.decode(news).values()]
+def readings_in(encoded: bytes) -> list[Reading]:
+    """Return the readings of the steps in a vote's metrics, oldest first."""
+    return [reading for _, reading in _METRICS.decode(encoded).values()]
 
 
 def _metrics(

@@ -27,7 +27,7 @@ from everstep.trainer.megatron_loop.adapter.inputs.before_pretrain import (
 )
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.tripwires import CALL_PRETRAIN
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.megatron_loop.rank.differences import Comparison
@@ -41,7 +41,7 @@ _LOADING: Final = (
 
 
 def confirm_facts(
-    assignment: Assignment,
+    assignment: RankContext,
     link: AgentLink,
     interruption: Interruption,
     do_without_snapshots: Callable[[str], None],
@@ -58,7 +58,7 @@ def confirm_facts(
 class _Confirmation:
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
         interruption: Interruption,
         do_without_snapshots: Callable[[str], None],

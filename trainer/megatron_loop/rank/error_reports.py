@@ -24,7 +24,7 @@ from everstep.trainer.megatron_loop.adapter import corrections
 from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import (
     OWN_EXITS,
     Dismissed,
@@ -47,13 +47,13 @@ def ends_worker(error: BaseException) -> bool:
     return is_device_error(error) or isinstance(error, InjectedFault)
 
 
-def is_scripts(error: BaseException, assignment: Assignment) -> bool:
+def is_scripts(error: BaseException, assignment: RankContext) -> bool:
     """Return whether a rank under torchrun could have had `error` too."""
     ours = StorageUnreadable, CheckpointUnusable, SnapshotLost, WeightsNotFinite, MustNotTrain
     return not (assignment.guest or isinstance(error, (*ours, *OWN_EXITS)) or bug_in(error))
 
 
-def report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage | None:
+def report_of(error: BaseException, assignment: RankContext, step: int) -> WorkerMessage | None:
     """Return the report for an exception in `step`, or None for a dismissed guest."""
     generation = assignment.plan.generation
     member = assignment.spec.member

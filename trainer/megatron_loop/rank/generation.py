@@ -38,7 +38,7 @@ from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperpa
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
 from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import (
     CannotStay,
     GuestUnfit,
@@ -50,7 +50,7 @@ from everstep.trainer.megatron_loop.base.errors import (
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.rank.confirmation import confirm_facts
 from everstep.trainer.megatron_loop.rank.global_batch import batch_plan, divide_global_batch
-from everstep.trainer.megatron_loop.rank.steps import Steps
+from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 from everstep.trainer.megatron_loop.rank.worlds import World
 from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck, GuestExchange
@@ -58,7 +58,7 @@ from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import GuestRend
 from everstep.trainer.megatron_loop.reduced_tp.guest_reruns import GuestReruns
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers
 from everstep.trainer.megatron_loop.votes.soundness import Soundness
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.process.gpu_metrics import forget_peak_memory
 from everstep.trainer.script.tracebacks import is_device_error
 
@@ -75,7 +75,7 @@ def install_hooks(*, is_bridge: bool, is_mimo: bool, banned: Container[str]) -> 
     hooks.install([*features.in_order(), BRIDGE_EXITS if is_bridge else EXITS])
 
 
-def prepare(assignment: Assignment, link: AgentLink, watch: Watch) -> Generation:
+def prepare(assignment: RankContext, link: AgentLink, watch: RankMonitor) -> Generation:
     """Connect to the other ranks of a plan, and return this rank's part in it."""
     return (_InGuest if assignment.guest else _InFullReplica)(assignment, link, watch)
 
@@ -83,7 +83,7 @@ def prepare(assignment: Assignment, link: AgentLink, watch: Watch) -> Generation
 class Generation(ABC):
     """A rank's part in one plan. `link` and `watch` belong to the process."""
 
-    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch) -> None:
+    def __init__(self, assignment: RankContext, link: AgentLink, watch: RankMonitor) -> None:
         self._assignment = assignment
         self._link = link
         self._watch = watch
@@ -171,7 +171,7 @@ class _InFullReplica(Generation):
             hooks.attach(BatchRecorder(assignment, batch_plan(assignment)))
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
-        self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
+        self._steps = StepCoordinator(assignment, link, watch, votes, guests, self._resources)
         if baseline.is_new:
             confirm_facts(assignment, link, self._interruption, self._steps.do_without_snapshots)
         hooks.attach(AfterTraining(self._steps.report_last_save))

@@ -18,11 +18,11 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPla
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches import VaryingBatches
 from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_fewer_replicas
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.model.megatron_shape import module_grids
 
 
-def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
+def divide_global_batch(assignment: RankContext) -> Callable[[], Replicas]:
     """Make Megatron split the global batch among the replicas that are running now.
 
     The number of data-parallel replicas may have changed since the job started.
@@ -43,7 +43,7 @@ def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
     return replicas
 
 
-def _attach(assignment: Assignment, plan: BatchPlan) -> Callable[[], Replicas]:
+def _attach(assignment: RankContext, plan: BatchPlan) -> Callable[[], Replicas]:
     config = assignment.config
     if config.megatron.bridge:
         return bridge_fewer_replicas.attach(config.parallel.devices, plan)
@@ -56,7 +56,7 @@ def _attach(assignment: Assignment, plan: BatchPlan) -> Callable[[], Replicas]:
     return fewer_replicas.attach(config.parallel.devices, plan, size)
 
 
-def batch_plan(assignment: Assignment) -> BatchPlan:
+def batch_plan(assignment: RankContext) -> BatchPlan:
     """Return what the plan and the job's settings say about this rank's microbatches."""
     config = assignment.config
     guests = assignment.plan.guests
@@ -88,7 +88,7 @@ def batch_plan(assignment: Assignment) -> BatchPlan:
     return replace(plan, keeps_graphs=not own and _keeps_graphs(assignment, plan))
 
 
-def _keeps_graphs(assignment: Assignment, plan: BatchPlan) -> bool:
+def _keeps_graphs(assignment: RankContext, plan: BatchPlan) -> bool:
     megatron = assignment.config.megatron
     stages = assignment.config.parallel.pipeline
     if megatron.cuda_graphs is None:

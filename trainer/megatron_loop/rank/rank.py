@@ -49,7 +49,7 @@ from everstep.trainer.megatron_loop.adapter.in_place import cleanup
 from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
 from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
 from everstep.trainer.megatron_loop.base import sigterm, unwinding, variables
-from everstep.trainer.megatron_loop.base.assignment import Assignment, Assignments, Gpu, WarmUp
+from everstep.trainer.megatron_loop.base.assignment import Assignments, Gpu, RankContext, WarmUp
 from everstep.trainer.megatron_loop.rank.inbox import Inbox
 from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.warm_up.run import warm_up
@@ -58,7 +58,7 @@ from everstep.trainer.script.execs import on_exec
 
 if TYPE_CHECKING:
     from everstep.trainer.megatron_loop.rank.generation import Generation
-    from everstep.trainer.megatron_loop.watch.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
 PRELOAD_UNFIT: Final = 213
 """The exit code with which a rank asks its worker to start it again, with nothing preloaded."""
@@ -80,14 +80,14 @@ class Rank:
         self._inbox = Inbox()
         self._runs = ScriptRuns()
         self._data = KeptData()
-        self._watch: Watch | None = None
+        self._watch: RankMonitor | None = None
         self._generation: Generation | None = None
         self._error: BaseException | None = None
         """What ended the script. Its frames hold tensors that other streams may still use."""
         self._is_listening = False
         self._has_hooks = False
 
-    def set_variables(self, assignment: Assignment) -> bool:
+    def set_variables(self, assignment: RankContext) -> bool:
         """Set torchrun's variables, or report that the ranks cannot meet and return False."""
         try:
             variables.set_variables(assignment, self._gpu.index)
@@ -98,7 +98,7 @@ class Rank:
             return False
         return True
 
-    def run(self, assignment: Assignment) -> NoReturn:
+    def run(self, assignment: RankContext) -> NoReturn:
         """Be the rank of a plan whose variables are set, and then that of any later plans."""
         _set_up_process()
         if assignment.config.megatron.may_stay:
@@ -109,7 +109,7 @@ class Rank:
         self._take_part(assignment)
         self._follow_plans(self._leave(assignment))
 
-    def _check_exec(self, assignment: Assignment) -> None:
+    def _check_exec(self, assignment: RankContext) -> None:
         """Stop before an `exec`, which the hooks survive only if the read has seen it."""
         step = assignment.plan.resume_step
         if self._watch is not None and (self._watch.step > step or self._watch.is_after_training):
@@ -158,7 +158,7 @@ class Rank:
         self._link.send(left)
         self.wait_to_be_killed()
 
-    def _take_part(self, assignment: Assignment) -> None:
+    def _take_part(self, assignment: RankContext) -> None:
         """Run the script as the rank of a plan, and report how it ended.
 
         Only GPU and memory errors, which also end the worker, are raised.
@@ -184,7 +184,7 @@ class Rank:
         ):
             self._run_with_hooks(assignment, join)
 
-    def _check_exit(self, assignment: Assignment, ending: ExitStack, error: BaseException) -> None:
+    def _check_exit(self, assignment: RankContext, ending: ExitStack, error: BaseException) -> None:
         """End the rank here if `error` is not the script's own, and would run its cleanup code."""
         from everstep.trainer.megatron_loop.base import errors
         from everstep.trainer.megatron_loop.communicators import keeper
@@ -220,7 +220,7 @@ class Rank:
         self._give_up(Left(why, is_by_choice=True))
 
     @contextmanager
-    def _reporting(self, assignment: Assignment) -> Iterator[None]:
+    def _reporting(self, assignment: RankContext) -> Iterator[None]:
         """Report the exception that ends the `with` block, if any, and that the rank is idle."""
         activity = Activity.AWAITING_PLAN
         try:
@@ -233,7 +233,7 @@ class Rank:
         if self._watch is not None:
             self._watch.show(activity)
 
-    def _report(self, error: BaseException, assignment: Assignment) -> Activity:
+    def _report(self, error: BaseException, assignment: RankContext) -> Activity:
         """Report the error that ended the script, and return what the rank waits for now."""
         from everstep.trainer.megatron_loop.rank import error_reports
 
@@ -255,7 +255,7 @@ class Rank:
         # If the full replicas hang now, the health monitor must see that all ranks wait.
         return Activity.AWAITING_STEP
 
-    def _leave(self, assignment: Assignment) -> str:
+    def _leave(self, assignment: RankContext) -> str:
         """Wait for the end of the plan, and return why the process cannot stay, or ""."""
         from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
         from everstep.trainer.megatron_loop.communicators import keeper
@@ -279,7 +279,7 @@ class Rank:
             return f"leaving the script raised {describe(error)}"
         return ""
 
-    def _await_end(self, assignment: Assignment) -> None:
+    def _await_end(self, assignment: RankContext) -> None:
         self._inbox.wait_for(partial(_ends_plan, assignment=assignment))
         setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
         # A script that raised while a pause was pending may still have collectives to abort.
@@ -314,7 +314,7 @@ class Rank:
             torch.distributed.destroy_process_group()
         self._runs.undo()
 
-    def _pool_communicators(self, assignment: Assignment) -> None:
+    def _pool_communicators(self, assignment: RankContext) -> None:
         from everstep.trainer.megatron_loop.communicators import keeper
 
         def stop(quiesce: Quiesce) -> None:
@@ -330,7 +330,7 @@ class Rank:
             keeper.begin(assignment, _own_gpu, give_up)
         self._on_interruption(assignment, stop)
 
-    def _run_with_hooks(self, order: Assignment | WarmUp, join: Callable[[], object]) -> None:
+    def _run_with_hooks(self, order: RankContext | WarmUp, join: Callable[[], object]) -> None:
         """Run the script, and call `join` as soon as Megatron's loop is imported and hooked."""
         megatron = order.config.megatron
         loop = BRIDGE_LOOP if megatron.bridge else MEGATRON_LOOP
@@ -350,34 +350,36 @@ class Rank:
         if not self._has_hooks:
             raise RuntimeError(f"The script ended without importing {loop}.")
 
-    def _install(self, order: Assignment | WarmUp) -> None:
+    def _install(self, order: RankContext | WarmUp) -> None:
         """Create whatever the process needs only once, and does not have yet."""
         from everstep.trainer.megatron_loop.adapter import hooks
         from everstep.trainer.megatron_loop.adapter.exits.feature import Exits
         from everstep.trainer.megatron_loop.rank.generation import install_hooks
-        from everstep.trainer.megatron_loop.watch.watch import Watch
+        from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
         if self._watch is None:
             with self._first_setup():
-                if isinstance(order, Assignment):
-                    self._watch = Watch(self._gpu, order, self._link, _own_gpu)
+                if isinstance(order, RankContext):
+                    self._watch = RankMonitor(self._gpu, order, self._link, _own_gpu)
                 if not self._has_hooks:
                     megatron = order.config.megatron
-                    banned = order.megatron.banned_features if isinstance(order, Assignment) else ()
+                    banned = (
+                        order.megatron.banned_features if isinstance(order, RankContext) else ()
+                    )
                     install_hooks(
                         is_bridge=megatron.bridge, is_mimo=bool(megatron.modules), banned=banned
                     )
                     self._listen()
                 self._has_hooks = True
-        elif isinstance(order, Assignment):
+        elif isinstance(order, RankContext):
             self._watch.follow(self._gpu, order)
         hooks.attach(Exits(partial(self._look_for_handler, order), self._set_after_training))
         if order.config.megatron.may_stay:
             hooks.attach(self._data)
             full = order.config.parallel.tensor
-            self._runs.use_degree(order.degree if isinstance(order, Assignment) else full)
+            self._runs.use_degree(order.degree if isinstance(order, RankContext) else full)
 
-    def _look_for_handler(self, order: Assignment | WarmUp) -> None:
+    def _look_for_handler(self, order: RankContext | WarmUp) -> None:
         """Ask for time to handle SIGTERM, in the ranks that torchrun would have too."""
         if isinstance(order, WarmUp) or order.guest or order.megatron.saves_first:
             return
@@ -409,7 +411,7 @@ class Rank:
         self._link.on_assigned = begin_plan
         self._link.start(lambda message: self._inbox.put(message))
 
-    def _join(self, assignment: Assignment) -> Generation:
+    def _join(self, assignment: RankContext) -> Generation:
         from everstep.trainer.megatron_loop.rank.generation import prepare
 
         assert self._watch is not None
@@ -429,7 +431,7 @@ class Rank:
         if self._watch is not None:
             self._watch.interruption.set()
 
-    def _on_interruption(self, assignment: Assignment, act: Callable[[Quiesce], None]) -> None:
+    def _on_interruption(self, assignment: RankContext, act: Callable[[Quiesce], None]) -> None:
         def receive(message: Received) -> None:
             if _ends_plan(message, assignment) and message.urgent:
                 act(message)
@@ -437,7 +439,7 @@ class Rank:
         self._inbox.deliver_to(receive)
 
 
-def _ends_plan(message: Received, assignment: Assignment) -> TypeGuard[Quiesce]:
+def _ends_plan(message: Received, assignment: RankContext) -> TypeGuard[Quiesce]:
     """Return whether a message ends the plan, and lets its ranks keep their processes."""
     return (
         isinstance(message, Quiesce)
@@ -479,7 +481,7 @@ def _start_again(why: str) -> NoReturn:
     os._exit(PRELOAD_UNFIT)
 
 
-def _run_script(order: Assignment | WarmUp) -> None:
+def _run_script(order: RankContext | WarmUp) -> None:
     script = order.config.script.called
     assert script is not None
     try:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import msgspec
 
 from everstep.elastic.planning.megatron.verdicts import (
-    Evidence,
+    CheckEvidence,
     ask_for_second_step,
     find_dispute,
     judge,
@@ -20,11 +20,11 @@ from everstep.elastic.planning.megatron.verdicts import (
 from everstep.elastic.protocol.messages import RecoveryChecked
 from everstep.elastic.protocol.recovery_checks import (
     Check,
+    CheckOutcome,
     Dispute,
-    Outcome,
     RecoveryKind,
+    RecoveryVerdict,
     StepResult,
-    Verdict,
     why_ruled_out,
     why_unusable,
 )
@@ -32,15 +32,17 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import repeatability
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
 
 class RecoveryCheck:
     """Carries out the check that a plan asks for, if any. Create it before the data loaders."""
 
-    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, votes: Votes) -> None:
+    def __init__(
+        self, assignment: RankContext, link: AgentLink, watch: RankMonitor, votes: Votes
+    ) -> None:
         self._assignment = assignment
         self._link = link
         self._watch = watch
@@ -48,7 +50,7 @@ class RecoveryCheck:
         self._check = assignment.megatron.check
         self._verdicts = {verdict.kind: verdict for verdict in assignment.megatron.verdicts}
         self._dispute: Dispute | None = None
-        self._withheld: tuple[Verdict, ...] = ()
+        self._withheld: tuple[RecoveryVerdict, ...] = ()
         """The verdicts on the disputed step, which wait for the second step."""
         self._defect = ""
         """What this rank's audit has found in the first step that failed it."""
@@ -85,7 +87,7 @@ class RecoveryCheck:
         """
         check = self._check
         earlier = self._verdicts.get(check.kind) if check and check.has_other_layout else None
-        if earlier and earlier.outcome is Outcome.RETRIED:
+        if earlier and earlier.outcome is CheckOutcome.RETRIED:
             repeatability.advance_generators()
 
     def check_samples(self, step: int, counted: int) -> None:
@@ -106,7 +108,7 @@ class RecoveryCheck:
             print(f"WARNING: Training continues, although {defect.partition('; ')[0]}.")
             return
         kind = RecoveryKind.REDUCED_TP if assignment.plan.guests else RecoveryKind.FEWER_REPLICAS
-        verdicts = (Verdict(kind, Outcome.MISMATCH, defect),)
+        verdicts = (RecoveryVerdict(kind, CheckOutcome.MISMATCH, defect),)
         generation = assignment.plan.generation
         self._link.send(RecoveryChecked(generation, assignment.spec.member, verdicts))
         self._watch.await_end()
@@ -143,7 +145,9 @@ class RecoveryCheck:
         else:
             self._report(verdicts)
 
-    def _report(self, verdicts: tuple[Verdict, ...], second_step: Check | None = None) -> None:
+    def _report(
+        self, verdicts: tuple[RecoveryVerdict, ...], second_step: Check | None = None
+    ) -> None:
         assignment = self._assignment
         self._verdicts |= {verdict.kind: verdict for verdict in verdicts}
         if assignment.reports_for_all:
@@ -153,16 +157,16 @@ class RecoveryCheck:
         if verdicts[0].stops_ranks:
             self._watch.await_end()
 
-    def _share(self, name: str, own_result: Callable[[], StepResult]) -> Evidence:
+    def _share(self, name: str, own_result: Callable[[], StepResult]) -> CheckEvidence:
         """Share the last rank's result, and what any rank knows against it, among all ranks."""
         ballot = [self._defect], lambda: msgspec.msgpack.encode(own_result())
         vote = self._votes.cast(name, *ballot).result()
-        result = msgspec.msgpack.decode(vote.news, type=StepResult)
-        return Evidence(result, repeatability.precision(), defect=max(vote.words))
+        result = msgspec.msgpack.decode(vote.metrics, type=StepResult)
+        return CheckEvidence(result, repeatability.precision(), defect=max(vote.flags))
 
     def _gather(
         self, check: Check, own_result: Callable[[], StepResult], state: TrainingState
-    ) -> Evidence:
+    ) -> CheckEvidence:
         """Return the shared result, with any rank's reasons why it may differ."""
         seen = self._share("check", own_result)
         if check.has_other_layout:
@@ -176,4 +180,4 @@ class RecoveryCheck:
         return seen._replace(why_other_data=self._any_reason("other data", why))
 
     def _any_reason(self, name: str, own: str) -> str:
-        return max(self._votes.cast(name, [own]).result().words)
+        return max(self._votes.cast(name, [own]).result().flags)

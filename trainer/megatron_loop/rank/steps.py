@@ -50,7 +50,7 @@ from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
 )
 from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import Paused
 from everstep.trainer.megatron_loop.checkpoints.loading import (
     check_load,
@@ -59,13 +59,13 @@ from everstep.trainer.megatron_loop.checkpoints.loading import (
     prepare_load,
 )
 from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
-from everstep.trainer.megatron_loop.checkpoints.saves import Saves
+from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
 from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
 from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, readings_in
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
-from everstep.trainer.megatron_loop.reruns.diagnosis import Verdict
+from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict
 from everstep.trainer.megatron_loop.reruns.reruns import Reruns
 from everstep.trainer.megatron_loop.reruns.suspect_steps import SuspectSteps, Withheld
 from everstep.trainer.megatron_loop.reruns.vetoes import Vetoes
@@ -73,8 +73,8 @@ from everstep.trainer.megatron_loop.snapshots.own_state import OwnState
 from everstep.trainer.megatron_loop.snapshots.resume import Resume
 from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
 from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
-from everstep.trainer.megatron_loop.votes.votes import Result, Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.votes.votes import VoteResult, Votes
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.spike import FIRST_VALUES
 
@@ -82,14 +82,14 @@ SAVE = "save"
 EXIT = "exit"
 PAUSE = "pause"
 UNSAVED = "unsaved iterations"
-"""The key of `Saves.unsaved` among a snapshot's values."""
+"""The key of `RankSaver.unsaved` among a snapshot's values."""
 BEING_SAVED = "step being saved"
 """The key of the step whose asynchronous save was under way when a snapshot was taken."""
 AUDIT_STEPS = 32
 """The first interval between two searches for a fork's own state. It then keeps doubling."""
 
 
-class Steps:
+class StepCoordinator:
     """The hooks that run between Megatron's steps to take snapshots and save checkpoints.
 
     The hooks also run the votes in which the ranks agree on when to do so. Ranks of reduced-TP
@@ -99,9 +99,9 @@ class Steps:
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
-        watch: Watch,
+        watch: RankMonitor,
         votes: Votes,
         guests: GuestCheck,
         resources: ExitStack,
@@ -134,7 +134,7 @@ class Steps:
         self._state: TrainingState
         self._snapshots: Snapshots | None = None
         self.votes = votes
-        self._vote: Future[Result] | None = None
+        self._vote: Future[VoteResult] | None = None
         self._votes_cast = 0
         self.step_began = self._evaluation_began = 0.0
         self._done = assignment.plan.resume_step - 1
@@ -145,7 +145,7 @@ class Steps:
         # The link's thread sets these two.
         self._save_request = assignment.save_request
         self._wants_pause = False
-        self._saves = Saves(assignment, link, watch, votes, chosen_iteration(assignment))
+        self._saves = RankSaver(assignment, link, watch, votes, chosen_iteration(assignment))
         resources.callback(self._saves.close)
         self._saves.spike_since = lambda: self._reports.spike_since
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
@@ -489,7 +489,7 @@ class Steps:
         is_urgent = self._schedule.take_if_due(vote)
         if is_urgent and not self._snapshots.are_on:
             is_unsaved = self._saves.newest < step and self._files.allows_extra_save()
-            if vote.result().words & {SAVE, EXIT, PAUSE} and is_unsaved:
+            if vote.result().flags & {SAVE, EXIT, PAUSE} and is_unsaved:
                 # Only a checkpoint can keep this step, and there may be no time for another.
                 return self.step_ends(step, is_last)
         elif is_urgent or self._has_unreported_save(step):
@@ -580,7 +580,7 @@ class Steps:
         # Without a pending vote, one has just been counted.
         if (vote := self._vote) is None or not self._judges_losses:
             return vote if self._may_stay else None
-        return self._suspects.proof(lambda: readings_in(vote.result().news))
+        return self._suspects.proof(lambda: readings_in(vote.result().metrics))
 
     def complete_snapshots(self) -> None:
         """Wait until the agents have all snapshots before a suspect step. All ranks call this."""
@@ -594,31 +594,31 @@ class Steps:
         self._exchange_metrics("reading")
         return self._reports.newest
 
-    def _receive_metrics(self, news: bytes) -> None:
-        """Take in a vote's news. If a step in it must be abandoned, this never returns."""
-        if suspect := self._suspects.to_abandon(readings_in(news)):
+    def _receive_metrics(self, metrics: bytes) -> None:
+        """Take in a vote's metrics. If a step in them must be abandoned, this never returns."""
+        if suspect := self._suspects.to_abandon(readings_in(metrics)):
             self._finish_earlier_save()
             self._reruns.carry_out(*suspect)
-        self._reports.receive(news)
+        self._reports.receive(metrics)
 
-    def _cast_ballot(self, *, ends_step: bool = False) -> Future[Result]:
-        words = self._schedule.ballot(ends_step=ends_step)
+    def _cast_ballot(self, *, ends_step: bool = False) -> Future[VoteResult]:
+        flags = self._schedule.ballot(ends_step=ends_step)
         request = self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
             if request.last:
-                words.append(EXIT)
+                flags.append(EXIT)
             elif self._saves.newest <= request.after:
-                words.append(SAVE)
+                flags.append(SAVE)
         if self._wants_pause:
-            words.append(PAUSE)
-        words += self._files.ballot()
+            flags.append(PAUSE)
+        flags += self._files.ballot()
         if self._schedule.wants_checkpoint(self._saves.newest):
-            words.append(SAVE)
+            flags.append(SAVE)
         self._votes_cast += 1
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}",
-            words,
-            self._reports.news(),
+            flags,
+            self._reports.unsent_metrics(),
             self._reports.peak_memory,
         )
         return self._vote
@@ -626,12 +626,12 @@ class Steps:
     def _count_vote(self) -> frozenset[str]:
         if self._vote is None:
             return frozenset()
-        words, news, _ = self._vote.result()
+        flags, metrics, _ = self._vote.result()
         self._vote = None
-        self._receive_metrics(news)
-        if (committed := self._schedule.count(words)) is not None:
+        self._receive_metrics(metrics)
+        if (committed := self._schedule.count(flags)) is not None:
             self._report(committed)
-        return words
+        return flags
 
     def _report(self, committed: int, *, is_saved: bool = False) -> None:
         reported = self._reports.report(committed, is_saved=is_saved)
@@ -666,7 +666,7 @@ class Steps:
     def _may_be_warm(self) -> bool:
         return self._done >= min(self._assignment.config.spike.window, FIRST_VALUES)
 
-    def _objection_to(self, reading: Reading) -> Verdict | None:
+    def _objection_to(self, reading: Reading) -> RerunVerdict | None:
         return self._reruns.objection_to(reading, can_repeat=self._takes_snapshots)
 
     def _veto(self, reading: Reading) -> str:
@@ -783,8 +783,9 @@ class Steps:
 
     def _exchange_metrics(self, name: str) -> None:
         if self._vote is not None:
-            self._receive_metrics(self._vote.result().news)
-        self._receive_metrics(self.votes.cast(name, news=self._reports.news()).result().news)
+            self._receive_metrics(self._vote.result().metrics)
+        vote = self.votes.cast(name, metrics=self._reports.unsent_metrics())
+        self._receive_metrics(vote.result().metrics)
 
     def report_last_save(self) -> None:
         """Report the final checkpoint, so that no later error takes the job back before it."""

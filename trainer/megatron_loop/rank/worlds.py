@@ -15,7 +15,7 @@ import torch.distributed as dist
 from setproctitle import setproctitle
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.children import receive
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
@@ -29,7 +29,7 @@ LOOPBACK = "127.0.0.1"
 class World:
     """A rank's connections to the TCPStores of one plan. Creating it joins its own."""
 
-    def __init__(self, assignment: Assignment, interruption: Interruption) -> None:
+    def __init__(self, assignment: RankContext, interruption: Interruption) -> None:
         self._assignment = assignment
         self._interruption = interruption
         self.store = self._join(store_key(assignment))
@@ -58,16 +58,16 @@ class World:
         return SignedStore.connect(address, token, generation, self._interruption)
 
 
-def _node_has_own_store(assignment: Assignment) -> bool:
+def _node_has_own_store(assignment: RankContext) -> bool:
     first, *others = assignment.ranks_on_node
     return first > 0 and bool(others) and not assignment.config.megatron.why_no_hooks
 
 
-def _node_key(assignment: Assignment) -> str:
+def _node_key(assignment: RankContext) -> str:
     return f"{store_key(assignment)}/node {assignment.node}"
 
 
-def hosts_store(assignment: Assignment) -> bool:
+def hosts_store(assignment: RankContext) -> bool:
     """Return whether this rank's worker must run `host_store`."""
     rank = assignment.plan.rank_in_world(assignment.place)
     return rank == 0 or (rank == assignment.ranks_on_node[0] and _node_has_own_store(assignment))
@@ -78,7 +78,7 @@ def host_store(worker: Connection) -> None:
 
     As under torchrun, the store thus exists before the script has imported torch.
     """
-    assignment: Assignment = receive(worker)
+    assignment: RankContext = receive(worker)
     spec = assignment.spec
     setproctitle(f"everstep {assignment.config.job} {spec.member} store")
     if _node_has_own_store(assignment):

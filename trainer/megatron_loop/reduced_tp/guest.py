@@ -29,7 +29,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Sums
 from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import Dismissed, GuestUnfit, Paused
 from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
@@ -42,7 +42,7 @@ from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
 )
 from everstep.trainer.megatron_loop.reduced_tp.guest_reruns import GuestReruns
 from everstep.trainer.megatron_loop.votes.soundness import Soundness
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.process.gpu_metrics import peak_memory
 
 
@@ -55,9 +55,9 @@ class GuestRank:
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
-        watch: Watch,
+        watch: RankMonitor,
         rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
         soundness: Soundness,

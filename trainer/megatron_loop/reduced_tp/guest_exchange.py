@@ -24,7 +24,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Reports, Sums
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import StepsWithGuests, Vocabulary
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, progress_at
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
     BUFFERS,
@@ -42,7 +42,7 @@ from everstep.trainer.numerics.rank_result import RankResult
 class GuestCheck:
     """The hooks with which a full-TP rank checks whether the job could have reduced-TP replicas."""
 
-    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+    def __init__(self, assignment: RankContext, link: AgentLink) -> None:
         self._assignment = assignment
         self._link = link
         self._state: TrainingState
@@ -115,7 +115,7 @@ class GuestExchange(GuestCheck):
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
         rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],

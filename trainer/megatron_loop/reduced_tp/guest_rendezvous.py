@@ -18,7 +18,7 @@ from everstep.ntp.padded.guest_link import Held, Link, Route, in_planned_order, 
 from everstep.ntp.padded.guest_routes import Block, coverage_error
 from everstep.ntp.padded.pipelines import linked_places
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.communicators import keeper
@@ -74,7 +74,7 @@ class GuestRendezvous:
     `store` must be a separate connection, because a wait blocks the connection for all other users.
     """
 
-    def __init__(self, store: SignedStore, assignment: Assignment) -> None:
+    def __init__(self, store: SignedStore, assignment: RankContext) -> None:
         self._store = store
         self._assignment = assignment
         self._orders = 0

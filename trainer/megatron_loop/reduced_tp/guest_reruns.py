@@ -18,12 +18,12 @@ from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import GuestRendezvous
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Suspects
 from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
 
 class GuestReruns:
@@ -31,9 +31,9 @@ class GuestReruns:
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
-        watch: Watch,
+        watch: RankMonitor,
         votes: Votes,
         rendezvous: GuestRendezvous,
     ) -> None:
@@ -80,9 +80,9 @@ class GuestReruns:
 
     def _judge_repetition(self) -> None:
         own = [str(self._assignment.spec.member)] if self._local.error else []
-        if not (words := self._votes.cast("rejected", own).result().words):
+        if not (flags := self._votes.cast("rejected", own).result().flags):
             return
-        rejecting = tuple(member for member in self._assignment.world if str(member) in words)
+        rejecting = tuple(member for member in self._assignment.world if str(member) in flags)
         found = self._culprits.narrow(AnomalyKind.NAN, rejecting)
         if len(found.members) > 1:
             raise GuestUnfit(f"Megatron rejected a guest's result in a rerun; {found.evidence}")

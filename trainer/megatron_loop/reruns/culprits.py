@@ -22,11 +22,11 @@ from everstep.elastic.run_files.ownership import CHECKSUMS, remove
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.passes import Recorder, RepeatedRuns
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.state.traces import Pass, first_difference, first_overflow
 from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.numerics.culprit import FirstWrong, find_culprit
 
 OTHER_MASKS: Final = 1.0
@@ -48,7 +48,7 @@ class Sender(NamedTuple):
 
     device: str
     place: Coordinate
-    """The first replica of its group (`Assignment.replica_groups`), its stage and its rank."""
+    """The first replica of its group (`RankContext.replica_groups`), its stage and its rank."""
     group_size: int
     tensors: int
 
@@ -103,7 +103,7 @@ def _all_of(suspects: tuple[Member, ...], why: str) -> Suspects:
 class Culprits:
     """One rank's part in the search. All ranks of its world must call the methods together."""
 
-    def __init__(self, assignment: Assignment, watch: Watch, votes: Votes) -> None:
+    def __init__(self, assignment: RankContext, watch: RankMonitor, votes: Votes) -> None:
         self._assignment = assignment
         self._watch = watch
         self._votes = votes
@@ -168,8 +168,8 @@ class Culprits:
         why = self.recorder.why_incomplete
         if self._assignment.config.megatron.modules:
             why = "the modules of a MIMO model have different layouts"
-        words = [msgspec.json.encode(each).decode() for each in ([why] if why else own)]
-        agreed = sorted(self._votes.cast("culprit", words).result().words)
+        flags = [msgspec.json.encode(each).decode() for each in ([why] if why else own)]
+        agreed = sorted(self._votes.cast("culprit", flags).result().flags)
         found = [*map(msgspec.json.Decoder(Sign | str).decode, agreed)]
         reasons = (each for each in found if isinstance(each, str))
         return [each for each in found if isinstance(each, Sign)], next(reasons, "")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.plan import PendingRerun
-from everstep.trainer.megatron_loop.reruns.diagnosis import Run, Verdict, diagnose
+from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict, Run, diagnose
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 
 
-def decide(run: Run, step: int, rerun: PendingRerun | None, policy: Policy) -> Verdict | None:
+def decide(run: Run, step: int, rerun: PendingRerun | None, policy: Policy) -> RerunVerdict | None:
     """Return what to do after a rerun, or after a run that Megatron's checks have objected to."""
     reading = run.reading
     if reading is not None and rerun is not None:

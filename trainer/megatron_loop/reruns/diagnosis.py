@@ -36,7 +36,7 @@ MAX_FAILURES: Final = 16
 """The number of wrong runs after which the diagnosis of a step is given up."""
 
 
-class Verdict(NamedTuple):
+class RerunVerdict(NamedTuple):
     """The diagnosis and remedy for a NaN or a spike.
 
     `reason` is a clause for the log message, where it follows what was seen.
@@ -52,7 +52,7 @@ class Verdict(NamedTuple):
         """Whether the ranks abandon the step, and wait for another plan."""
         return self.remedy not in (Remedy.CONTINUE, Remedy.FENCE)
 
-    def after(self, seen: str) -> Verdict:
+    def after(self, seen: str) -> RerunVerdict:
         """Return this verdict with a reason that begins with what was `seen`."""
         return self._replace(reason=f"{seen}; {self.reason}")
 
@@ -343,29 +343,29 @@ _IF_WRONG: Final = (
 )
 
 
-def diagnose(run: Run, rerun: PendingRerun | None) -> Verdict | None:
+def diagnose(run: Run, rerun: PendingRerun | None) -> RerunVerdict | None:
     """Return the verdict on a run, or None if there is nothing to report.
 
     `rerun` is the controller's order for this step, if any. A halt leaves the remedy to the policy.
     """
     if run.finding is Finding.TOLERATED:
-        return Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), "the check is not fatal")
+        return RerunVerdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), "the check is not fatal")
     if rerun is None:
         return _after_megatrons_rerun(run)
     if run.kind is None and rerun.is_counted:
         return None
     case = _Case(run, rerun)
     row = next(row for row in (_IF_WRONG if run.kind else _IF_NORMAL) if row.applies(case))
-    return Verdict(row.diagnosis, row.remedy, row.suspects(case), row.reason)
+    return RerunVerdict(row.diagnosis, row.remedy, row.suspects(case), row.reason)
 
 
-def _after_megatrons_rerun(run: Run) -> Verdict | None:
+def _after_megatrons_rerun(run: Run) -> RerunVerdict | None:
     if run.finding is Finding.TRANSIENT:
         reason = "the in-place rerun gave a different result, so the step is redone"
-        return Verdict(Diagnosis.TRANSIENT, Remedy.REDO, run.rejecting, reason)
+        return RerunVerdict(Diagnosis.TRANSIENT, Remedy.REDO, run.rejecting, reason)
     if run.finding is Finding.REPEATED:
         reason = "the in-place rerun gave the same result, so the step is rerun on other GPUs"
-        return Verdict(Diagnosis.UNDECIDED, Remedy.REDO, run.rejecting, reason)
+        return RerunVerdict(Diagnosis.UNDECIDED, Remedy.REDO, run.rejecting, reason)
     return None
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult, of_replicas
 from everstep.trainer.numerics.rank_result import RankResult
 
@@ -14,10 +14,10 @@ GuestResults = Callable[[int], list[RankResult]]
 """Returns the results of a step for the ranks of all guests, in the order of these ranks."""
 
 
-class Evidence:
+class ReplicaEvidence:
     """A full-TP rank's access to the replicas' own results. Create it before the script runs."""
 
-    def __init__(self, assignment: Assignment, guest_results: GuestResults) -> None:
+    def __init__(self, assignment: RankContext, guest_results: GuestResults) -> None:
         self._assignment = assignment
         self._guest_results = guest_results
         self._measures_until = assignment.megatron.watch_until

@@ -9,12 +9,12 @@ from typing import Final
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, Verdict
+from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, RerunVerdict
 from everstep.trainer.numerics.backoff import CLEAR_RISE
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.policy import remedy_for
 
-_REPEAT: Final = Verdict(Diagnosis.UNDECIDED, Remedy.REDO, (), "the step is repeated")
+_REPEAT: Final = RerunVerdict(Diagnosis.UNDECIDED, Remedy.REDO, (), "the step is repeated")
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Policy:
             return True
         return reading.in_a_row > 1 and self.settings.on_correct_result == "rollback"
 
-    def at_first_sight(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
+    def at_first_sight(self, reading: Reading, *, can_repeat: bool) -> RerunVerdict | None:
         """Return why the ranks must abandon a step that has run once, or None to keep it."""
         if reading.kind is None:
             return None
@@ -59,7 +59,7 @@ class Policy:
             return reading._replace(kind=None, is_borderline=bool(is_near) and all(is_near))
         return reading._replace(is_borderline=reading.kind is None)
 
-    def after_rerun(self, found: Verdict, reading: Reading) -> Verdict:
+    def after_rerun(self, found: RerunVerdict, reading: Reading) -> RerunVerdict:
         """Like `applied_to`, for a repeated step that has passed Megatron's own checks."""
         if self.covers(reading):
             may_apply = reading.kind not in NOT_FINITE
@@ -69,7 +69,7 @@ class Policy:
             return found
         return found._replace(remedy=Remedy.CONTINUE, suspects=())
 
-    def _as_chosen(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
+    def _as_chosen(self, reading: Reading, *, can_repeat: bool) -> RerunVerdict | None:
         step = reading.point.step
         is_finite = reading.kind not in NOT_FINITE
         if is_finite and reading.in_a_row > 1:
@@ -86,13 +86,13 @@ class Policy:
         else:
             diagnosis = Diagnosis.UNDECIDED
             reason = "there is no snapshot to repeat the step from"
-        found = Verdict(diagnosis, Remedy.HALT, (), reason)
+        found = RerunVerdict(diagnosis, Remedy.HALT, (), reason)
         found = self.applied_to(found, step, may_apply=is_finite, in_a_row=reading.in_a_row)
         return found if found.stops_ranks else None
 
     def applied_to(
-        self, found: Verdict, step: int, *, may_apply: bool, in_a_row: int = 1
-    ) -> Verdict:
+        self, found: RerunVerdict, step: int, *, may_apply: bool, in_a_row: int = 1
+    ) -> RerunVerdict:
         """Replace a halt, with which a diagnosis ends if it blames no GPU, by the user's choice."""
         settings = self.settings
         if found.remedy is not Remedy.HALT or not (may_apply or settings.on_correct_result):
@@ -107,7 +107,7 @@ class Policy:
         if remedy is Remedy.SKIP and (skips := self._skips_before(step)) >= settings.max_skips:
             remedy = Remedy.CONTINUE if may_apply else Remedy.HALT
             reason += f"; the {skips} iterations before it were skipped already (rerun.max_skips)"
-        return Verdict(
+        return RerunVerdict(
             found.diagnosis, remedy, found.suspects if remedy is Remedy.HALT else (), reason
         )
 

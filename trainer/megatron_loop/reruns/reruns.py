@@ -19,15 +19,15 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.layout.ranges import Range, subtract
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits
 from everstep.trainer.megatron_loop.reruns.decision import decide
-from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, Run, Verdict
-from everstep.trainer.megatron_loop.reruns.evidence import Evidence, GuestResults
+from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, RerunVerdict, Run
+from everstep.trainer.megatron_loop.reruns.evidence import GuestResults, ReplicaEvidence
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
 from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.numerics.loss_curve import Reading
 
 _KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
@@ -63,9 +63,9 @@ class Reruns:
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
-        watch: Watch,
+        watch: RankMonitor,
         steps: Progress,
         guest_results: GuestResults,
     ) -> None:
@@ -86,7 +86,7 @@ class Reruns:
         self._judges_losses = config.rerun.judges_losses
         self.why_inexact: Callable[[], str] = str
         """Returns how a recovery may change this rank's samples or random numbers, or ""."""
-        self.evidence = Evidence(assignment, guest_results)
+        self.evidence = ReplicaEvidence(assignment, guest_results)
 
     def _pending_at(self, step: int) -> PendingRerun | None:
         pending_rerun = self._assignment.plan.pending_rerun
@@ -100,17 +100,17 @@ class Reruns:
         if self.why_inexact():
             own.append("varies")
         # Each rank knows only its own layers and loader.
-        words = self._steps.votes.cast(f"random {step}", own).result().words
+        flags = self._steps.votes.cast(f"random {step}", own).result().flags
         return Run(
             reading.kind,
             self.evidence.of(step),
             reading,
-            is_random="random" in words,
+            is_random="random" in flags,
             knows_history=self._has_snapshot,
-            may_vary="varies" in words,
+            may_vary="varies" in flags,
         )
 
-    def _narrowed(self, found: Verdict, kind: AnomalyKind) -> Verdict:
+    def _narrowed(self, found: RerunVerdict, kind: AnomalyKind) -> RerunVerdict:
         """Reduce a verdict's suspects to one GPU, if possible. All ranks must call this."""
         if found.remedy is Remedy.FENCE:
             suspects, evidence = self._culprits.confirm(found.suspects)
@@ -123,7 +123,7 @@ class Reruns:
 
     # The loss curve.
 
-    def objection_to(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
+    def objection_to(self, reading: Reading, *, can_repeat: bool) -> RerunVerdict | None:
         """Return why a step must be abandoned, if it must. Any thread may ask."""
         plan = self._assignment.plan
         step = reading.point.step
@@ -147,12 +147,12 @@ class Reruns:
             kind = reading.kind or pending_rerun.kind
             self._conclude(self._narrowed(found, kind), reading._replace(kind=kind), run)
 
-    def carry_out(self, found: Verdict, reading: Reading) -> None:
+    def carry_out(self, found: RerunVerdict, reading: Reading) -> None:
         """Abandon a step that has run once. All ranks must call this, and it never returns."""
         run = Run(reading.kind, self.evidence.of(reading.point.step), reading)
         self._conclude(found, reading, run)
 
-    def _conclude(self, found: Verdict, reading: Reading, run: Run) -> None:
+    def _conclude(self, found: RerunVerdict, reading: Reading, run: Run) -> None:
         """Report a verdict. If it stops the ranks, this never returns."""
         assert reading.kind is not None
         if found.stops_ranks:
@@ -169,7 +169,7 @@ class Reruns:
         if reading.kind in NOT_FINITE:
             return
         if reading.kind and reading.in_a_row == 1 and self._assignment.reports_for_all:
-            found = Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), str(reading))
+            found = RerunVerdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), str(reading))
             which = done.generation, done.member, done.step, BY_LOSS_CURVE
             self._link.send(Anomaly(*which, reading.kind, *found, done.at, done.at))
 
@@ -233,7 +233,7 @@ class Reruns:
             f"Megatron found different weight hashes in the replicas of rank {assignment.rank} "
             f"after iteration {step + 1}; they were the same after iteration {sound_before}"
         )
-        found = Verdict(Diagnosis.UNDECIDED, Remedy.ROLLBACK, (), reason)
+        found = RerunVerdict(Diagnosis.UNDECIDED, Remedy.ROLLBACK, (), reason)
         self._report(step, BY_WEIGHT_HASHES, AnomalyKind.WEIGHTS, found, sound_before)
         self._watch.await_end()
 
@@ -246,16 +246,16 @@ class Reruns:
             sorted((plan.megatron_rank(at), worker) for at, worker in plan.whole_placement)
         )
         own = [checked.rejected.value, str(assignment.rank)] if checked.rejected else []
-        words = self._steps.votes.cast(f"rerun {checked.step}", own).result().words
-        kind = next((kind for kind in _KINDS if kind.value in words), AnomalyKind.SPIKE)
-        return kind, {rank: member for rank, member in members.items() if str(rank) in words}
+        flags = self._steps.votes.cast(f"rerun {checked.step}", own).result().flags
+        kind = next((kind for kind in _KINDS if kind.value in flags), AnomalyKind.SPIKE)
+        return kind, {rank: member for rank, member in members.items() if str(rank) in flags}
 
     def _report(
         self,
         step: int,
         number: int,
         kind: AnomalyKind,
-        found: Verdict,
+        found: RerunVerdict,
         sound_before: int,
         seen: WrongRun | None = None,
     ) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 
-from everstep.trainer.megatron_loop.reruns.diagnosis import Verdict
+from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.numerics.loss_curve import Reading
@@ -32,7 +32,7 @@ class SuspectSteps:
         self,
         votes: Votes,
         policy: Policy,
-        objection_to: Callable[[Reading], Verdict | None],
+        objection_to: Callable[[Reading], RerunVerdict | None],
         veto: Callable[[Reading], str],
         on_veto: Callable[[Reading, str], None],
     ) -> None:
@@ -58,7 +58,7 @@ class SuspectSteps:
         self._votes.then(pass_unless_suspect)
         return proof
 
-    def to_abandon(self, readings: Sequence[Reading]) -> tuple[Verdict, Reading] | None:
+    def to_abandon(self, readings: Sequence[Reading]) -> tuple[RerunVerdict, Reading] | None:
         """Return the first step that must be abandoned, and why. All ranks must call this."""
         for reading in readings:
             found = self._objection(reading)
@@ -73,13 +73,13 @@ class SuspectSteps:
         # A healthy step's proof is settled first, so a failure does not cost its snapshot.
         self._votes.then(lambda: _settle(self._proof, Withheld()))
 
-    def _objection(self, reading: Reading) -> Verdict | None:
+    def _objection(self, reading: Reading) -> RerunVerdict | None:
         return self._objection_to(reading) if reading.point.step > self._vetoed else None
 
     def _is_vetoed(self, reading: Reading) -> bool:
         if self._policy.covers(reading) or reading.point.ruins_weights:
             return False
-        why = max(self._votes.cast("veto", [self._veto(reading)]).result().words)
+        why = max(self._votes.cast("veto", [self._veto(reading)]).result().flags)
         if why:
             self._vetoed = reading.point.step
             self._on_veto(reading, why)

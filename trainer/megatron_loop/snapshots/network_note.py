@@ -10,7 +10,7 @@ from everstep.elastic.linux.addresses import interface_of
 from everstep.elastic.snapshots.channel import CopyRate
 from everstep.elastic.snapshots.client import copy_rate_of
 from everstep.elastic.snapshots.copy_rate import steps_lost
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 
 TIMED_STEPS: Final = 2
 """The least number of steps to time. The shortest counts, since the first ones compile kernels."""
@@ -19,7 +19,7 @@ TIMED_STEPS: Final = 2
 class NetworkNote:
     """The note that rank 0 prints once, unless the plan continues from a snapshot in memory."""
 
-    def __init__(self, assignment: Assignment) -> None:
+    def __init__(self, assignment: RankContext) -> None:
         self._assignment = assignment
         plan = assignment.megatron
         self._is_due = assignment.rank == 0 and bool(plan.buddies) and not plan.holders

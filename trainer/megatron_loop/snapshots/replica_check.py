@@ -52,10 +52,10 @@ class ReplicaCheck:
         with suppress(StateUnsupported):
             for group, held in self._state.replicated().items():
                 samples = HostCopies(samples_of(held.moments), stream_for("small state")).result()
-                ballot += words_for(group, held, samples.values())
-        words = self._votes.cast("replicas", ballot).result().words
-        self._rounds_left = self._rounds_left - 1 if NO_STATE_YET in words else 0
-        return difference_in(words)
+                ballot += flags_for(group, held, samples.values())
+        flags = self._votes.cast("replicas", ballot).result().flags
+        self._rounds_left = self._rounds_left - 1 if NO_STATE_YET in flags else 0
+        return difference_in(flags)
 
 
 def samples_of(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -63,18 +63,18 @@ def samples_of(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: it.view(-1)[:SAMPLED_ELEMENTS] for name, it in tensors.items()}
 
 
-def words_for(group: str, held: Replicated, samples: Collection[Tensor]) -> list[str]:
-    """Return a rank's ballot. Equal replicas cast the same words, so the vote stays small."""
+def flags_for(group: str, held: Replicated, samples: Collection[Tensor]) -> list[str]:
+    """Return a rank's ballot. Equal replicas cast the same flags, so the vote stays small."""
     layout = xxh3_64_hexdigest(repr(held.layout).encode())
-    word = json.dumps([group, layout, round(_fingerprint(samples), 3)])
-    return [word, NO_STATE_YET] if held.awaits_update else [word]
+    flag = json.dumps([group, layout, round(_fingerprint(samples), 3)])
+    return [flag, NO_STATE_YET] if held.awaits_update else [flag]
 
 
-def difference_in(words: Iterable[str]) -> str:
+def difference_in(flags: Iterable[str]) -> str:
     """Return why the ballots of all ranks rule out snapshots, or "" if they do not."""
     layouts: defaultdict[str, set[str]] = defaultdict(set)
     fingerprints: defaultdict[str, list[float]] = defaultdict(list)
-    for group, layout, fingerprint in map(json.loads, sorted({*words} - {NO_STATE_YET})):
+    for group, layout, fingerprint in map(json.loads, sorted({*flags} - {NO_STATE_YET})):
         layouts[group].add(layout)
         fingerprints[group].append(fingerprint)
     for group, found in fingerprints.items():

@@ -22,7 +22,7 @@ from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.snapshots.client import SnapshotReader
 from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import ReplicaLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import StateChanged
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshots.own_state import (
@@ -48,7 +48,7 @@ class Resume:
     """A rank's way from the snapshot that its plan names to its first step."""
 
     def __init__(
-        self, assignment: Assignment, votes: Votes, own: OwnState, interruption: Interruption
+        self, assignment: RankContext, votes: Votes, own: OwnState, interruption: Interruption
     ) -> None:
         self._interruption = interruption
         self._assignment = assignment
@@ -150,7 +150,7 @@ class Resume:
     def _load_own_state(self) -> None:
         # The ranks load the same parts, in case that takes collectives.
         outdated = self._own.outdated(self._state.additions)
-        self._own.load(self._votes.cast("own state", outdated).result().words)
+        self._own.load(self._votes.cast("own state", outdated).result().flags)
 
     def _repair(self, changed: str) -> None:
         self._warn(
@@ -183,7 +183,7 @@ class Resume:
 
     def _on_any_rank(self, findings: list[str]) -> str:
         """Return the first finding of one of the ranks that have any, or ""."""
-        return min(self._votes.cast("resume", findings[:1]).result().words, default="")
+        return min(self._votes.cast("resume", findings[:1]).result().flags, default="")
 
     def _give_up(self, why: str) -> None:
         if not self._assignment.config.megatron.is_trusted:

@@ -12,7 +12,7 @@ from everstep.elastic.snapshots.client import drop_older
 from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers
 from everstep.trainer.megatron_loop.votes.votes import Votes
@@ -35,7 +35,7 @@ class SnapshotMemory:
     says so.
     """
 
-    def __init__(self, assignment: Assignment, votes: Votes, interruption: Interruption) -> None:
+    def __init__(self, assignment: RankContext, votes: Votes, interruption: Interruption) -> None:
         self._assignment = assignment
         self._votes = votes
         self._interruption = interruption
@@ -140,11 +140,11 @@ class SnapshotMemory:
     def _exchange_sizes(self, bytes_of_rank: int) -> None:
         """Learn what this node holds, whose backups may be of a larger pipeline stage."""
         assignment = self._assignment
-        # Rounding up leaves few different words in the vote, however many ranks there are.
+        # Rounding up leaves few different flags in the vote, however many ranks there are.
         unit = 1 << max(0, bytes_of_rank.bit_length() - 7)
         own = f"{self._part_of(assignment.place)} {-(-bytes_of_rank // unit) * unit}"
-        words = self._votes.cast("snapshot sizes", [own]).result().words
-        largest = dict(sorted((part, int(size)) for part, size in map(str.split, words)))
+        flags = self._votes.cast("snapshot sizes", [own]).result().flags
+        largest = dict(sorted((part, int(size)) for part, size in map(str.split, flags)))
         if not self._checks:
             return
         # A job on one machine may simulate several nodes, which then share its memory.
@@ -165,8 +165,8 @@ class SnapshotMemory:
 
     def _fewest(self, counts: Sequence[int]) -> list[int]:
         """Return the minimum of each of `counts` over all ranks."""
-        words = self._votes.cast("snapshot buffers", [" ".join(map(str, counts))]).result().words
-        return [min(map(int, column)) for column in zip(*map(str.split, words), strict=True)]
+        flags = self._votes.cast("snapshot buffers", [" ".join(map(str, counts))]).result().flags
+        return [min(map(int, column)) for column in zip(*map(str.split, flags), strict=True)]
 
     def _explain(self, slots: int, in_buffers: int) -> None:
         if slots == SLOTS:

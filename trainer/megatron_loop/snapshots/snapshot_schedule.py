@@ -24,7 +24,7 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import offloads
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
 from everstep.trainer.megatron_loop.adapter.wrapping import around
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers
 from everstep.trainer.megatron_loop.snapshots.network_note import NetworkNote
@@ -33,18 +33,18 @@ from everstep.trainer.megatron_loop.snapshots.snapshot_cost import SnapshotCost
 from everstep.trainer.megatron_loop.snapshots.snapshot_memory import HostMemoryShort, SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
-from everstep.trainer.megatron_loop.votes.votes import Result, Votes
-from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.megatron_loop.votes.votes import VoteResult, Votes
+from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
 NO_SNAPSHOTS = "no snapshots"
 NO_OLDER = "no older snapshots"
 
-# The starts of the words in which ranks say what a snapshot costs, and how long a step takes.
+# The starts of the flags in which ranks say what a snapshot costs, and how long a step takes.
 COST = "cost "
 STEP_SECONDS = "step seconds "
 
 BUFFERS = "buffers "
-"""The start of the word in which a node says that fewer buffers fit than at the plan's start."""
+"""The start of the flag in which a node says that fewer buffers fit than at the plan's start."""
 
 
 class SnapshotSchedule:
@@ -56,9 +56,9 @@ class SnapshotSchedule:
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         link: AgentLink,
-        watch: Watch,
+        watch: RankMonitor,
         votes: Votes,
         done: Callable[[], int],
         small_state: Callable[[], SmallState],
@@ -267,7 +267,7 @@ class SnapshotSchedule:
         """Vote for a snapshot when this step ends, whether or not one is due."""
         self._pace.ask()
 
-    def take_if_due(self, vote: Future[Result]) -> bool:
+    def take_if_due(self, vote: Future[VoteResult]) -> bool:
         """Start the snapshot of a step after which training continues, if it gets one.
 
         Returns whether all ranks have agreed, in the `vote` after that step, to commit it at once.
@@ -275,14 +275,14 @@ class SnapshotSchedule:
         assert self._snapshots is not None
         if (step := self._done()) < self._first_to_commit:
             return False
-        words = vote.result().words if self._pace.awaits_vote else frozenset()
+        flags = vote.result().flags if self._pace.awaits_vote else frozenset()
         if not self._snapshots.are_on:
             self.take()
-            return commits_at_once(words)
-        has_snapshot = self._pace.is_due(step, words) and self.take()
+            return commits_at_once(flags)
+        has_snapshot = self._pace.is_due(step, flags) and self.take()
         self._votes_on_cost = self._pace.step_ends(step, has_snapshot)
         self._note.step_ends(self._pace.planned, has_committed=self._commits.committed is not None)
-        return commits_at_once(words)
+        return commits_at_once(flags)
 
     def take(self) -> bool:
         """Start a snapshot of the newest step, and return False if no buffer is free for it."""
@@ -306,47 +306,47 @@ class SnapshotSchedule:
         """
         assert self._snapshots is not None
         under_way = self._commits.begin_vote()
-        words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
+        flags = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
         if ends_step:
             while self._requests:
                 self._pace.ask(is_urgent=self._requests.popleft().is_urgent)
-            words += self._pace.ballot(self._done(), self._assignment.spec.clock.now())
+            flags += self._pace.ballot(self._done(), self._assignment.spec.clock.now())
             if self._measures_again and self._snapshots.are_on:
-                words += self._measure_again(self._snapshots)
+                flags += self._measure_again(self._snapshots)
         if self._votes_on_cost and self._assignment.rank == 0:
-            words.append(f"{STEP_SECONDS}{self._pace.step_seconds}")
+            flags.append(f"{STEP_SECONDS}{self._pace.step_seconds}")
         if self._votes_on_cost and (cost := self.cost.collect()) is not None:
-            # Two digits leave few different words in the vote, however many ranks there are.
-            words.append(f"{COST}{cost:.2g}")
+            # Two digits leave few different flags in the vote, however many ranks there are.
+            flags.append(f"{COST}{cost:.2g}")
         self._votes_on_cost = False
         if self._snapshots.are_on and self._snapshots.problem:
             if self._snapshots.lacks_memory:
                 self._refuse_update(self._snapshots.problem)
                 self._lacks_memory_since = self._done()
             self._report_none(self._snapshots.problem)
-            words.append(NO_SNAPSHOTS)
+            flags.append(NO_SNAPSHOTS)
         if self._snapshots.are_on and self._commits.needs_memory:
             fits = self._memory.fits_older() and self._commits.most_slots == SLOTS
             if not fits:
-                words.append(NO_OLDER)
-        return words
+                flags.append(NO_OLDER)
+        return flags
 
-    def count(self, words: Collection[str]) -> int | None:
+    def count(self, flags: Collection[str]) -> int | None:
         """Act on the result of a vote, and return the step that it commits, if any."""
         assert self._snapshots is not None
-        if NO_SNAPSHOTS in words:
+        if NO_SNAPSHOTS in flags:
             self._snapshots.are_on = False
             self.is_suspended = False
             self._use_slots(SLOTS)
-        elif fitting := _numbers_after(BUFFERS, words):
+        elif fitting := _numbers_after(BUFFERS, flags):
             self._use_slots(int(min(fitting)))
             if self._assignment.megatron.restore is not None:
                 self._begin_with_one_slot()
-        if costs := _numbers_after(COST, words):
-            self._pace.adopt(max(costs), max(_numbers_after(STEP_SECONDS, words)))
-        incomplete = [int(word) for word in words if word.isdigit()]
-        committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
-        self._pace.count(words, self._done(), committed)
+        if costs := _numbers_after(COST, flags):
+            self._pace.adopt(max(costs), max(_numbers_after(STEP_SECONDS, flags)))
+        incomplete = [int(flag) for flag in flags if flag.isdigit()]
+        committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in flags)
+        self._pace.count(flags, self._done(), committed)
         if self._snapshots.are_on and self._assignment.rank == 0:
             self._report_pace()
         if committed is not None:
@@ -375,8 +375,8 @@ class SnapshotSchedule:
         self._link.send(SnapshotInterval(generation, spec.member, self._done(), 1.0, why))
 
 
-def _numbers_after(start: str, words: Collection[str]) -> list[float]:
-    return [float(word.removeprefix(start)) for word in words if word.startswith(start)]
+def _numbers_after(start: str, flags: Collection[str]) -> list[float]:
+    return [float(flag.removeprefix(start)) for flag in flags if flag.startswith(start)]
 
 
 def _differ(old: SnapshotInterval, new: SnapshotInterval) -> bool:

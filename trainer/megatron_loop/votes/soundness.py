@@ -17,7 +17,7 @@ from functools import partial
 
 import torch
 
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.host_copies import POLL_SECONDS, current_stream
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
@@ -30,7 +30,7 @@ class Soundness:
     """
 
     def __init__(
-        self, assignment: Assignment, store: SignedStore, interruption: Interruption
+        self, assignment: RankContext, store: SignedStore, interruption: Interruption
     ) -> None:
         self._is_needed = assignment.config.megatron.may_stay
         self._store = store

@@ -1,10 +1,11 @@
 """Votes that let the ranks agree without using the GPU and without blocking training.
 
-A ballot is a set of words, and the result of a vote is the union of all ballots. A background
-thread counts the votes in TCPStores, with three requests per rank: it appends its signed ballot to
-those of its group, counts itself, and reads the result. The rank that arrives last in a group
-merges the group's ballots, and casts them as one in the next level of a tree, whose root gives the
-result. It does so only if it finds every ballot, because a missing one might object to a commit.
+A ballot is a set of strings, its flags, and a vote results in the union of all ballots. A
+background thread counts the votes in TCPStores, with three requests per rank: it appends its signed
+ballot to those of its group, counts itself, and reads the result. The rank that arrives last in a
+group merges the group's ballots, and casts them as one in the next level of a tree, whose root
+gives the result. It does so only if it finds every ballot, because a missing one might object to a
+commit.
 
 The lowest groups are the nodes, which have their own stores. Rank 0's store, which torch used to
 create the job's process groups, thus gets one ballot from each node.
@@ -27,15 +28,15 @@ GROUP_SIZE: Final = 128
 """The most ballots in a group. Checking them holds the GIL, for about 6 microseconds each."""
 
 
-class Result(NamedTuple):
+class VoteResult(NamedTuple):
     """The result of a vote by which all ranks agree on actions, such as saving a checkpoint.
 
-    `words` names every action that at least one rank voted for. `news` has the encoded step metrics
-    from the last rank, and `peak_memory` is the highest peak GPU memory of any rank.
+    `flags` names every action that at least one rank voted for. `metrics` has the encoded step
+    metrics from the last rank, and `peak_memory` is the highest peak GPU memory of any rank.
     """
 
-    words: frozenset[str]
-    news: bytes
+    flags: frozenset[str]
+    metrics: bytes
     peak_memory: int
 
 
@@ -51,8 +52,8 @@ class Node(NamedTuple):
 class _Ballot(msgspec.Struct, frozen=True, array_like=True, gc=False):
     voter: int
     """A rank, or the number of a node or group in the level below."""
-    words: tuple[str, ...]
-    news: bytes
+    flags: tuple[str, ...]
+    metrics: bytes
     peak_memory: int
 
 
@@ -86,16 +87,16 @@ class Votes:
     def cast(
         self,
         name: str,
-        words: Collection[str] = (),
-        news: Callable[[], bytes] = bytes,
+        flags: Collection[str] = (),
+        metrics: Callable[[], bytes] = bytes,
         peak_memory: int = 0,
-    ) -> Future[Result]:
+    ) -> Future[VoteResult]:
         """Submit this rank's ballot for the vote called `name`, and return a future of the result.
 
-        The last rank, which has the loss, also calls `news` and sends its bytes to all others.
+        The last rank, which has the loss, also calls `metrics` and sends its bytes to all others.
         """
         vouched = self._vouched = self._thread.submit(_in_turn, self._vouched, self._vouching())
-        return self._thread.submit(self._vote, vouched, name, tuple(words), news, peak_memory)
+        return self._thread.submit(self._vote, vouched, name, tuple(flags), metrics, peak_memory)
 
     def then(self, work: Callable[[], None]) -> Future[None]:
         """Do `work` in the background, once the votes that were cast so far are over."""
@@ -114,22 +115,22 @@ class Votes:
         self,
         vouched: Future[object],
         name: str,
-        words: tuple[str, ...],
-        news: Callable[[], bytes],
+        flags: tuple[str, ...],
+        metrics: Callable[[], bytes],
         peak_memory: int,
-    ) -> Result:
+    ) -> VoteResult:
         vouched.result()
         # The number keeps the ballots of an earlier vote with the same name from being valid.
         self._number += 1
         vote = f"{name}/{self._number}"
         is_last_rank = self._rank == self._world_size - 1
         peak_memory = max(peak_memory, self.peak_memory)
-        ballot = _Ballot(self._rank, words, news() if is_last_rank else b"", peak_memory)
+        ballot = _Ballot(self._rank, flags, metrics() if is_last_rank else b"", peak_memory)
         if self._node is None:
             encoded = self._vote_in_world(vote, ballot, self._world_size)
         else:
             encoded = self._vote_on_node(vote, ballot, self._node)
-        result = msgspec.msgpack.decode(encoded, type=Result)
+        result = msgspec.msgpack.decode(encoded, type=VoteResult)
         self._vote_before = vote
         self.peak_memory = result.peak_memory
         return result
@@ -166,7 +167,7 @@ class Votes:
             ballot = _merge(store, f"{vote}/{group}", number, size)
             counted += f"{group}/ballots", f"{group}/voters"
             if (voters := math.ceil(voters / GROUP_SIZE)) == 1:
-                united = Result(frozenset(ballot.words), ballot.news, ballot.peak_memory)
+                united = VoteResult(frozenset(ballot.flags), ballot.metrics, ballot.peak_memory)
                 store.set(f"{vote}/result", result := msgspec.msgpack.encode(united))
                 counted.append("result")
                 break
@@ -192,8 +193,8 @@ def _merge(store: SignedStore, group: str, number: int, size: int) -> _Ballot:
         raise Tampered(f"{group}/ballots")
     return _Ballot(
         number,
-        tuple({word for ballot in ballots for word in ballot.words}),
-        b"".join(ballot.news for ballot in ballots),
+        tuple({flag for ballot in ballots for flag in ballot.flags}),
+        b"".join(ballot.metrics for ballot in ballots),
         max(ballot.peak_memory for ballot in ballots),
     )
 

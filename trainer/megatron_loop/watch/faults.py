@@ -27,7 +27,7 @@ from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.protocol.messages import FaultFired, FaultFiredNotice, HealRequested, NewFault
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.ntp.common.gpu_sleep import cycles_per_millisecond
-from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
 
 DEFAULT_BIT: Final = 20
 
@@ -35,7 +35,7 @@ DEFAULT_BIT: Final = 20
 class RankFaults:
     """Fires the injected faults of one rank. It implements `fault_points.FaultInjector`."""
 
-    def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
+    def __init__(self, gpu: Gpu, assignment: RankContext, link: AgentLink) -> None:
         self._link = link
         self._now = assignment.spec.clock.now
         self._cycles = self._added_milliseconds = 0.0
@@ -43,7 +43,7 @@ class RankFaults:
         self._storage = StorageFaults(assignment.logs.parent, save, self._now)
         self.follow(gpu, assignment)
 
-    def follow(self, gpu: Gpu, assignment: Assignment) -> None:
+    def follow(self, gpu: Gpu, assignment: RankContext) -> None:
         """Fire those of a GPU's faults that target this rank's position in a new plan."""
         # One statement, because another thread reads them together.
         self._assignment, self._step = assignment, assignment.plan.resume_step

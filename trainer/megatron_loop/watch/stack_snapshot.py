@@ -21,7 +21,7 @@ import torch
 from everstep.elastic.worker.stack_frames import FRAMES, training_frames
 from everstep.health.hangs import StackSnapshot
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.communicators import status
 from everstep.trainer.megatron_loop.watch.collective_timer import CollectiveTimer
 from everstep.trainer.megatron_loop.watch.host_work import HostWork
@@ -62,7 +62,7 @@ _ADDED_WORK: Final = re.compile(
 """The stack frames in which everstep loads or takes a snapshot, or writes a profile."""
 
 
-def identity_of(assignment: Assignment) -> StackSnapshot:
+def identity_of(assignment: RankContext) -> StackSnapshot:
     """Return a stack snapshot with no stack, which only says which rank this is."""
     guest = assignment.guest.replicas[0] if assignment.guest else None
     device = assignment.spec.member.device

@@ -46,7 +46,7 @@ from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.steps.attention import time_attention
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
-from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
 from everstep.trainer.megatron_loop.base.host_copies import current_stream
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.communicators.status import failed_groups
@@ -76,7 +76,7 @@ class RankLog(ActivityLog):
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: RankContext,
         patience: Callable[[], float] = float,
         timeout: Callable[[], float] = float,
         longest_timeout: Callable[[], float] = float,
@@ -141,14 +141,14 @@ class RankLog(ActivityLog):
         return structs.replace(beat, current=reading, waiting_seconds=None)
 
 
-class Watch:
+class RankMonitor:
     """A process's heartbeats, injected faults and profiles. Creating it starts the heartbeats.
 
     `index` returns CUDA's number for the GPU, which changes if the script hides the other GPUs.
     """
 
     def __init__(
-        self, gpu: Gpu, assignment: Assignment, link: AgentLink, index: Callable[[], int]
+        self, gpu: Gpu, assignment: RankContext, link: AgentLink, index: Callable[[], int]
     ) -> None:
         self._link = link
         self._index = index
@@ -171,7 +171,7 @@ class Watch:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         self._faults.receive(message)
 
-    def follow(self, gpu: Gpu, assignment: Assignment) -> None:
+    def follow(self, gpu: Gpu, assignment: RankContext) -> None:
         """Report as the rank of a new plan, which is starting."""
         os.environ.update(ENVIRONMENT)
         self.interruption = Interruption()

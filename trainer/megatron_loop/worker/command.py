@@ -37,7 +37,7 @@ from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.error_causes import ErrorCause
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
 from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
 from everstep.trainer.megatron_loop.watch.faults import RankFaults
@@ -77,7 +77,7 @@ def run_command(worker: Connection) -> None:
 class _Command:
     """One run of the command, with all the processes that it starts."""
 
-    def __init__(self, worker: Connection, gpu: Gpu, assignment: Assignment) -> None:
+    def __init__(self, worker: Connection, gpu: Gpu, assignment: RankContext) -> None:
         self._worker = worker
         self._link = AgentLink(worker)
         self._gpu = gpu.index
@@ -222,7 +222,7 @@ class _Command:
         return False
 
 
-def _show_own_gpus(assignment: Assignment, gpu: int) -> int:
+def _show_own_gpus(assignment: RankContext, gpu: int) -> int:
     """Number the GPUs of the node's ranks from 0, and return this rank's number.
 
     Scripts count on a local rank 0, and often take RANK modulo the number of GPUs or of local ranks

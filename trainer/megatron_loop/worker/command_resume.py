@@ -18,7 +18,7 @@ import msgspec
 from everstep.elastic.rendezvous.server import Put
 from everstep.elastic.wire.client import MessageConnection
 from everstep.trainer.config.resume_arguments import ResumeArguments
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.variables import FOREVER, RendezvousLost, await_value
 
 _UNCONFIRMED: Final = (
@@ -92,7 +92,7 @@ def _recency(checkpoint: Path) -> tuple[list[int], list[list[int]], int, Path]:
     return [*map(int, step)], numbers, -len(checkpoint.name), checkpoint
 
 
-def share(assignment: Assignment, arguments: Sequence[str] | None) -> None:
+def share(assignment: RankContext, arguments: Sequence[str] | None) -> None:
     """Give the other ranks the arguments, or None if they must not start. Raises RendezvousLost."""
     agent = assignment.plan.rendezvous
     token = assignment.spec.token
@@ -103,11 +103,11 @@ def share(assignment: Assignment, arguments: Sequence[str] | None) -> None:
         raise RendezvousLost(f"Cannot reach the rendezvous store at {agent}: {error}") from error
 
 
-def shared(assignment: Assignment) -> tuple[str, ...] | None:
+def shared(assignment: RankContext) -> tuple[str, ...] | None:
     """Wait for what rank 0 passes to `share`. Raises RendezvousLost."""
     arguments = msgspec.json.decode(await_value(assignment, _key(assignment)))
     return None if arguments is None else tuple(arguments)
 
 
-def _key(assignment: Assignment) -> str:
+def _key(assignment: RankContext) -> str:
     return f"{assignment.plan.generation}/resume arguments"

@@ -16,7 +16,7 @@ from typing import Final
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE
 from everstep.trainer.script import code_archive
-from everstep.trainer.script.code_archive import Import, Snapshot
+from everstep.trainer.script.code_archive import CodeSnapshot, Import
 
 TORCH: Final = (Import("torch._dynamo"), Import("torch.distributed.checkpoint"))
 """The parts of torch that Megatron needs. They take half of its time, and start no CUDA."""
@@ -34,7 +34,7 @@ def may_share_megatron() -> bool:
     return version < (0, 21) and "transformer_engine" not in sys.modules
 
 
-def shared_by(code: Snapshot | None) -> tuple[Import, ...]:
+def shared_by(code: CodeSnapshot | None) -> tuple[Import, ...]:
     """Return the imports that a job's fork server makes."""
     if code is None:
         return ()
@@ -49,7 +49,7 @@ def shared_by(code: Snapshot | None) -> tuple[Import, ...]:
 
 
 def are_harmless(
-    made: Sequence[Import], code: Snapshot | None, variables: Mapping[str, str]
+    made: Sequence[Import], code: CodeSnapshot | None, variables: Mapping[str, str]
 ) -> bool:
     """Return whether a server with these `variables` suits a job despite imports for other code."""
     if not all(map(_is_of_torch, made)):
@@ -75,7 +75,7 @@ def import_for_job() -> None:
         make(TORCH)
 
 
-def import_for(code: Snapshot | None) -> None:
+def import_for(code: CodeSnapshot | None) -> None:
     """Make a job's shared imports, from its snapshot, since Megatron may be the user's checkout."""
     if code is not None:
         code_archive.switch_to(code)

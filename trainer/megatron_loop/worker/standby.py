@@ -34,7 +34,7 @@ from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import STDOUT, survive_lost_output
 from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
-from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu, WarmUp
+from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
 from everstep.trainer.megatron_loop.base.children import receive, run_and_exit
 from everstep.trainer.megatron_loop.rank.rank import Rank
 from everstep.trainer.megatron_loop.worker.launch_script import run_until_exec
@@ -50,13 +50,13 @@ class Standby:
     job: str
     spec: WorkerSpec | None
     """None in a process that starts before its job is known (`worker.early`)."""
-    first_code: code_archive.Snapshot
+    first_code: code_archive.CodeSnapshot
     """The copy of the user's code that the job started with."""
     files: bytes
     """The later changes to that code."""
     wrapper: tuple[str, ...]
     may_preload: bool
-    start: tuple[Gpu, Assignment | WarmUp] | None = None
+    start: tuple[Gpu, RankContext | WarmUp] | None = None
     """The rank that the process was given before it restarted its interpreter."""
     execs: int = 0
     """How many of the script's own execs are behind the process."""
@@ -98,7 +98,7 @@ class Standby:
             replace(self, job=job, spec=spec)._become_rank(worker, coming.result(), is_fit=is_fit)
 
     def _become_rank(
-        self, worker: Connection, start: tuple[Gpu, Assignment | WarmUp], *, is_fit: bool
+        self, worker: Connection, start: tuple[Gpu, RankContext | WarmUp], *, is_fit: bool
     ) -> NoReturn:
         if not is_fit:
             replace(self, may_preload=False, start=start)._restart_interpreter(worker)
@@ -118,7 +118,7 @@ class Standby:
         rank.wait_to_be_killed()
 
     @property
-    def code(self) -> code_archive.Snapshot:
+    def code(self) -> code_archive.CodeSnapshot:
         """The user's code with its changes."""
         return code_changes.with_changes(self.first_code, self.files)
 
@@ -161,7 +161,7 @@ class Standby:
         files = assignment.megatron.changed_files
         replace(self, files=files, start=start)._restart_interpreter(worker)
 
-    def _follow_exec(self, worker: Connection, gpu: Gpu, assignment: Assignment) -> NoReturn:
+    def _follow_exec(self, worker: Connection, gpu: Gpu, assignment: RankContext) -> NoReturn:
         config = assignment.config
 
         def restart(execs: int, made: Exec) -> NoReturn:

@@ -72,7 +72,7 @@ from everstep.health.probes.process import read_error
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
-from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu, WarmUp
+from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
 from everstep.trainer.megatron_loop.base.children import (
     WAIT_SECONDS,
     Child,
@@ -131,7 +131,7 @@ class Supervisor:
             may_stay=config.megatron.may_stay,
             grace_seconds=0.0 if self._has_hooks else grace_seconds,
         )
-        self._assignment: Assignment
+        self._assignment: RankContext
         self._pause: bytes | None = None
         """The order to stop that the present rank was sent, if any."""
         self._plans = PlanHistory()
@@ -369,7 +369,7 @@ class Supervisor:
     def _start_rank(self, start: restarts.StartRank) -> None:
         assert start.plan.megatron is not None
         config = updated(self._config, start.plan.megatron.command)
-        self._assignment = Assignment(self._spec, config, start.plan, start.place)
+        self._assignment = RankContext(self._spec, config, start.plan, start.place)
         self._pause = None
         self._assign()
         self._host_store(self._assignment)
@@ -426,7 +426,7 @@ class Supervisor:
         wrapper = config.script.wrapper
         return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
 
-    def _host_store(self, assignment: Assignment) -> None:
+    def _host_store(self, assignment: RankContext) -> None:
         """Replace the TCPStore. All ranks wait for the new one, so it comes first."""
         store = None
         if hosts_store(assignment):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryCheckedEntry
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.megatron_loop import LARGE
@@ -117,7 +117,7 @@ def _survival(job: _Job, survivors: list[int]) -> Iterator[Row]:
     found = "; ".join([f"{sum(kept)} of {sum(survivors)}", *reasons])
     yield promise("healthy ranks keep their processes", kept == survivors, found)
     outcome = job.checks[-1].outcome if job.checks else "not checked"
-    yield promise("a repeated step has its old result", outcome == Outcome.VERIFIED, outcome)
+    yield promise("a repeated step has its old result", outcome == CheckOutcome.VERIFIED, outcome)
     if stages := [it.seconds for it in job.recoveries]:
         yield measured(
             "longest time to abort and leave, s", max(it.get("leave", 0.0) for it in stages)

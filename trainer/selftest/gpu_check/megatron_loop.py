@@ -18,8 +18,8 @@ from everstep.trainer.selftest.commands import EVERSTEP, RunError, command, log_
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.session import (
     Row,
+    RowVerdict,
     Session,
-    Verdict,
     measured,
     needs,
     promise,
@@ -250,7 +250,7 @@ def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
         title = TITLES[row.trial]
         holds = row.result in (Result.SAME_BITS, Result.CLOSE)
         if (row.trial, row.result) == (Trial.IN_PLACE, Result.SKIPPED):
-            yield Row(title, Verdict.NOT_TRIED, row.details, remedies.IN_PLACE)
+            yield Row(title, RowVerdict.NOT_TRIED, row.details, remedies.IN_PLACE)
             continue
         found = row.result, None if holds else row.first_difference, row.details.partition("\n")[0]
         yield promise(f"{title}: trains as under torchrun", holds, "; ".join(filter(None, found)))

@@ -21,7 +21,7 @@ from everstep.trainer.selftest.gpu_check.session import (
     Machine,
     OutOfTimeError,
     Row,
-    Verdict,
+    RowVerdict,
 )
 
 
@@ -39,7 +39,7 @@ class Results:
     @property
     def holds(self) -> bool:
         """Whether no check has failed."""
-        return all(row.verdict is not Verdict.FAILS for _, row in self._rows)
+        return all(row.verdict is not RowVerdict.FAILS for _, row in self._rows)
 
     @contextmanager
     def checking(self, name: str) -> Iterator[list[Row]]:
@@ -52,20 +52,20 @@ class Results:
         except CheckRefused:
             raise
         except OutOfTimeError:
-            rows.append(Row("needs more time", Verdict.FAILS, remedy=remedies.MORE_TIME))
+            rows.append(Row("needs more time", RowVerdict.FAILS, remedy=remedies.MORE_TIME))
         except Exception as error:
             logs["traceback"] = traceback.format_exc()
             last_line = f"{type(error).__name__}: {error}".strip().splitlines()[-1]
-            rows.append(Row("the check finishes without an error", Verdict.FAILS, last_line))
+            rows.append(Row("the check finishes without an error", RowVerdict.FAILS, last_line))
         except (KeyboardInterrupt, SystemExit):
             # Of nested blocks, the innermost is the check that may have hung.
             if not self._is_interrupted:
-                rows.append(Row("the check finishes", Verdict.FAILS, "interrupted"))
+                rows.append(Row("the check finishes", RowVerdict.FAILS, "interrupted"))
             self._is_interrupted = True
             raise
         finally:
             self._rows += [(name, row) for row in rows]
-            if any(row.verdict is Verdict.FAILS for row in rows):
+            if any(row.verdict is RowVerdict.FAILS for row in rows):
                 own_files = set(self.folder.iterdir()) - earlier_files
                 self._logs[name] = logs | diagnostics.logs(self.folder, own_files)
 
@@ -105,7 +105,7 @@ def _print(title: str, rows: list[tuple[str, Row]]) -> None:
     before = None
     for name, row in rows:
         figure = f"{row.figure:.4g}" if isinstance(row.figure, float) else str(row.figure)
-        verdict = Text(row.verdict, "bold red" if row.verdict is Verdict.FAILS else "")
+        verdict = Text(row.verdict, "bold red" if row.verdict is RowVerdict.FAILS else "")
         table.add_row("" if name == before else name, row.what, Text(figure), verdict)
         before = name
     Console().print(table)

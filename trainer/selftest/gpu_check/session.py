@@ -27,7 +27,7 @@ class OutOfTimeError(RunError):
     """Too little of the time limit (--seconds) is left to start another job."""
 
 
-class Verdict(StrEnum):
+class RowVerdict(StrEnum):
     """The outcome of one row of a check."""
 
     HOLDS = "holds"
@@ -41,24 +41,24 @@ class Row:
     """One result of a check. A row has a `remedy` if, and only if, it was skipped."""
 
     what: str
-    verdict: Verdict
+    verdict: RowVerdict
     figure: float | str = ""
     remedy: str = ""
 
 
 def promise(what: str, holds: bool, figure: float | str = "") -> Row:
     """Return a row that passes or fails, and so determines the exit code."""
-    return Row(what, Verdict.HOLDS if holds else Verdict.FAILS, figure)
+    return Row(what, RowVerdict.HOLDS if holds else RowVerdict.FAILS, figure)
 
 
 def measured(what: str, figure: float) -> Row:
     """Return a row that only reports a measurement."""
-    return Row(what, Verdict.MEASURED, figure)
+    return Row(what, RowVerdict.MEASURED, figure)
 
 
 def needs(what: str, remedy: str) -> Row:
     """Return a row that names what this machine lacks for a check, and how to get it."""
-    return Row(f"needs {what}", Verdict.NOT_TRIED, remedy=remedy)
+    return Row(f"needs {what}", RowVerdict.NOT_TRIED, remedy=remedy)
 
 
 @dataclass(frozen=True, slots=True)

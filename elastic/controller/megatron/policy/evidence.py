@@ -78,7 +78,7 @@ def outage_in(cause: ErrorCause, *, has_run: bool) -> ErrorKind | None:
     return None
 
 
-class Evidence:
+class FailureEvidence:
     """What has gone wrong under the latest plan of `job`. `earlier` returns the failed plans."""
 
     def __init__(self, job: Job, earlier: Callable[[], Sequence[Attempt]]) -> None:

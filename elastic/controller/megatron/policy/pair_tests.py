@@ -14,7 +14,7 @@ from everstep.elastic.controller.membership import Membership
 from everstep.elastic.protocol.journal.failures import PairTestEntry, PairTestStartedEntry
 from everstep.elastic.protocol.pair_tests import NodePair, PairTested, RunPairTest
 from everstep.elastic.protocol.topology import Member
-from everstep.health.pair_test import Pair, PairResult, PairTest, Verdict
+from everstep.health.pair_test import Pair, PairResult, PairTest, PairTestVerdict
 
 MIN_NODES: Final = 3
 """With fewer, no result could name a node."""
@@ -45,7 +45,7 @@ class PairTests:
         return not self._test.pairs
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> PairTestVerdict:
         """What the rounds so far have found."""
         return self._test.verdict
 

@@ -17,7 +17,7 @@ from everstep.elastic.controller.errors import OF_SOFTWARE
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy import network
-from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.controller.megatron.policy.history import (
     LOSSES,
     OF_KEPT_PROCESSES,
@@ -29,7 +29,7 @@ from everstep.elastic.controller.megatron.policy.pair_tests import PairTests
 from everstep.elastic.controller.megatron.policy.restrictions import can_spare, throughput_without
 from everstep.elastic.controller.megatron.policy.table import DAY, Bans, decide, is_cleared
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.attempts import (
     Attempt,
     Decision,
@@ -50,7 +50,7 @@ from everstep.elastic.protocol.journal.training import ErrorCountedEntry
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
-from everstep.health.pair_test import Outcome, Verdict
+from everstep.health.pair_test import PairTestOutcome, PairTestVerdict
 
 _LIKELY_TO_REPEAT = (*OF_SOFTWARE, ErrorKind.EXCEPTION, ErrorKind.STORAGE, ErrorKind.RESULT)
 
@@ -67,7 +67,7 @@ class FailurePolicy:
         # The last leader may not have lived to journal its latest change.
         self._journaled: tuple[Ban, ...] | None = None if record.has_banned else ()
         self._test: PairTests | None = None
-        self.evidence = Evidence(job, lambda: self.record.attempts)
+        self.evidence = FailureEvidence(job, lambda: self.record.attempts)
         if record.generation == self._generation and record.error is not None:
             self.evidence.add(record.error)
 
@@ -269,7 +269,7 @@ class FailurePolicy:
             sees_steps=not rules.only_restarts,
             is_at_start_of_run=is_new_run and job.step_in_flight() <= rules.first_step,
             network=self.record.network,
-            is_network_down=verdict.outcome is Outcome.OUTAGE,
+            is_network_down=verdict.outcome is PairTestOutcome.OUTAGE,
             bad_nodes=network.nodes_of(job.plan).intersection(verdict.bad_nodes),
             loads_snapshot=restore is not None,
             loads_own_snapshot=restore is not None and restore.generation in job.plans,
@@ -279,15 +279,15 @@ class FailurePolicy:
         )
 
     @property
-    def checkpoint(self) -> State | None:
+    def checkpoint(self) -> RestorePoint | None:
         """The state to go back to if no snapshot loads, which is never the initial weights."""
         newest = self._job.saves.newest
         if newest is not None:
-            return State(newest.step, checkpoint=newest)
+            return RestorePoint(newest.step, checkpoint=newest)
         rules = rules_of(self._job.shape)
         is_by_flags = rules.saved is None and rules.snapshot_on_disk is None
         has_loaded = is_by_flags and rules.first_step and self._job.saves.is_on
-        return State(rules.first_step - 1) if has_loaded else None
+        return RestorePoint(rules.first_step - 1) if has_loaded else None
 
     def can_spare(self, devices: Set[DeviceId], now: float) -> bool:
         """Return whether the job can train without these GPUs."""
@@ -345,8 +345,8 @@ class FailurePolicy:
             self._test.record(answer)
 
     @property
-    def _verdict(self) -> Verdict:
-        return self._test.verdict if self._test else Verdict()
+    def _verdict(self) -> PairTestVerdict:
+        return self._test.verdict if self._test else PairTestVerdict()
 
     def _ban_tested_nodes(self, now: float) -> None:
         """Ban the nodes that the test has named, and lift the bans of those that have passed."""
@@ -417,7 +417,7 @@ class FailurePolicy:
         """Return the features that the ranks must not use, with the reasons."""
         return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
 
-    def hand_to(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Tell the ranks of `plan` which features they must not use, and which copies to read."""
         assert plan.megatron is not None
         error = self.evidence.first
@@ -513,7 +513,7 @@ class FailurePolicy:
                 yield replace(ban, devices=tuple(names), until=until)
 
 
-def _errors_without_outage(plan: Plan, verdict: Verdict) -> tuple[ErrorKind, ...]:
+def _errors_without_outage(plan: Plan, verdict: PairTestVerdict) -> tuple[ErrorKind, ...]:
     """Return the `OUTAGES` that cannot be outages, if they come while `plan` loads its snapshot."""
     assert plan.megatron is not None
     if not plan.megatron.holders:
@@ -526,7 +526,7 @@ def _errors_without_outage(plan: Plan, verdict: Verdict) -> tuple[ErrorKind, ...
 
 
 def _entries(
-    attempt: Attempt, decision: Decision, checkpoint: State | None, now: float
+    attempt: Attempt, decision: Decision, checkpoint: RestorePoint | None, now: float
 ) -> Iterator[Effect]:
     """Yield the journal's account of a failed plan. A kill has its `failure` entry instead."""
     error = attempt.error

@@ -8,8 +8,8 @@ from typing import Final
 
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import Restart, State, plan_restart
-from everstep.elastic.planning.situation import Situation
+from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -26,7 +26,7 @@ class Restrictions:
         self._chosen_for: object = None
         self._spared: Sequence[Ban] = ()
 
-    def applied_to(self, situation: Situation, bans: Sequence[Ban]) -> Situation:
+    def applied_to(self, situation: PlannerInput, bans: Sequence[Ban]) -> PlannerInput:
         """Return `situation` with the `bans`."""
         job = self._job
         rules = rules_of(job.shape)
@@ -55,7 +55,7 @@ class Restrictions:
             degraded=situation.degraded - avoided,
         )
 
-    def _choose(self, situation: Situation, bans: Sequence[Ban]) -> Sequence[Ban]:
+    def _choose(self, situation: PlannerInput, bans: Sequence[Ban]) -> Sequence[Ban]:
         """Return the bans whose GPUs the job can do without, preferring the last ones."""
         if can_spare(self._job, situation, banned_gpus(bans)):
             return bans
@@ -66,23 +66,23 @@ class Restrictions:
         return spared
 
 
-def can_spare(job: Job, situation: Situation, devices: Set[DeviceId]) -> bool:
+def can_spare(job: Job, situation: PlannerInput, devices: Set[DeviceId]) -> bool:
     """Return whether the job can train without `devices`, once its new workers are ready."""
     return throughput_without(job, situation, devices) > 0
 
 
-def throughput_without(job: Job, situation: Situation, devices: Set[DeviceId]) -> float:
+def throughput_without(job: Job, situation: PlannerInput, devices: Set[DeviceId]) -> float:
     """Return the job's relative throughput without `devices`, or 0 if it could not train."""
     members = job.members
     every = {**members.workers(), **{gpu: Member(gpu, 0) for gpu in members.starting()}}
     gone = members.leaving().union(devices)
     workers = {gpu: member for gpu, member in every.items() if gpu not in gone}
-    restart = Restart(State(-1), -1, members.agents)
+    restart = Restart(RestorePoint(-1), -1, members.agents)
     plan = plan_restart(job.shape, replace(situation, workers=workers), restart)
     return plan.throughput if isinstance(plan, Plan) else 0.0
 
 
-def _without_features(situation: Situation, bans: Sequence[Ban], replicas: int) -> Situation:
+def _without_features(situation: PlannerInput, bans: Sequence[Ban], replicas: int) -> PlannerInput:
     for ban in bans:
         match ban.subject:
             case Subject.REDUCED_TP:

@@ -6,7 +6,7 @@ import pytest
 
 from everstep.elastic.planning.explain import explain_change, explain_first_plan
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts
 from everstep.ntp.layout.geometry import full_layout
@@ -18,8 +18,8 @@ ELSEWHERE = Member(DeviceId(1, 0), 1)
 
 
 def test_a_device_that_takes_its_own_place_back_from_another_is_named() -> None:
-    at_home = [Assignment(place, Member(HOMES[place], 1)) for place in PLACES]
-    swapped = [at_home[0], Assignment(PLACES[1], ELSEWHERE)]
+    at_home = [RankPlacement(place, Member(HOMES[place], 1)) for place in PLACES]
+    swapped = [at_home[0], RankPlacement(PLACES[1], ELSEWHERE)]
     for before, rows, device in (
         (swapped, at_home, HOMES[PLACES[1]]),
         (at_home, swapped, ELSEWHERE.device),

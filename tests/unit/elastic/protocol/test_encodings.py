@@ -21,7 +21,7 @@ from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.model.own_loop.stage_record import StageRecord
-from everstep.trainer.script.code_archive import Snapshot
+from everstep.trainer.script.code_archive import CodeSnapshot
 
 PINNED = Path(__file__).with_name("encodings.txt")
 RECORDS = {
@@ -32,7 +32,7 @@ RECORDS = {
     "roll.json": NodeMembership,
     "data set record": SetRecord,
     "stage record": StageRecord,
-    "code snapshot": Snapshot,
+    "code snapshot": CodeSnapshot,
     "plan": Plan,
 }
 

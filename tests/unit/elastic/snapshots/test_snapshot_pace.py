@@ -25,21 +25,21 @@ def train(*paces, cost, copy_steps=1, ends=range(STEPS), asks=()):
 
     Each pace is that of a rank, and `asks` has the pairs (step, rank) in which one gets a request.
     """
-    commits, buffers, taken, held, words, is_measured = Commits(), {}, [], [], set(), False
+    commits, buffers, taken, held, flags, is_measured = Commits(), {}, [], [], set(), False
     commits.most_slots = paces[0].slots
     for step, now in enumerate(ends):
-        committed = commits.count(words)
+        committed = commits.count(flags)
         for pace in paces:
-            pace.count(words, step, committed)
-        words = {it for it in commits.begin_vote() if step < it + copy_steps}
+            pace.count(flags, step, committed)
+        flags = {it for it in commits.begin_vote() if step < it + copy_steps}
         step_seconds = paces[0].step_seconds
         for rank, pace in enumerate(paces):
             if is_measured:
                 pace.adopt(cost, step_seconds)
             if (step, rank) in asks:
                 pace.ask()
-            words.update(pace.ballot(step, now))
-        [is_due] = {pace.is_due(step, words if pace.awaits_vote else ()) for pace in paces}
+            flags.update(pace.ballot(step, now))
+        [is_due] = {pace.is_due(step, flags if pace.awaits_vote else ()) for pace in paces}
         slot = commits.take_slot(step) if is_due else None
         if slot is not None:
             buffers[slot] = step
@@ -180,7 +180,7 @@ def test_ranks_wait_for_a_commit_only_if_all_of_them_do():
     paces = Pace(None), Pace(None)
     paces[0].ask(is_urgent=True)
     for step, is_agreed in enumerate([False, True]):
-        words = {word for pace in paces for word in pace.ballot(step, step)}
-        assert commits_at_once(words) == all(pace.awaits_vote for pace in paces) == is_agreed
+        flags = {flag for pace in paces for flag in pace.ballot(step, step)}
+        assert commits_at_once(flags) == all(pace.awaits_vote for pace in paces) == is_agreed
         for pace in paces:
-            pace.count(words, step + 1, None)
+            pace.count(flags, step + 1, None)

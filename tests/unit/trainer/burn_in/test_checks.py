@@ -11,7 +11,7 @@ from torch import Tensor
 
 from everstep.trainer.burn_in import matmuls
 from everstep.trainer.burn_in.checks import LONG, QUICK, check_device, check_exchange
-from everstep.trainer.burn_in.findings import Finding, Outcome, compared
+from everstep.trainer.burn_in.findings import BurnInOutcome, Finding, compared
 from everstep.trainer.burn_in.matmuls import known_matmuls
 from everstep.trainer.burn_in.memory import wrong_word
 
@@ -21,7 +21,7 @@ FEW = replace(QUICK, products=8, memory=1 << 12)
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64])
 def test_a_device_that_is_right_passes(dtype: torch.dtype) -> None:
-    assert {each.outcome for each in check_device(CPU, (dtype,), FEW)} == {Outcome.HEALTHY}
+    assert {each.outcome for each in check_device(CPU, (dtype,), FEW)} == {BurnInOutcome.HEALTHY}
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_the_long_check_finds_one_wrong_product_in_a_thousand(seed: int) -> None
 
     products = replace(LONG, memory=FEW.memory)
     wrong, _ = check_device(CPU, (torch.float32,), products, multiply)
-    assert wrong.outcome is Outcome.WRONG
+    assert wrong.outcome is BurnInOutcome.WRONG
     assert "row 0, column 0, instead of" in wrong.detail
 
 
@@ -83,11 +83,11 @@ def test_a_bit_that_keeps_its_value_is_found(
 
 
 def test_a_node_without_accelerators_exchanges_nothing() -> None:
-    assert {each.outcome for each in check_exchange([CPU], 1 << 10)} == {Outcome.NOT_TESTED}
+    assert {each.outcome for each in check_exchange([CPU], 1 << 10)} == {BurnInOutcome.NOT_TESTED}
 
 
 def products(device: str, speed: float) -> Finding:
-    return Finding("products", device, Outcome.HEALTHY, "", speed)
+    return Finding("products", device, BurnInOutcome.HEALTHY, "", speed)
 
 
 def test_a_device_that_is_slower_than_its_peers_is_slow() -> None:
@@ -99,10 +99,10 @@ def test_a_device_that_is_slower_than_its_peers_is_slow() -> None:
 def test_a_device_that_was_faster_before_is_slow() -> None:
     before = {"cuda:0 products": [100.0, 101.0, 40.0]}
     (found,) = compared([products("cuda:0", 50)], before)
-    assert found.outcome is Outcome.SLOW
+    assert found.outcome is BurnInOutcome.SLOW
     assert "2.0 times slower than before" in found.detail
 
 
 def test_the_speed_of_a_cpu_says_nothing() -> None:
     (found,) = compared([products("cpu", 1)], {"cpu products": [100.0]})
-    assert found.outcome is Outcome.HEALTHY
+    assert found.outcome is BurnInOutcome.HEALTHY

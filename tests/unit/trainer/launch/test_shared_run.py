@@ -77,7 +77,7 @@ def test_copy_of_the_code_is_no_more_readable_than_its_source(of_folder, of_modu
         (home / "site/keys.py").touch(of_module)
         (home / "keys.py").symlink_to("site/keys.py")
         (home / "train.py").write_text("import keys")
-        code_archive.hold(code_archive.Snapshot(str(home / "train.py"), name))
+        code_archive.hold(code_archive.CodeSnapshot(str(home / "train.py"), name))
         final_code([str(home / "train.py")], []).save(home / "run")
         assert mode(home / "run" / CODE_FILE) == of_copy
         assert code_archive.read_archive(home / "run" / CODE_FILE) == code_archive.current()

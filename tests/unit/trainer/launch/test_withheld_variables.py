@@ -22,7 +22,9 @@ OTHERS = {"DB": "hush", "NCCL_PLUGIN_TOKEN": "hush", "TORCH_CACHE": "redis://me:
 
 def code_with(variables):
     imports = (code_archive.Import("megatron.training", variables=variables),)
-    return code_archive.Snapshot("/a.py", "/", {"/a.py": b""}, is_complete=True, imports=imports)
+    return code_archive.CodeSnapshot(
+        "/a.py", "/", {"/a.py": b""}, is_complete=True, imports=imports
+    )
 
 
 CODE = code_with(HARMLESS | OTHERS)

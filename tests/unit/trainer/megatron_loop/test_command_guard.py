@@ -13,7 +13,7 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import config_of_flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import reading
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.rank.rank import Rank
 from everstep.trainer.megatron_loop.worker import command, command_guard
 from everstep.trainer.megatron_loop.worker.command_resume import choose
@@ -105,7 +105,7 @@ def test_an_unread_exec_costs_the_hooks_only_without_pending_skips(skips):
         plan=Mock(checkpoint=None, left_out=skips, resume_step=0),
         megatron=Mock(restore=None, abandoned=0, update=None),
     )
-    assignment.needs_hooks = Assignment.needs_hooks.fget(assignment)
+    assignment.needs_hooks = RankContext.needs_hooks.fget(assignment)
     rank = Mock(_watch=None)
     Rank._check_exec(rank, assignment)
     (report,) = rank._link.send.call_args.args

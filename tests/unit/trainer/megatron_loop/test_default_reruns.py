@@ -7,7 +7,7 @@ import pytest
 
 from everstep.elastic.config.numerics import RerunConfig, SpikeConfig
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
-from everstep.trainer.megatron_loop.reruns.diagnosis import Verdict
+from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.numerics.backoff import Backoff, Rise
 from everstep.trainer.numerics.loss_curve import LONGEST_SPIKE, LossCurve, Point
@@ -169,7 +169,7 @@ def test_spiky_data_costs_at_most_a_fifth_of_a_percent(rerun_seconds, share_of_s
 def test_only_a_policy_or_ruined_weights_keep_data_from_being_trained_on(
     diagnosis, settings, loss, norm, expected
 ):
-    job, found = Job(**settings), Verdict(diagnosis, Remedy.HALT, (), "")
+    job, found = Job(**settings), RerunVerdict(diagnosis, Remedy.HALT, (), "")
     assert job.policy.after_rerun(found, job.read(loss, norm)).remedy == expected
 
 

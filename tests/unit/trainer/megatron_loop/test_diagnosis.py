@@ -16,7 +16,7 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load, load_settings
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
 from everstep.trainer.megatron_loop.metrics.loss_history import read_points
-from everstep.trainer.megatron_loop.reruns.diagnosis import Run, Verdict, diagnose
+from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict, Run, diagnose
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
 from everstep.trainer.numerics.backoff import Rise
@@ -65,7 +65,7 @@ def test_only_the_first_step_of_a_lasting_spike_is_repeated(chosen, can_repeat, 
     ],
 )
 def test_a_nan_is_never_applied(chosen, expected):
-    found = Verdict(Diagnosis.UNDECIDED, Remedy.HALT, (), "")
+    found = RerunVerdict(Diagnosis.UNDECIDED, Remedy.HALT, (), "")
     assert chosen.applied_to(found, 50, may_apply=False).remedy == expected
 
 

@@ -136,10 +136,10 @@ def only_rank(tmp_path, monkeypatch):
     monkeypatch.setattr(saves, "SaveErrors", Mock())
     monkeypatch.setattr(saves, "FIRST_PAUSE_SECONDS", 0.0)
     monkeypatch.setattr(saves.library.Library, "is_saving", lambda _: False)
-    monkeypatch.setattr(saves.Saves, "_agree", staticmethod(frozenset))
+    monkeypatch.setattr(saves.RankSaver, "_agree", staticmethod(frozenset))
     assignment = Mock(rank=0, plan=Mock(checkpoint=None), **{"spec.clock.now.return_value": 0})
     assignment.config.checkpoint = Mock(location=str(tmp_path), timeout_seconds=60)
-    (own := saves.Saves(assignment, Mock(), MagicMock(), Mock())).begin(3)
+    (own := saves.RankSaver(assignment, Mock(), MagicMock(), Mock())).begin(3)
     (folder := tmp_path / "iter_0000004/mp_rank_00").mkdir(parents=True)
     torch.save({}, folder / "model_optim_rng.pt")
     return own
@@ -167,14 +167,14 @@ def test_if_only_the_tracker_fails_the_checkpoint_is_kept_and_not_rewritten(only
 @pytest.mark.parametrize(("spike_since", "seen"), [(None, "4"), (3, "4"), (4, "0"), (7, "0")])
 def test_retention_spares_the_last_state_before_a_spike(tmp_path, monkeypatch, spike_since, seen):
     monkeypatch.setattr(saves, "SaveErrors", errors := Mock())
-    monkeypatch.setattr(saves.Saves, "_agree", staticmethod(frozenset))
+    monkeypatch.setattr(saves.RankSaver, "_agree", staticmethod(frozenset))
     monkeypatch.setattr(saves.hooks, "attach", attach := Mock())
     monkeypatch.setattr(saves, "in_background", lambda work, _: work())
     monkeypatch.setattr(saves.files, "remove_up_to", remove_snapshots := Mock())
     assignment = Mock(
         rank=0, plan=Mock(checkpoint=None), **{"config.checkpoint.location": str(tmp_path)}
     )
-    own = saves.Saves(assignment, Mock(), Mock(), Mock())
+    own = saves.RankSaver(assignment, Mock(), Mock(), Mock())
     own.spike_since = lambda: spike_since
     (tmp_path / TRACKER).write_text("4")
     own.begin(7)
@@ -193,7 +193,7 @@ def test_a_checkpoint_is_reported_and_the_rank_leaves_while_storage_stalls(tmp_p
     monkeypatch.setattr(saves, "TIDYING_SECONDS", 0.0)
     monkeypatch.setattr(SaveFolder, "size", lambda *_: answers.wait())
     monkeypatch.setattr(saves.files, "remove_up_to", lambda *_: answers.wait())
-    own = saves.Saves(
+    own = saves.RankSaver(
         Mock(rank=0, **{"config.checkpoint.location": str(tmp_path)}), link, Mock(), Mock()
     )
     own.unfinalized = [3]

@@ -24,7 +24,7 @@ class Job:
     def start(self):
         assignment = Mock(rank=0, **{"plan.checkpoint": None})
         assignment.config.checkpoint.location = str(self.folder)
-        self.saves = saves.Saves(assignment, self.link, MagicMock(), Mock())
+        self.saves = saves.RankSaver(assignment, self.link, MagicMock(), Mock())
 
     def resume_from_snapshot(self):
         unsaved = self.saves.unsaved
@@ -68,7 +68,7 @@ def job(tmp_path, monkeypatch):
     monkeypatch.setattr(saves, "ThreadPoolExecutor", lambda *_: at_once)
     monkeypatch.setattr(saves, "in_background", lambda work, _: work())
     monkeypatch.setattr(saves.hooks, "attach", Mock())
-    monkeypatch.setattr(saves.Saves, "_agree", staticmethod(frozenset))
+    monkeypatch.setattr(saves.RankSaver, "_agree", staticmethod(frozenset))
     monkeypatch.setattr(saves.library.Library, "is_saving", lambda _: False)
     monkeypatch.setattr(saves.library.Library, "arguments", lambda _: made.flags)
     return (made := Job(tmp_path))
@@ -180,7 +180,7 @@ def test_a_retain_interval_that_is_added_later_keeps_the_extra_saves_at_its_mult
 
 
 def test_only_the_runs_own_partial_saves_are_removed_from_a_shared_directory(job, monkeypatch):
-    monkeypatch.setattr(saves.Saves, "_remove_superseded_snapshots", Mock())
+    monkeypatch.setattr(saves.RankSaver, "_remove_superseded_snapshots", Mock())
     shared = job.folder / "shared"
     job.flags.non_persistent_ckpt_type = "global"
     job.flags.non_persistent_global_ckpt_dir = str(shared)
@@ -244,7 +244,7 @@ def test_a_dropped_rank_0_changes_neither_checkpoints_nor_the_record(job):
 
 
 def test_a_repeated_non_persistent_save_gets_new_files_and_displaces_nothing(job, monkeypatch):
-    monkeypatch.setattr(saves.Saves, "_remove_superseded_snapshots", Mock())
+    monkeypatch.setattr(saves.RankSaver, "_remove_superseded_snapshots", Mock())
     job.flags.non_persistent_ckpt_type = "global"
     rolling = job.folder / "non_persistent"
     shard = folder_of(rolling, 4) / "__1_0.distcp"

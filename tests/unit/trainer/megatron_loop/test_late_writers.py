@@ -163,7 +163,7 @@ def load(folder, world_size=3, has_checkpoint=True):
         assignment.plan = Mock(resume_step=4, checkpoint=has_checkpoint or None)
         assignment.config.checkpoint = Mock(location=str(folder.parent), timeout_seconds=0)
         assignment.config.megatron.load = Mock(folder=str(folder.parent), renumbers=False)
-        votes = Mock(cast=lambda _, words: Mock(result=lambda: Mock(words=words)))
+        votes = Mock(cast=lambda _, flags: Mock(result=lambda: Mock(flags=flags)))
         loading._verify_repeat(assignment, votes, folder.parent)
 
 

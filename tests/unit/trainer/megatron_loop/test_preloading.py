@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from everstep.trainer.megatron_loop.adapter import imports, preloading
-from everstep.trainer.script.code_archive import Snapshot
+from everstep.trainer.script.code_archive import CodeSnapshot
 
 LOOP = "import megatron.training"
 FORK = "sys.path.insert(0, 'fork')"
@@ -128,7 +128,7 @@ def test_a_rank_notices_a_script_that_acts_differently_than_in_the_read(in_read,
 
 def test_a_rank_notices_that_it_has_preloaded_without_a_withheld_value():
     lines = "os.environ['MODE'] = 'fast'", LOOP
-    seen = Snapshot("", "", imports=tuple(record(*lines))).storable().imports
+    seen = CodeSnapshot("", "", imports=tuple(record(*lines))).storable().imports
     preloading.preload(seen)
     with preloading.checking_imports(seen, (reasons := []).append):
         run(*lines)

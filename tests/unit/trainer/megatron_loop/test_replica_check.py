@@ -7,8 +7,8 @@ from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import Opt
 from everstep.trainer.megatron_loop.snapshots.replica_check import (
     NO_STATE_YET,
     difference_in,
+    flags_for,
     samples_of,
-    words_for,
 )
 
 ALL, NONE, FIRST, SECOND = slice(None), slice(0), slice(2), slice(2, None)
@@ -45,7 +45,7 @@ def ballot(
     adam.step()
     state = OptimizerState([model], kind(adam), Owners(group, rank, 2), Owners("experts"))
     ((name, held),) = state.replicated().items()
-    return words_for(name, held, samples_of(held.moments).values())
+    return flags_for(name, held, samples_of(held.moments).values())
 
 
 @pytest.mark.parametrize("noise", [0.0, 2**-9])

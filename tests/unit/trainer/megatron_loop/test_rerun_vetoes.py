@@ -34,7 +34,7 @@ def megatron(monkeypatch):
 
 def suspect_steps(others_veto="", choice=None):
     votes = Mock(then=lambda work: work())
-    votes.cast.return_value.result.return_value.words = {"", others_veto}
+    votes.cast.return_value.result.return_value.flags = {"", others_veto}
     policy = Policy(RerunConfig(on_correct_result=choice), 3)
     objection = lambda it: policy.at_first_sight(it, can_repeat=True)  # noqa: E731
     return SuspectSteps(votes, policy, objection, lambda _: "", Mock()), votes

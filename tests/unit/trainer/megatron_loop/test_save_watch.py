@@ -80,10 +80,10 @@ class Loop:
         self.watch = SaveWatch(assignment, watch, self, self.verdicts.append)
         self.watch.state_loaded(iteration, snapshot or {})
 
-    def cast(self, _name, words):
+    def cast(self, _name, flags):
         self.votes += 1
         vote = Future()
-        vote.set_result(SimpleNamespace(words=frozenset(words)))
+        vote.set_result(SimpleNamespace(flags=frozenset(flags)))
         return vote
 
     def train(self, last, inside=nothing, before=nothing, after=nothing, always=nothing):

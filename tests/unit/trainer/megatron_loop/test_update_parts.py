@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.config.command_line import amended, differences
 from everstep.trainer.script import code_changes
-from everstep.trainer.script.code_archive import Snapshot
+from everstep.trainer.script.code_archive import CodeSnapshot
 
 LINE = "config.yaml --lr=1e-3 --bf16 --data-path 0.5 a 0.5 b --eps -1e-3 optimizer.lr=3"
 
@@ -55,7 +55,7 @@ FILES = st.dictionaries(st.sampled_from(["/a.py", "/b.py", "/c/d.py"]), st.binar
 
 @given(FILES, FILES)
 def test_the_changes_make_the_new_code_of_the_old(before, after):
-    old, new = Snapshot("/a.py", "/", before), Snapshot("/a.py", "/", after)
+    old, new = CodeSnapshot("/a.py", "/", before), CodeSnapshot("/a.py", "/", after)
     encoded = code_changes.encoded_changes(old, new)
     assert code_changes.with_changes(old, encoded) == new
     assert bool(encoded) == (before != after)

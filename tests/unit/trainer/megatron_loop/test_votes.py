@@ -11,7 +11,7 @@ from torch.distributed import DistNetworkError, TCPStore
 from everstep.trainer.megatron_loop.base.errors import is_lost_peer
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore, Tampered
 from everstep.trainer.megatron_loop.rank.worlds import serve_store
-from everstep.trainer.megatron_loop.votes.votes import Node, Result, Votes
+from everstep.trainer.megatron_loop.votes.votes import Node, VoteResult, Votes
 
 HOST, TOKEN = "127.0.0.1", "of the job"
 BALLOTS, VOTERS, RESULT = (f"vote/1/{key}" for key in ("3/0/ballots", "3/0/voters", "result"))
@@ -52,10 +52,10 @@ def test_all_ranks_learn_the_highest_peak_and_no_keys_pile_up(server):
 def test_a_vote_unites_all_words_in_three_requests_per_rank(server, size):
     connections = [Mock(wraps=connect(server)) for _ in range(size)]
     cast = [
-        votes.cast("vote", words=[str(rank)], news=str(rank).encode)
+        votes.cast("vote", flags=[str(rank)], metrics=str(rank).encode)
         for rank, votes in enumerate(voters(connections))
     ]
-    expected = Result(frozenset(map(str, range(size))), b"%d" % (size - 1), 0)
+    expected = VoteResult(frozenset(map(str, range(size))), b"%d" % (size - 1), 0)
     assert {vote.result() for vote in cast} == {expected}
     assert sorted(len(each.method_calls) for each in connections) == [3] * (size - 1) + [4]
 
@@ -64,7 +64,7 @@ def test_a_vote_unites_all_words_in_three_requests_per_rank(server, size):
 def test_a_tree_of_small_groups_unites_all_ballots_and_leaves_no_keys(server, monkeypatch, size):
     monkeypatch.setattr("everstep.trainer.megatron_loop.votes.votes.GROUP_SIZE", 3)
     ranks, keys = voters([connect(server) for _ in range(size)]), set()
-    expected = Result(frozenset(map(str, range(size))), b"%d" % (size - 1), size)
+    expected = VoteResult(frozenset(map(str, range(size))), b"%d" % (size - 1), size)
     for name in "abc":
         cast = [each.cast(name, [str(n)], str(n).encode, size - n) for n, each in enumerate(ranks)]
         assert {vote.result() for vote in cast} == {expected}
@@ -87,7 +87,7 @@ def test_each_node_casts_one_ballot_for_its_ranks_and_leaves_no_keys(server):
     ranks = list(voters_on(nodes, connections, stores))
     for name in "abc":
         cast = [each.cast(name, [str(n)], str(n).encode, 8 - n) for n, each in enumerate(ranks)]
-        assert {vote.result() for vote in cast} == {Result(frozenset("01234567"), b"7", 8)}
+        assert {vote.result() for vote in cast} == {VoteResult(frozenset("01234567"), b"7", 8)}
         keys.add(tuple(store.num_keys() for store in stores))
     assert len(keys) == 1
     assert sum(each.append.call_count for each in connections) == 3 * len(stores)
@@ -100,9 +100,9 @@ def test_all_ranks_of_a_node_learn_that_the_store_of_rank_0_is_gone(server):
 
 
 def test_keys_written_ahead_without_the_token_change_no_vote(server):
-    Votes(SignedStore(server, "another", 1), 0, 1).cast("vote", words=["exit"]).result()
+    Votes(SignedStore(server, "another", 1), 0, 1).cast("vote", flags=["exit"]).result()
     cast = [votes.cast("vote") for votes in voters([connect(server), connect(server)])]
-    assert [vote.result().words for vote in cast] == [set(), set()]
+    assert [vote.result().flags for vote in cast] == [set(), set()]
 
 
 @pytest.mark.parametrize(
@@ -113,11 +113,11 @@ def test_keys_written_ahead_without_the_token_change_no_vote(server):
         lambda ballots: ballots.replace(b"save", b"exit"),
         lambda ballots: ballots,
     ],
-    ids=["ballot removed", "ballot repeated", "word changed", "only counted early"],
+    ids=["ballot removed", "ballot repeated", "flag changed", "only counted early"],
 )
 def test_a_vote_has_no_result_without_the_true_ballot_of_every_rank(server, change):
     first, _, last = voters([connect(server) for _ in range(3)])
-    waiting = first.cast("vote", words=["save"])
+    waiting = first.cast("vote", flags=["save"])
     server.wait([key(VOTERS)])
     server.set(key(BALLOTS), change(server.get(key(BALLOTS))))
     server.add(key(VOTERS), 1)

@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from everstep.elastic.config.store import StoreConfig
-from everstep.trainer.burn_in.findings import Finding, Outcome
+from everstep.trainer.burn_in.findings import BurnInOutcome, Finding
 from everstep.trainer.burn_in.in_use import why_in_use
 from everstep.trainer.cli.main import app
 from everstep.trainer.operations import node_checks
@@ -93,12 +93,12 @@ def test_a_check_that_sees_no_gpu_warns_and_fails_if_the_host_has_one(
 
 def test_a_device_is_compared_with_its_last_passes(cache: Path) -> None:
     def passed(speed: float) -> Finding:
-        return Finding("memory", "cuda:0", Outcome.HEALTHY, "", speed)
+        return Finding("memory", "cuda:0", BurnInOutcome.HEALTHY, "", speed)
 
     for speed in 100.0, 101.0, 99.0:
         assert node_checks.compare_speeds([passed(speed)]) == [passed(speed)]
     (slow,) = node_checks.compare_speeds([passed(50.0)])
-    assert slow.outcome is Outcome.SLOW
+    assert slow.outcome is BurnInOutcome.SLOW
     assert json.loads((cache / "everstep/speeds.json").read_text()) == {
         "cuda:0 memory": [100.0, 101.0, 99.0]
     }
@@ -115,7 +115,7 @@ def test_a_device_is_compared_with_its_last_passes(cache: Path) -> None:
     ],
 )
 def test_the_worst_outcome_decides(outcomes: list[str], code: int) -> None:
-    found = [Finding("memory", "cuda:0", Outcome(outcome), "") for outcome in outcomes]
+    found = [Finding("memory", "cuda:0", BurnInOutcome(outcome), "") for outcome in outcomes]
     assert node_checks.exit_code(found) == code
 
 

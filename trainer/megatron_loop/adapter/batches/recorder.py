@@ -12,7 +12,7 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
 from everstep.trainer.megatron_loop.adapter.steps.data_indexes import cache_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 
 IN_ORDER = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampler")
 """The samplers that give each step the next consecutive samples."""
@@ -21,7 +21,7 @@ IN_ORDER = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampler")
 class BatchRecorder:
     """The hooks that write a position whenever a batch does not follow from the previous one."""
 
-    def __init__(self, assignment: Assignment, plan: BatchPlan) -> None:
+    def __init__(self, assignment: RankContext, plan: BatchPlan) -> None:
         self._assignment = assignment
         self._plan = plan
         self._library = library.current()

@@ -18,7 +18,7 @@ import msgspec
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.lines import replace_file
 from everstep.trainer.megatron_loop.adapter.inputs.values import Values, changed, describe
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
@@ -32,7 +32,7 @@ T = TypeVar("T")
 class Baseline:
     """The recorded inputs, in named parts. `store` is that of the full replicas."""
 
-    def __init__(self, assignment: Assignment, store: SignedStore) -> None:
+    def __init__(self, assignment: RankContext, store: SignedStore) -> None:
         self._assignment = assignment
         self._store = store
         self.decides = assignment.rank == 0

@@ -13,14 +13,14 @@ from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import corrections
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import RankContext
 
 
 @dataclass(frozen=True)
 class InitialWeights:
     """The hooks that restore the loading flags of the read, in a plan that loads as these say."""
 
-    assignment: Assignment
+    assignment: RankContext
 
     def validate(self, call: Call) -> Any:
         arguments.edit(call.arguments["args"], self._restore)

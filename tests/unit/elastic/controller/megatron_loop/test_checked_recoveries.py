@@ -13,7 +13,12 @@ from small_model import small_model
 from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.messages import Origin, RecoveryChecked, ScaleRequested
-from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind, StepResult, Verdict
+from everstep.elastic.protocol.recovery_checks import (
+    CheckOutcome,
+    RecoveryKind,
+    RecoveryVerdict,
+    StepResult,
+)
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
 
@@ -272,7 +277,7 @@ def find_wrong_samples(stage, kind):
     """The layout passes its check and trains, until two ranks object to a step."""
     repeat(stage)
     train(stage, 8)
-    verdicts = (Verdict(kind, Outcome.MISMATCH, "other samples"),)
+    verdicts = (RecoveryVerdict(kind, CheckOutcome.MISMATCH, "other samples"),)
     for member in stage.ranks[:2]:
         stage.report(member.device.node, RecoveryChecked(stage.plan.generation, member, verdicts))
     stage.answer()

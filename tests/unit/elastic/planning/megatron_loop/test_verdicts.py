@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from everstep.elastic.planning.megatron.verdicts import (
-    Evidence,
+    CheckEvidence,
     ask_for_second_step,
     find_dispute,
     judge,
@@ -20,7 +20,7 @@ SAME = Check(RecoveryKind.SAME_LAYOUT, GUEST.known)
 
 
 def seen(precision="float32", loss=1.0, norm=1.0, tokens=64, **kwargs):
-    return Evidence(StepResult(6, loss, norm, tokens), precision, **kwargs)
+    return CheckEvidence(StepResult(6, loss, norm, tokens), precision, **kwargs)
 
 
 def outcome(first, second=None, check=GUEST, **options):
@@ -214,7 +214,7 @@ def dispute_after(first, second):
 def test_a_second_step_may_differ_only_by_the_jobs_own_noise(noise, expected):
     dispute = dispute_after(seen("bfloat16", 1.1), seen("bfloat16", 1.1 + noise))
     verdict, check = ask_for_second_step(dispute, StepResult(7, 1.0, 1.0, 64))
-    again = Evidence(replace(check.known, loss=1.00002), "bfloat16")
+    again = CheckEvidence(replace(check.known, loss=1.00002), "bfloat16")
     assert judge(check, again, [verdict])[0].outcome == expected
 
 

@@ -29,7 +29,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.topology import Member
@@ -200,7 +200,7 @@ class World:
         alive = {member: each for member, each in self.alive.items() if member not in lost}
         answering = [process for member, process in alive.items() if member in self.involved]
         generation = max(self.history, default=0) + 1
-        situation = Situation(
+        situation = PlannerInput(
             generation,
             {member.device: member for member in alive},
             Answers(process.answer(generation) for process in answering),

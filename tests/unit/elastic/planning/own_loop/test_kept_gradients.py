@@ -21,7 +21,7 @@ from msgspec import structs
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.own_loop.batch_split import apportion
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.session import Session
@@ -156,7 +156,7 @@ class Chain:
         ready = {member.device: member for member in self.processes}
         preferred = self.cluster.preferred
         plan = plan_generation(
-            self.shape, Situation(generation, ready, answers, self.history, "node0:7", preferred)
+            self.shape, PlannerInput(generation, ready, answers, self.history, "node0:7", preferred)
         )
         if isinstance(plan, NoPlan):
             return False

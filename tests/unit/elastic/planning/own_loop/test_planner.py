@@ -20,7 +20,7 @@ from everstep.elastic.planning.own_loop.forecast import stage_moves
 from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.placement import AvailableWorkers, Choice, Placement
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_delta import changed, difference
@@ -58,11 +58,11 @@ def situation(
     alive: Mapping[Coordinate, Member],
     answers: Mapping[Member, Quiesced],
     *history: Plan,
-) -> Situation:
+) -> PlannerInput:
     past = {plan.generation: plan for plan in history}
     ready = {member.device: member for member in alive.values()}
     preferred = preferred_devices(SHAPE, devices_of(SHAPE))
-    return Situation(
+    return PlannerInput(
         max(past, default=0) + 1, ready, Answers(answers.values()), past, "node0:7", preferred
     )
 
@@ -228,7 +228,7 @@ LEAVING = frozenset(DeviceId(0, index) for index in range(SHAPE.tensor))
 """The devices of replica 0."""
 
 
-def left_behind(committed_since: int) -> tuple[Situation, Plan]:
+def left_behind(committed_since: int) -> tuple[PlannerInput, Plan]:
     """Replica 0 hands over and leaves; a worker of replica 1 is lost before that has forgotten what
     it held. Also the newest plan, which lets it go."""
     first, there = first_plan(), workers()

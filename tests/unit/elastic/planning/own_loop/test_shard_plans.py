@@ -28,7 +28,7 @@ from everstep.elastic.planning.shard_holders import choose_holders
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.shard_moves import Holding, Recut, shard_moves
-from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.groups import Coordinate
@@ -41,7 +41,9 @@ def holders_on(nodes: Mapping[int, int], copies: int, before: Holders = ()) -> H
     """For replicas of one device each, on these nodes."""
     full = full_layout(AtomCounts(1, 0, 0), 1, max(nodes) + 1)
     layout = replace(full, replicas=tuple(e for e in full.replicas if e.replica in nodes))
-    rows = {r: [Assignment(Coordinate(r, 0, 0), member_on(node, r))] for r, node in nodes.items()}
+    rows = {
+        r: [RankPlacement(Coordinate(r, 0, 0), member_on(node, r))] for r, node in nodes.items()
+    }
     return choose_holders(layout, rows, copies, before)
 
 

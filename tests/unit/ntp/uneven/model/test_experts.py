@@ -16,7 +16,7 @@ from torch import Tensor
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
@@ -306,7 +306,7 @@ def test_a_loss_moves_the_lost_slots_experts_and_a_return_brings_them_back() -> 
     size = job.replicas * job.stages * job.tensor
     preferred = preferred_devices(job, [DeviceId(0, number) for number in range(size)])
     workers = {device: Member(device, 1) for device in preferred.values()}
-    first = plan_generation(job, Situation(1, workers, Answers(), {}, "node0:7", preferred))
+    first = plan_generation(job, PlannerInput(1, workers, Answers(), {}, "node0:7", preferred))
     assert isinstance(first, Plan)
     lost = SlotRef(1, 2)
     session = Session(committed=3)
@@ -316,7 +316,7 @@ def test_a_loss_moves_the_lost_slots_experts_and_a_return_brings_them_back() -> 
         if place.slot_ref != lost
     )
     left = {member.device: member for member in answers.by_member}
-    second = plan_generation(job, Situation(2, left, answers, {1: first}, "node0:7", preferred))
+    second = plan_generation(job, PlannerInput(2, left, answers, {1: first}, "node0:7", preferred))
     assert isinstance(second, Plan) and second.action is Action.REDUCE_TP
     home = first.layout.replica(1).shards.axis(EXPERT).home[lost.slot]
     moved = [move for move in second.moves_of(0).moves if move.axis == EXPERT]
