@@ -1,4 +1,7 @@
-"""Property tests are seeded. With EVERSTEP_SEARCH=N, they draw N times the examples, at random."""
+"""Property tests are seeded. With EVERSTEP_SEARCH=N, they draw N times the examples, at random.
+
+`make chaos` includes such a search. Keep any failure that it finds as an `@example`.
+"""
 
 import os
 

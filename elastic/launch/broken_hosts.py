@@ -7,6 +7,11 @@ on the same GPUs, so the leader deletes the pod that the record names (`kube_pod
 If a pod starts on a broken host, its workers fail before any probe knows their GPUs. That may be a
 bug in the software, unless the host has a record or other nodes have workers. Each record doubles
 the time for which the next pod waits there.
+
+Only a hardware error that needs a reset or a reboot counts, or workers that cannot start. A
+quarantine, a network port that is down, wrong results, an injected fault or a bug in the script
+replaces no pod. The agent stays until other nodes have trained on from its snapshots, or these are
+on disk. A job without --save gets health.drain_timeout_seconds for that.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The runtime's view of a job's user code: the digests of its files, and an archive of them."""
+"""The runtime's view of a job's user code: the digests of its files, and an archive of them.
+
+The stored archive has only the names of variables that may be secret. Standby processes get their
+values from the agent's memory, and a node that joins later reads the script itself. If that read
+fails, or an update changes such a value, recoveries wait for the script to import Megatron.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fails a test whose job has harmed what the user had. docs/development.md has the rules."""
+"""Fails a test whose job has harmed what the user had. `tests.harm` has the rules."""
 
 import os
 import threading

@@ -1,6 +1,11 @@
 """Takes a job through a schedule of troubles, on any cluster and under any launcher.
 
 It sees only what the script records, and what the cluster says.
+
+The run has a generated history of 500,000 iterations and 100 launches, and trains 600 more on three
+nodes. The seed chooses the order, iterations and victims of the troubles. A new trouble is a
+function in `troubles`, in `outages` or in its cluster's file, and an entry in that cluster's
+schedule.
 """
 
 import json

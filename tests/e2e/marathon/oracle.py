@@ -1,4 +1,9 @@
-"""Compares what a job has left in its folder with what an undisturbed torchrun leaves."""
+"""Compares what a job has left in its folder with what an undisturbed torchrun leaves.
+
+The job must have the same samples, retained checkpoints and TensorBoard points. Until it first
+shrinks, it must also have the same bits. After that, its losses and weights may differ three times
+as much as torchrun's do between those DP sizes.
+"""
 
 import json
 import warnings

@@ -1,4 +1,7 @@
-"""Nothing that keeps a job alive uses shared storage, even if all programs are installed there."""
+"""Nothing that keeps a job alive uses shared storage, even if all programs are installed there.
+
+Add a thread to those that may use it only if the job can do without that thread for minutes.
+"""
 
 import socket
 import ssl

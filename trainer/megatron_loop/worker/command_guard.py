@@ -1,4 +1,9 @@
-"""Keeps a command without hooks from starting over on top of its checkpoints."""
+"""Keeps a command without hooks from starting over on top of its checkpoints.
+
+Rank 0 first reads the script again, since it may load its --save by now. If that read fails, so
+does the attempt. For a script that is not read, the command line decides, and a flag such as
+--auto-resume or a config file lets it start.
+"""
 
 from __future__ import annotations
 
