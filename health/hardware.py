@@ -21,6 +21,10 @@ order of arrival does not matter. `health.rules` defines the effect of each sign
 - **Recovery.** If the rule has ``ends: quiet``, a degraded device is healthy after `QUIET_SECONDS`
   without a signal, and a failed device may be tested after `RETURN_SECONDS`. Otherwise a failed
   device may be tested once the driver requests no more recovery action.
+
+XIDs are not compared across nodes, so a software bug that hits one GPU per node can mark those GPUs
+as degraded. Only the kernel log says whether an XID from 144 to 150 is fatal. Without that log,
+such an error costs its GPU only if the driver asks for a recovery action or a link stays down.
 """
 
 from __future__ import annotations

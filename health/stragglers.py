@@ -15,6 +15,9 @@ A change counts if the median of a window differs from the current estimate by a
 margin. The margin is several standard errors, or the *spread* if that is larger. The spread is the
 level that a third of all devices reach. A very large change needs only three consecutive steps. A
 slow device counts as healthy again only below the lower threshold `HEALTHY`, so no device flaps.
+
+If a third of all devices slow down together by up to 50%, none is reported. Nor is a device that
+waits for data in over 5% of its steps.
 """
 
 from __future__ import annotations

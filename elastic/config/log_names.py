@@ -3,6 +3,10 @@
 A shell script may work them out anew on each node and at each start, often from the clock. Commands
 that differ only in them train alike. Switches and intervals of logging are not among them, because
 these decide which collectives a rank calls.
+
+Every rank gets its own node's values, as under torchrun. If a recovery moves the last rank to
+another node, TensorBoard's curves thus continue in that node's folder. Folders that may hold
+checkpoints, such as --output-dir, must be equal on all nodes.
 """
 
 from __future__ import annotations

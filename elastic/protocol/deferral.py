@@ -6,6 +6,14 @@ which catches up. The choice follows from Megatron's consumed samples, so it nee
 
 A step that is repeated to check a recovery, or to find the cause of a NaN, must have the samples of
 its first attempt. So that step, and those that lead to it, keep the sizes of the previous plan.
+
+Steps catch up to a multiple of the global batch, so a run whose batch size has changed takes up to
+one batch more than it otherwise would. One that returns to the exact batch may stay behind by less
+than the difference of the two sizes, which does not add up over failures. After a rollback, a step
+may get other samples than before.
+
+The larger size fills the time in which some full replicas would wait for others, so a job with only
+one of them may gain nothing. Evaluations and the smaller batches of a ramp defer nothing.
 """
 
 from __future__ import annotations

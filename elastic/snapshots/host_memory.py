@@ -3,6 +3,9 @@
 Snapshots are stored in shared memory, which the kernel cannot evict as it evicts the page cache.
 They count against both the host's memory and the limit of the agent's cgroup. Exceeding either
 would trigger the OOM killer, so both are checked before allocating.
+
+The GPU memory that Linux lists on GH200 and GB200 is left out, which is tested only on imitated
+files.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ Nobody says when the node will be killed, and the store may have died of the sam
 node acts alone: it writes the committed snapshot first, and then the newer ones as they arrive, up
 to that of the running step. A snapshot on disk counts only once it is complete, and replaces no
 other, so a kill at any moment leaves the newest complete one.
+
+If a commit falls between the signals of two nodes, they begin with different snapshots, and it
+takes two writes to complete one. Steps that were trained after the store died are saved, but may be
+missing from steps.jsonl.
 """
 
 from __future__ import annotations

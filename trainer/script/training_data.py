@@ -1,4 +1,8 @@
-"""Describes the data that a command trains on by what its files hold, wherever these are."""
+"""Describes the data that a command trains on by what its files hold, wherever these are.
+
+An edit within a --data-args-path or --per-split-data-args-path file counts too, except where
+controllers start on their own, as in the Helm chart.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,9 @@ same collectives and none has finished them. Telling them apart would take a CUD
 collective. But a recovery in place aborts all communicators, which frees the GPUs that were only
 waiting. So the one rank that still cannot leave its step is at fault, if its GPU has not drained.
 Otherwise only its host is stuck, for example in an abort, and a new process cures that.
+
+An abort that fails to end NCCL's own kernel looks like a hung GPU. No such GPU is found without
+recovery in place, or if a rank blocks with the GIL.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ A kind of recovery that gives another result is not used until the job's next st
 safer kind repeats the same step. A recovery in place is checked with each layout, and once more
 when a warm spare joins. Before the job gives up its snapshots, it checks a second step, whose
 result the ranks report.
+
+After an inconclusive check, recovery in place stays unverified until all ranks have restarted. No
+check sees unregistered state that the repeated step did not change.
 """
 
 from __future__ import annotations

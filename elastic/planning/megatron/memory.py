@@ -11,6 +11,8 @@ layout, and the controller falls back if that runs out of memory.
 Where the peak would not fit, a replica may recompute some activations.
 
 `whole` is always the number of full replicas, and `guests` the number of guests.
+
+NCCL is assumed to share its network buffers among a guest's peers, as it does by default.
 """
 
 from __future__ import annotations

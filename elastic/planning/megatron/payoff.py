@@ -1,4 +1,8 @@
-"""Whether a faster layout is worth the pause that it takes to get there. Pure."""
+"""Whether a faster layout is worth the pause that it takes to get there. Pure.
+
+On 16,384 GPUs, with a failure every three hours and a pause of three minutes, a layout must add
+1.7% of throughput. A drain, or a size that the user requests, never waits for this.
+"""
 
 from __future__ import annotations
 

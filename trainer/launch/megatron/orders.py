@@ -3,6 +3,10 @@
 Slurm and Kubernetes restart a job with the command that it was submitted with, so a flag such as
 --ckpt-step must not apply at every start. Only a new flag or value is an order, and not even that
 if a batch script may work it out anew for each job of a chain.
+
+Without a record of the last load, no flag counts as new, but a tracker that was set back is obeyed.
+If an ordered load fails, the earlier command still resumes from the latest state, although
+steps.jsonl then lacks the steps in between.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Bridge trains by such a container, and so does Megatron-LM from 0.21 on. A script may set any field
 after its flags are parsed, so `args` then counts only for what the container lacks.
+
+A field that the script sets in the container counts like its flag. Only reduced TP needs the sizes
+that it pads, such as the TP degree and the number of heads, as flags.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 In `*-*E|*E/*E`, each symbol is an attention, MLP or MoE layer, `|` ends a virtual stage, and `/`
 begins a depth of multi-token prediction. Plans count *transformer layers*, as a GPTModel has them:
 an MLP or MoE layer, with the attention before it.
+
+The pattern must come from the flag or Bridge's config, because a guest with fewer stages moves its
+`|`. In Megatron 0.21, a change to a layer's own config during training is noticed only in the first
+stage.
 """
 
 from __future__ import annotations

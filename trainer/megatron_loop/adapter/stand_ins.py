@@ -1,4 +1,9 @@
-"""Stands in for the GPU and the other ranks while a script is being read."""
+"""Stands in for the GPU and the other ranks while a script is being read.
+
+The script sees the number of the machine's GPUs and the properties of the first, or one B200 if
+there is none. It cannot compute on them, and its collectives do nothing. If it fails after it has
+called `torch.cuda.is_available()`, it is read again with the answer False.
+"""
 
 from __future__ import annotations
 

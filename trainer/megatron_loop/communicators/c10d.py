@@ -2,6 +2,9 @@
 
 The groups and backends remain torch's own. Their Python methods are wrapped, because hooks of
 process groups exist only since torch 2.14, and see neither a batch nor its end.
+
+torch's dump on a timeout is off unless the user has asked for it, and no recovery waits for it.
+Before nccl2, it may therefore lack the stack traces.
 """
 
 from __future__ import annotations

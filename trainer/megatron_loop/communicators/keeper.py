@@ -6,6 +6,9 @@ backend from the run before, the new group uses that instead of connecting again
     begin -> the script creates its groups -> evict -> steps -> stop (after a failure) -> settle
 
 Outside of `begin` and `settle`, torch behaves as if this package did not exist.
+
+NCCL's logs show a kept communicator's old ranks. Gloo groups and links to guests are always
+rebuilt, and so are all groups after a hang or an unexplained error of NCCL.
 """
 
 from __future__ import annotations

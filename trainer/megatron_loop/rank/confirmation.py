@@ -2,6 +2,12 @@
 
 The other ranks need not wait for the result: without rank 0, they get past none of the collectives
 in Megatron's initialization, and so load and save nothing.
+
+If the facts differ, the job is launched again with rank 0's. If they differ once more, a new run is
+launched without hooks, and one that resumes recovers from checkpoints. A requeue with the same
+command keeps the correction, except that a complete job file under `everstep agent --node` or the
+Helm chart is corrected anew each time. On fewer GPUs, the batch and the run's length are not
+compared.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ Megatron makes the first of these reruns for its own checks. All others start fr
 data is to blame only once no single GPU can explain all runs, and then the user's `Policy` decides.
 
 In each of the two tables, the first row that applies gives the verdict.
+
+Fewer replicas round differently, so a job without a policy repeats a `correct` step once more on
+all GPUs, and keeps torchrun's bits.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 That leaves the process with its CUDA context, its libraries' kernels and its compiled functions, so
 the other ranks need not wait for those when it takes a rank. This module does not import torch,
 because the script may have to import it first.
+
+Kernels that only an evaluation, another TP rank or an unusual middle stage needs are still compiled
+after the spare has joined.
 """
 
 from __future__ import annotations

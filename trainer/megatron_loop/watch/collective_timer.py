@@ -9,6 +9,9 @@ A timeout ends the job's plan only once no rank has begun a phase or read a micr
 Megatron's timeout. It also waits for a rank that copies a snapshot, or has time left for its data
 loader or with the GIL. After a recovery in place or beside a guest, it waits for one that starts or
 compiles, because the others may have been ready long before.
+
+torch itself may still raise meanwhile, for example in gloo. If all waiting ranks hold the GIL, only
+the deadlines of `health.liveness` apply.
 """
 
 from __future__ import annotations

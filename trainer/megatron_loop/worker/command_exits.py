@@ -1,4 +1,8 @@
-"""Tells from a command's exit status and last output why it failed."""
+"""Tells from a command's exit status and last output why it failed.
+
+cuBLAS and cuDNN do not name CUDA's error 226, and a command without hooks cannot ask for it. Their
+errors therefore count against the GPU, even if the death of an NVLink neighbor has caused them.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 One failure causes others: a rank runs out of memory, its peers lose their connections, and NCCL's
 watchdog aborts them. Their reports arrive in any order, so the kind of error decides before its
 time does, and a plan is judged only once all its ranks have stopped.
+
+A rank that is stuck outside a collective while it loads a snapshot looks like a slow load, so each
+such attempt lasts health.progress_initial_seconds.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Has a job's nodes test their network between two plans, while no rank trains.
 
 Nothing of a test is stored, so a new leader begins it again.
+
+The testers see the NCCL settings of the launcher's environment and those that the script makes
+before its imports, but not those of a wrapper. A pair that hangs holds up its round for
+health.quiesce_timeout_seconds.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Unlike a comparison of losses, these counts need no earlier result, and are not blinded by dropout
 or rounding. They are kept on the host, and launch nothing.
+
+They leave out reads between steps or by MIMO encoders on their own GPUs, and a count that the loss
+reports in `_samples_seen`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Follows the results of collectives through a loss function, to see whether its loss uses them.
 
 Autograd cannot tell, because a count of tokens scales the gradient without having one itself.
+
+A collective for the log is fine if the loss is computed before its result is read with `.item()` or
+the like. A result that reaches only a later step, or a later microbatch as a Python number, is
+missed.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 With a rank capacity factor, Megatron reads the full job's microbatches ahead, and plans its paged
 stash for their order. A step that overflows runs again without both, so no token is ever dropped.
 A shrunken job runs every step in that way, and gets the same results.
+
+The experts' memory then varies with their load.
 """
 
 from __future__ import annotations

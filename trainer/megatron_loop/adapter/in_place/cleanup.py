@@ -2,6 +2,9 @@
 
 torchrun kills the healthy ranks after a failure, so scripts rely on their cleanup code running only
 at their own end. Whatever is not known to be harmless counts as such code.
+
+`except Exception` is harmless, as are the decorators and context managers of torch and Megatron.
+Code inside the package `megatron` counts as Megatron's, even in a fork.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ the tensor at hand. Its linear layers still multiply in the job's precision.
 For that, each rank's MLP columns and tokens are padded to multiples of 16, or of 32 for MXFP8 and
 128 for blockwise scaling and NVFP4. With parameter gather in MXFP8 or FP4, a guest gets the master
 weights, from which the full replicas cast theirs too, and otherwise the dequantized ones.
+
+With any parameter gather, a guest quantizes its own shards, which takes 2 more bytes per weight.
 """
 
 from __future__ import annotations

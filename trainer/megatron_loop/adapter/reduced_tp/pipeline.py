@@ -1,4 +1,8 @@
-"""Gives a guest fewer pipeline stages than the script's flags ask for."""
+"""Gives a guest fewer pipeline stages than the script's flags ask for.
+
+The pipeline must therefore come from Megatron's arguments or Bridge's config. A guest always
+spreads the layers evenly, and has virtual stages only if the job does.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 An intermittent fault does not repeat, so they must come from the step's first run. A healthy step
 only keeps references to the scalars that it computes anyway: the losses that the script reports,
 and the norms that Megatron checks. They stay unread unless the step turns out to be suspect.
+
+The losses are unknown if the script all-reduces them itself, or if a full-iteration CUDA graph
+overwrites them. With FSDP, the norms are unknown.
 """
 
 from __future__ import annotations

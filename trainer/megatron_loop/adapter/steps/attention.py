@@ -4,6 +4,9 @@ That is usually core attention, which has no collective under tensor or expert p
 context parallelism it communicates, and with packed sequences its work depends on the documents.
 Both need Transformer Engine, whose matmul in the output projection is then timed for each token.
 Attention in a CUDA graph cannot be timed without changing the graph, so a matmul stands in for it.
+
+The stand-in takes an estimated 0.4 ms and 64 MiB on an H100. It shows a throttled GPU, but hardly
+slow memory. With unpacked samples of varying length, a slow GPU goes unnoticed.
 """
 
 from __future__ import annotations
