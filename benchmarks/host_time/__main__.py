@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 from typing import Any
+from unittest.mock import patch
 
 from benchmarks.host_time import gil, probe
 from benchmarks.lib.common import ROOT, run_main
@@ -43,20 +44,34 @@ def measure(checkout: Path, folder: Path, limit_seconds: float = LIMIT_SECONDS) 
     flags = [launchers.TINY, f"--num-layers {layers} --train-iters {probe.ALL_STEPS}"]
     if find_spec("tensorboard"):
         flags.append(f"--tensorboard-dir {folder}/tensorboard")
-    first = {"PYTHONPATH": checkout / "src", "LD_PRELOAD": gil.build(folder)}
+    first = {"PYTHONPATH": f"{checkout}/src:{ROOT}", "LD_PRELOAD": gil.build(folder)}
     variables = {name: f"{it}:{os.environ.get(name, '')}".strip(":") for name, it in first.items()}
     # Every measured step must have a snapshot, as in the releases that lack this setting.
     has_pace = (checkout / "elastic/snapshots/pace.py").exists()
     settings = ["megatron.max_snapshot_overhead=null"] * has_pace
-    launcher = launchers.everstep(("-m", probe.__name__), settings=settings)
+    launcher = launchers.everstep(settings=settings)
     launcher = replace(launcher, environment=variables)
-    launching.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
-    found: Run = json.loads((folder / "job/run/logs" / probe.FOUND).read_text())
+    results = folder / "host-time.json"
+    with patch.object(launchers, "SCRIPT", _probed_script(results)):
+        launching.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
+    found: Run = json.loads(results.read_text())
     if not Path(found["source"]).is_relative_to(checkout):
         raise RunError(f"The job ran the everstep in {found['source']}, not in {checkout}.")
     if not any(found["holds"]):
         raise RunError("gil.c does not recognize the GIL of this Python.")
     return found
+
+
+def _probed_script(results: Path) -> Path:
+    """Write a copy of the script that installs the probe, however its process has started.
+
+    Outside everstep's package, the script's own time does not count as everstep's either.
+    """
+    before, call, after = launchers.SCRIPT.read_text().rpartition("    main()")
+    install = f"    from {probe.__name__} import install\n    install({str(results)!r})\n"
+    script = results.with_name("pretrain.py")
+    script.write_text(before + install + call + after)
+    return script
 
 
 def figures(runs: list[Run]) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""The ``everstep`` command, with a probe in each rank. It also runs with earlier commits.
+"""A probe of everstep's time in a rank. It also runs with earlier commits.
 
 In the training thread, a clock runs while any everstep function is active, including its callees.
 It pauses in the Megatron functions that everstep wraps, so a new wrapper is counted without being
@@ -15,7 +15,6 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from importlib import import_module
-from multiprocessing.connection import Connection
 from pathlib import Path
 from threading import get_ident
 from time import thread_time
@@ -25,14 +24,9 @@ from unittest.mock import patch
 
 import everstep.trainer
 from benchmarks.host_time.gil import Holds
-from everstep.elastic.agent.processes import WorkerSpec
-from everstep.trainer.cli import main as commands
-from everstep.trainer.megatron_loop import entry
-from everstep.trainer.megatron_loop.entry import worker_main
 
 WARM_STEPS, LEARNING_STEPS, STEPS, DETAILED_STEPS = 4, 1, 11, 3
 ALL_STEPS = WARM_STEPS + LEARNING_STEPS + 2 * STEPS + DETAILED_STEPS + 1
-FOUND = "host-time.json"
 EVERSTEP: Final = f"{Path(everstep.trainer.__file__).parents[1]}/"
 OURS, EMULATOR, PROBE, MEGATRON = "everstep", "emulator", "probe", "Megatron"
 WRAPPED: Final = {
@@ -55,7 +49,9 @@ def _owner_of(code: CodeType, caller: CodeType) -> str | None:
         return EMULATOR
     if code.co_filename.startswith(EVERSTEP):
         return OURS
-    is_hooked = caller.co_qualname in ("Call.__call__", "Patch._cover.<locals>.entry")
+    is_hooked = caller.co_qualname == "Call.__call__" or (
+        caller.co_qualname.startswith("Patch.") and caller.co_name == "entry"
+    )
     # The generated `__init__` of a dataclass has no file.
     return (
         MEGATRON
@@ -174,39 +170,21 @@ class Probe:
             self._since = thread_time()
 
 
-def _probed_worker(connection: Connection, spec: WorkerSpec) -> None:
-    try:
-        user_code = import_module("everstep.trainer.script.code_archive")
-    except ModuleNotFoundError:  # It has another name in the releases up to 0.7.0.
-        user_code = import_module("everstep.trainer.script.snapshot")
+def install(results: str) -> None:
+    """Probe the rank whose script calls this, and write the file `results` before its last step."""
+    from megatron.training import ft_integration
 
-    run_script = user_code.run_script
     snapshots = import_module("everstep.trainer.megatron_loop.snapshots")
     # This is a plain module in the releases up to 0.5.0, which --against may name.
     if hasattr(snapshots, "__path__"):
         snapshots = import_module(".snapshots", snapshots.__name__)
+    laid_out = patch.object(snapshots, "lay_out", wraps=snapshots.lay_out).start()
 
     def write(found: dict[str, Any]) -> None:
         found["tensors"] = len(laid_out.call_args.args[0])
         found["source"] = EVERSTEP
-        spec.error_file.with_name(FOUND).write_text(json.dumps(found))
+        Path(results).write_text(json.dumps(found))
 
-    def run_probed(path: str) -> None:
-        from megatron.training import ft_integration
-
-        steps = Probe().measure(write)
-        # Megatron's loop makes this call once before each step, and everstep does not wrap it.
-        ft_integration.on_training_step_start = lambda **_: next(steps, None)
-        run_script(path)
-
-    with (
-        patch.object(snapshots, "lay_out", wraps=snapshots.lay_out) as laid_out,
-        patch.object(user_code, "run_script", run_probed),
-    ):
-        worker_main(connection, spec)
-
-
-if __name__ == "__main__":
-    # A worker has another `__main__`, so it must find its function under the module's own name.
-    with patch.object(entry, "worker_main", import_module(__spec__.name)._probed_worker):
-        commands.main()
+    steps = Probe().measure(write)
+    # Megatron's loop makes this call once before each step, and everstep does not wrap it.
+    ft_integration.on_training_step_start = lambda **_: next(steps, None)
