@@ -5,6 +5,19 @@
 This is `everstep simulate --estimate` for each job, size, batch rule and cluster, with failures
 that vary less between seeds (`benchmarks.lib.stratified`). Each cell has the goodput over all paid
 GPUs, and the best number of spare nodes. The README's rows are in the last table.
+
+Llama 70B has NVIDIA's layout for H100s (TP4 x PP8, five virtual stages), and its batch grows with
+its size. The mixtures of experts are Megatron Bridge's FP8 recipes, resized. The effect of a free
+batch on training is not counted. On the owned and the rented cluster, nodes join the running job,
+as on Kubernetes. Some results need explaining:
+
+- On the owned cluster, nearly 2% of the nodes are under repair, so no policy can exceed 98.2%.
+- Dropping replicas pays nothing for snapshots, and its other replicas train while a new node
+  starts, whereas all of everstep's ranks wait.
+- On 131,072 GPUs, a free batch costs everstep goodput, since any small gain keeps ranks on a node
+  that must drain.
+- In racks, EP32 and EP64 leave two of the 18 trays over. They cost 11.1 points, and are spares for
+  every policy.
 """
 
 from __future__ import annotations

@@ -17,6 +17,12 @@ sends, counted at the emulator's NCCL. With CP, they include the all-gather and 
 among the guest's own replicas. The ideal divides the model evenly among the ranks of a replica.
 
 Counts do not depend on the machine. They say nothing about the speed of kernels or collectives.
+
+A lower TP degree pays for padding, and a small model pays more: at Llama's real size, the planner
+expects 1.31 for TP7. PP3 beats the ratio of the GPUs because the healthy job's last stage has the
+output layer on top of an equal share of the layers. The planner assumes that even split. If your
+flags balance the stages better, it underestimates a guest with fewer stages, by about a tenth for
+this model, until it has measured the guest's speed.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@
 Every pretraining recipe goes through the reader and the planner of a dry run, as if on its own GPUs
 and without spares. Nothing trains, and GPU memory is assumed to suffice.
 Without Transformer Engine, it uses the tests' emulator and their Bridge (`make conda-setup`).
+
+Recipes that fail Bridge's validation, mostly for lack of a data path or of kernels, are left out.
+The manual's counts were made offline, with the Hugging Face configs of Llama 3, Qwen3-Next,
+Nemotron 3 Super and 3.5 Lightning approximated from related ones.
 """
 
 from __future__ import annotations
@@ -129,7 +133,7 @@ def forecast(name: str, config: RunConfig) -> Row:
 
 
 def report(rows: list[Row]) -> None:
-    """Print the table of docs/benchmarks.md, and the most common obstacles."""
+    """Print the counts of docs/benchmarks.md, and the most common obstacles."""
     counts: dict[str, Callable[[Row], bool]] = {
         "Total": lambda _: True,
         "Recover in place": lambda row: not row.why_not_in_place,

@@ -5,6 +5,9 @@
 Both launchers meet the same failures, have no spares, and get their next allocation in the same
 way. The first table has their goodput in %, and everstep's lead with its 95 % interval. The second
 splits the lead of the requeued job by cause.
+
+In a chain of jobs, everstep is still charged requeues for a day after each failed GPU, since it
+needs them to exclude the node.
 """
 
 from __future__ import annotations

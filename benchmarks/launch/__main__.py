@@ -6,6 +6,10 @@ The checkout's pretrain_gpt.py trains a tiny model with Transformer Engine, on n
 GPU that share this machine. everstep, with its defaults, and torchrun take turns at a first start
 and at a resume. Each time is given with a core for every process (timeline.py), by the wall clock,
 and as the CPU time of a node. everstep's start is also divided into its serial phases.
+
+File caches are warm, the emulator shrinks the burn-in, and a CUDA context costs nothing. Assuming a
+core for every process favors everstep where imports that two cores slow down cover a wait, such as
+etcd's election. On three nodes, single times differ from their median by up to 15%.
 """
 
 from __future__ import annotations

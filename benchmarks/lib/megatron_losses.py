@@ -3,6 +3,15 @@
 The jobs are those of configs/, on Megatron's loop with its default settings. GPUs fail at random,
 and are not replaced. Throughputs are the planner's estimates, with its default GPU and network
 speeds, on GPUs of 80 GiB.
+
+The manual's table assumes H100s with 400 Gbit/s and 80 GiB each, of which CUDA and NCCL take 4. To
+fit an extra microbatch, the 405B recomputes SwiGLU. With FP8 it would have to recompute a whole
+layer per GPU, and lose more. A full replica's DeepEP traffic is assumed to overlap with compute.
+
+On emulated GPUs, small jobs reach a peak within 4% of the planned one on fewer replicas, beside a
+guest or with a larger microbatch group. The guest's own is overestimated by 1% to 8%. With added
+recomputation, plans are 2% low to 19% high. The emulator has neither fragmentation nor NCCL's
+buffers.
 """
 
 from __future__ import annotations

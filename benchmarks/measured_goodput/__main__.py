@@ -6,6 +6,32 @@ Each launcher trains on a local Slurm through its first start, a time limit, a k
 lost node, which is either replaced by an idle one or repaired slowly. That takes an hour on an
 otherwise idle machine, as well as root and `make system-tools`. Runs that have finished in the
 folder are not repeated, unless --only names them.
+
+A 1-layer GPT trains on three nodes of one emulated GPU. A microbatch takes 2 s, mostly asleep, so
+that a lost node costs throughput. The clock starts with `sbatch`, and the first allocation has a
+time limit of two minutes. A rank is killed after 160 s, and a node is lost after 220 s. Either a
+fourth node is idle, or the lost one is repaired 300 s later. The first three events are the same in
+both schedules, so their differences show the noise, which is up to 18 s.
+
+- No job holds a spare node. All requeue themselves with the same early start time. This Slurm
+  refuses that to a job that has lost a node, so the benchmark lifts the hold for everstep and
+  torchrun, which saves each about 100 s.
+- Each launcher is tuned to these failures. The peers save every five iterations, and NVRx's
+  timeouts are 20 s. everstep runs the manual's script with `--nodes=2-3`, snapshots every iteration
+  and asks Slurm for idle nodes every 5 s. Its other settings, including the burn-in, are the
+  defaults. All save synchronously.
+- NVRx 0.7.1's `ft_launcher` runs as a job array with replicated local checkpoints, so it replaces
+  the node without a requeue.
+- everstep sees the lost node's connections close, whereas a power failure would take it a timeout.
+  The peers' ranks hang in the emulated NCCL until NVRx's timeout, or until Slurm misses the node
+  after about 25 s.
+- The first node never fails, and no replica runs at reduced TP.
+- This job's batch would also let torchrun continue with `--nodes=2-3`. The manual lacks that run
+  (`--only torchrun-shrinking-slow-repair`), which would probably match or beat everstep with the
+  slow repair.
+
+The simulator forecasts the slow repair from the costs of the idle replacement, which does not check
+the costs that it assumes for GPUs.
 """
 
 from __future__ import annotations

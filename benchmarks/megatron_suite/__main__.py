@@ -19,6 +19,9 @@ The part ``guest-training`` trains a varied selection of the shrunk cases, and p
 GPU. Each case must then agree with stock Megatron within the rounding error of its precision.
 
 The exit code is 1 if a part fails.
+
+About a fifth of the cases cannot run here at all, mostly because they need a missing package, data
+or GPU feature.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The published costs of recoveries and checkpoints on real clusters, by job size. Pure."""
+"""The published costs of recoveries and checkpoints on real clusters, by job size. Pure.
+
+`launch` applies the ratio of a tiny job, whose start is mostly imports, to the imports on a
+cluster. If they are only three quarters of that start, the cost is a third higher. Nothing overlaps
+with `burn_in`, since a resume has done its imports by then. `requeue` is from a small Slurm,
+whereas TrainMover reports 121 s on 8,192 GPUs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Converts Hugging Face weights through Megatron Bridge, for architectures that everstep lacks."""
+"""Converts Hugging Face weights through Megatron Bridge, for architectures that everstep lacks.
+
+The model must be a standard `GPTModel` that passes `everstep model check`, without a custom
+`provide` method or router. Use a Bridge recipe for other architectures. An import skips multi-token
+prediction layers, rejects quantized weights, and never runs remote code. To change a size, edit a
+copy of `config.json`. everstep cannot tell whether Bridge ignores a key there.
+"""
 
 from __future__ import annotations
 

@@ -14,6 +14,9 @@ speed affects all alike.
 With --start-costs, the emulator charges published times for a CUDA context, a communicator and a
 process's first step (trainer/emulator/start_costs.py). The job then runs at TP2 x DP2, so that it
 has about as many communicators as the published one.
+
+Those times favor a recovery in place, because the context's 76 s include allocations and the data
+loader, which kept processes partly repeat.
 """
 
 from __future__ import annotations

@@ -3,6 +3,15 @@
 On GPUs, these layers run the Triton kernels of `mamba_ssm` and `fla`. A process without a GPU
 substitutes `ntp.uneven.model.recurrent_kernels`, so that models can be measured, checked and
 sampled from without these packages.
+
+Mamba also needs `causal-conv1d` on GPUs, and a delta net's output norm is never zero-centered. Both
+have these limits:
+
+- The TP degree cannot exceed `mamba_num_groups` or `linear_num_key_heads`.
+- These models cannot use document masking, chat data or context parallelism.
+- Some of their operations use float32, even in a float64 job.
+- To match Megatron's weight decay, set `train.no_weight_decay: ["*norm*", "*bias", "*A_log",
+  "*.D"]`, without `*.D` for gated delta nets.
 """
 
 from __future__ import annotations

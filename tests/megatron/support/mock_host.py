@@ -1,6 +1,30 @@
 """A host with two GPUs that breaks as real ones do, for the agent's real probes and its ranks.
 
-docs/tested.md has the sources for each kind of failure. GPU 1 is always the one that fails.
+GPU 1 is always the one that fails.
+
+These are the hardware causes in Table 5 of Llama 3 (arXiv 2407.21783), with their counts and
+symptoms. Sources are on GitHub, where the driver is NVIDIA/open-gpu-kernel-modules.
+
+- Faulty GPU, 148: XID 79 until a reboot, and all GPUs of the node stop (the driver's
+  `osHandleGpuLost`). A GPU may also fail without an XID (NVIDIA/NVSentinel#1748).
+- HBM3, 72: XID 48 and 171, and an ECC error in the rank (vllm-project/vllm#5222). XID 63 and 94
+  follow if a reset will remap the row, and otherwise 64 (the driver's RAS events).
+- SRAM, 19: XID 48 and 172, and 95 if uncontained, until a reset (the same events).
+- System processor, 17: XID 119, and the GPU and NVML hang (NVIDIA/dcgm-exporter#84).
+- NIC, 7: the port stays down (NVIDIA/nccl#2157).
+- Thermal interface and sensor, 6: the GPU slows down (mlfoundations/open_clip#703).
+- SSD, 3: I/O errors, and a read-only file system (oxidecomputer/crucible#1844). This host has the
+  kernel's lines, but no file access fails.
+- IO expansion board, 2: a GPU and its NIC are assumed to leave the PCIe bus.
+- System memory, 2: the reader of the bad page gets SIGBUS (Linux's mm/memory-failure.c).
+
+The tests of broken links, of killed and silent nodes, and of reruns cover the others:
+
+- Switch or cable, 35: NCCL times out with error 12, or hangs now and then (NVIDIA/nccl#902, #905).
+- Maintenance, 32: a host is taken away, with SIGTERM or without notice.
+- Silent data corruption, 6: results are wrong, once or until the GPU is replaced.
+- Power supply, 3, and chassis, 2: the host is assumed to fall silent.
+- CPU, 2: a machine check halts the host (Linux's `mce_panic`).
 """
 
 import ctypes

@@ -2,6 +2,22 @@
 
 A worker calls `restaged` to check a request, and the controller calls it again once it knows the
 step at which the update applies.
+
+A setting of the learning-rate schedule continues the current schedule, without a new warm-up, and
+train.stages replaces all stages that have not begun. Stages and updates have these limits:
+
+- A rollback past an update repeats the earlier steps with the old settings.
+- The batch size and sequence length cannot change once `train.batch_tolerance` has deferred
+  samples.
+- A restarted agent or controller needs either the original job file or one with all updates
+  applied.
+- A script's data, sequence length and code cannot change.
+- A stage begins at the same step even if a rollback skips batches. A rollback into an earlier one
+  skips only its batches, so the later stage's bad batch can reappear and is then skipped
+  separately.
+- A custom module that reads `config.rotary_base` does not see a stage's new rotary base. In Gemma
+  3, it changes only the global layers.
+- Validation always uses the job's original data, at the current sequence length.
 """
 
 from __future__ import annotations

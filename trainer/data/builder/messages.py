@@ -1,4 +1,10 @@
-"""Converts OpenAI, ShareGPT and prompt-completion records to the messages of a chat template."""
+"""Converts OpenAI, ShareGPT and prompt-completion records to the messages of a chat template.
+
+A record may also have `tools` and a `system` prompt, which is used unless it has a system message.
+Roles may be in any letter case, and a list of text parts is joined without a separator. To keep an
+answer as context without training on it, give it `"weight": 0`. A `prompt` may be a list of
+messages too, and its answers then get no loss.
+"""
 
 from __future__ import annotations
 

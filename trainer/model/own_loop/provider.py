@@ -2,6 +2,10 @@
 
 This module rejects options that would be ignored, or that would make the result depend on the
 parallel layout.
+
+A provider builds its layer spec from megatron-core's local layers. To support Transformer Engine
+too, it returns a function that builds the spec from the configuration's `transformer_impl`. Its
+dropout defaults to TransformerConfig's 0.1, and not to the job file's 0.
 """
 
 from __future__ import annotations

@@ -2,7 +2,19 @@
 
 A new run computes what Megatron would, or is rejected. Revision 1 differed from Megatron for some
 settings, and gave probability to the padding of the vocabulary. A run that started at revision 1
-keeps it. docs/own-loop/index.md lists the differences.
+keeps it, with these differences:
+
+- A float16 overflow advances the schedule and Adam's step count.
+- Inverse square root decay without warm-up starts at the first step, not the first sample.
+- A warm-up or decay that ends within a step is rounded up to whole steps.
+- With --train-iters and --step-batch-size-schedule, the schedule counts full batches, not steps.
+- `aux_loss` uses the previous step's expert load, not the microbatch's.
+- A script's MTP loss always behaves as with --mtp-normalize-loss-by-main-tokens.
+- Except in Megatron scripts, the softmax includes the vocabulary's padding.
+
+It also accepts three things that revision 2 rejects. `global_aux_loss` uses the previous step's
+load, local layers ignore a right edge in --window-size, and dense ones skip --qk-l2-norm where
+--no-rope-freq leaves out RoPE.
 """
 
 from __future__ import annotations

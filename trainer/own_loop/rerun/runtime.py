@@ -4,6 +4,19 @@ Every rank has a `Reruns` object, and all of them reach the same decisions. The 
 module run only after an anomaly, such as a NaN or a spike. With expert or context parallelism, the
 state machine treats a whole EP group as one replica, because no smaller set of ranks can rerun a
 batch by itself.
+
+If a persistent error cannot be traced to one GPU, its whole replica is removed. That can happen
+when:
+
+- Only one parameter's gradient is wrong, and no other rank of the replica receives that gradient.
+- The result is wrong but finite, and the replica that reruns the step has a different TP degree.
+- Reruns are compared with a tolerance, and the error only flips a sign or is below four times the
+  tolerance. With the default `rerun.tolerance`, everstep still locates small errors by comparing
+  deterministic reruns bitwise, unless a script or `model.provider` builds the model.
+
+Spike detection is off during warmup, and starts over after a start or a rollback. In a job with
+several replicas, a false alarm reruns the step three times before the policy applies. A float16
+overflow lowers the loss scale, and triggers a rerun only once the scale is at its minimum.
 """
 
 from __future__ import annotations
