@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 4dc773f6252453f3a119948bb8d1a5df34808661cad83bf05bdd35e4410b7ca4
+    everstep/pods: 9a43908a9ad2c38bdf35674259c99b31fe36f20e8ed74966bcce1300f9fed9e9
 spec:
   replicatedJobs:
     - name: nodes

@@ -766,7 +766,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-a0e0ab83
+  name: run1-upgrade-fa7607ad
   labels:
     helm.sh/chart: everstep-0.8.0
     app.kubernetes.io/version: "0.8.0"
@@ -810,7 +810,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=17270ce5530e1c2689b68fd34608d55a7d6dc81940332d49b7092c0d4d45a93f
+        - --checksum=95e185991936dbe2379b7a56c9df00fc6718531745249140e79d6111a6db6b5e
         command:
         - everstep
         - upgrade

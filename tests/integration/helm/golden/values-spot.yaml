@@ -29,7 +29,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: fcde2b3cbdce30813b842bafea167e69dedfca72c2a174e03b4bf29411fe6630
+    everstep/pods: 4279fe9f371f57ea435562ad8dca88fbe3a8437837dcd33f9085c1080c92e6ed
 spec:
   completionMode: Indexed
   completions: 17
