@@ -10,6 +10,8 @@ SAY_VERSION := import sys; print("%d.%d" % sys.version_info[:2])
 VENV := .venv$(if $(filter-out python3,$(PYTHON)),-$(shell $(PYTHON) -c '$(SAY_VERSION)'))
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip
+# Python compiles the files that it imports. pip would compile thousands of others too.
+INSTALL := $(PIP) install -qq --no-compile -c constraints.txt
 CONDA := .venv-conda
 VENDOR := .venv-vendor
 RUNS ?= 3
@@ -25,9 +27,11 @@ TORCH ?= $(or $(INSTALLED),$(if $(DRIVER),cuda,cpu))
 $(if $(filter-out cpu cuda,$(TORCH)),$(error TORCH must be cpu or cuda, not '$(TORCH)'))
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
-# Empty files whose names record what is installed.
+# Empty files whose names record what is installed. RUNTIME stands for everstep and its dependencies,
+# and STAMP for the optional packages and development tools too.
 REQUIREMENTS := $(firstword $(shell cat pyproject.toml constraints.txt | cksum))
-STAMP := $(VENV)/.everstep-$(TORCH)-$(REQUIREMENTS)
+RUNTIME := $(VENV)/.everstep-$(TORCH)-$(REQUIREMENTS)
+STAMP := $(VENV)/.dev-$(REQUIREMENTS)
 KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
 KUBE_PROGRAMS := $(VENV)/packages/kubernetes/.kubernetes-$(KUBERNETES)-helm-$(HELM)
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
@@ -82,8 +86,8 @@ demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its retu
 		then packages=$(abspath $(CPU_TORCH)):$$packages; fi; \
 	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m everstep demo $(if $(CI),--loop megatron)
 
-test: $(MEGATRON) $(VENV)/packages/engine ## Run the unit tests, the simulation and real recoveries on both loops (10 to 15 minutes)
-	@$(PYTHON) -m tests.suites test-unit test-own-loop-recovery --background test-megatron-recovery
+test: $(MEGATRON) $(VENV)/packages/engine ## Run the unit tests, a sample of the simulation and real Megatron recoveries (5 to 10 minutes)
+	@$(PYTHON) -m tests.suites test-unit --background test-megatron-recovery
 
 check: $(STAMP) ## Check formatting, lint, types and the direction of imports
 	$(BIN)/ruff format --check
@@ -106,7 +110,7 @@ setup: $(STAMP) ## Only install everstep and the development tools into .venv
 WHEELS := build/wheels
 BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
 CHECK_PACKAGES := $(if $(BARE),$(WHEELS)/unpacked,$(MEGATRON) $(if $(CPU),$(VENV)/packages/nvrx))
-gpu-check: $(if $(CPU)$(DRIVER),$(CHECK_PACKAGES)) ## Check everstep's guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
+gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),,$(STAMP)) $(CHECK_PACKAGES)) ## Check everstep's guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
 	$(if $(CPU)$(DRIVER),,$(error This machine has no NVIDIA GPU. Run make gpu-check CPU=1 to use emulated GPUs))
 	@$(call path,$(CHECK_PACKAGES))$${PYTHONPATH:+:$$PYTHONPATH} \
 		$(if $(BARE),$(PYTHON),$(BIN)/python) -m everstep gpu-check $(if $(CPU),--cpu) $(CHECK_FLAGS)
@@ -129,15 +133,16 @@ $(WHEELS)/unpacked:
 ## Longer runs
 
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
-# short suites come last, and the planted bugs take whatever time is still idle.
-SUITES := test-megatron-loop test-kubernetes test-own-loop test-real-nccl test-services test-slurm \
-	test-rest test-bridge-and-verify test-conformance test-engine test-gpu-check test-oldest-megatron \
-	test-installed check-workflows
-test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
-	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) --background test-planted-bugs
+# short suites come last, and the simulation takes whatever time is still idle.
+SUITES := test-megatron-loop test-kubernetes test-own-loop test-real-nccl test-other-units test-services \
+	test-slurm test-rest test-bridge-and-verify test-conformance test-engine test-gpu-check \
+	test-oldest-megatron test-installed check-workflows
+IDLE_SUITES := test-simulation test-planted-bugs
+test-all: setup-all conda-setup ## Run the rest of CI's tests (45 minutes, needs micromamba)
+	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) $(IDLE_SUITES:%=--background %)
 
 list-ci:
-	@printf '%s\n' check docs demo test $(SUITES) test-planted-bugs
+	@printf '%s\n' check docs demo test $(SUITES) $(IDLE_SUITES)
 
 test-real-nccl: setup-real-nccl ## Test recoveries on torch's CUDA build and NVIDIA's NCCL, without a GPU (downloads 0.8 GB)
 	$(call on-stubs,$(NEWEST_TORCH)) $(PYTEST) tests/gpu/real_nccl
@@ -211,15 +216,22 @@ image: $(STAMP) ## Build the image without a registry, and run the demo in it (D
 
 # The suites of `make test`.
 
-UNIT_TESTS := tests/simulated/jobs tests/unit
+# These unit tests are left to `make test-all`: those of the frozen loop, and those that generate
+# weeks of a job's history.
+OTHER_UNIT_TESTS := $(addprefix tests/unit/, \
+	elastic/controller/own_loop elastic/planning/own_loop ntp/uneven trainer/own_loop trainer/weights \
+	trainer/data trainer/launch/test_new_stage.py trainer/launch/test_resume.py \
+	trainer/views/test_plan_stages.py trainer/views/test_plan_text.py \
+	elastic/run_files/test_age.py elastic/simulation)
+SIMULATION_SAMPLE := $(patsubst %,tests/simulated/jobs/test_%_simulation.py,in_place link patience)
 test-unit: $(STAMP)
-	$(PYTEST) -n auto --dist worksteal $(UNIT_TESTS)
+	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit $(OTHER_UNIT_TESTS:%=--ignore %)
 
-OWN_LOOP_RECOVERY_TESTS := tests/own_loop/jobs/test_kills.py
-test-own-loop-recovery: $(STAMP)
-	$(PYTEST) $(OWN_LOOP_RECOVERY_TESTS)
-
-MEGATRON_RECOVERY_TESTS := $(addprefix tests/megatron/,recoveries/test_same_bits_as_stock.py guests/test_guests_come_and_go.py)
+# Recoveries from another node's snapshot, from a checkpoint, and at reduced TP.
+MEGATRON_RECOVERY_TESTS := $(addprefix tests/megatron/, \
+	recoveries/test_same_bits_as_stock.py::test_a_node_is_lost_with_its_memory \
+	recoveries/test_same_bits_as_stock.py::test_a_node_and_its_buddy_are_lost \
+	guests/test_gpu_memory.py::test_a_guest_recomputes_activations_to_fit_and_trains_as_stock_megatron)
 # Beside a CUDA build of torch, the emulator gets a CPU build as an add-on.
 IS_FOR_GPUS := from torch import version; print(version.cuda or version.hip or "")
 EMULATORS_TORCH = $(if $(shell $(BIN)/python -I -c '$(IS_FOR_GPUS)'),$(CPU_TORCH))
@@ -232,6 +244,9 @@ test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine emulators-torch
 
 # The suites of `make test-all` in .venv.
 
+test-other-units: $(STAMP)
+	$(PYTEST) $(OTHER_UNIT_TESTS)
+
 SERVICE_TESTS := $(addprefix tests/integration/,store processes helm images)
 test-services: kube-install $(VENV)/packages/oldest-protobuf
 	$(PYTEST) $(SERVICE_TESTS)
@@ -240,13 +255,16 @@ test-services: kube-install $(VENV)/packages/oldest-protobuf
 # One real job for each area of everstep's own loop, and what the releases have stored.
 OWN_LOOP_TESTS := tests/own_loop tests/e2e/weights tests/released
 test-own-loop: setup-all emulators-torch
-	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS) $(OWN_LOOP_RECOVERY_TESTS:%=--ignore %)
+	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS)
 
 test-kubernetes: kube-test
 
 test-slurm: slurm-test
 
 # The simulation has no deadlines in real time, so it can take what the other suites leave idle.
+test-simulation: $(STAMP)
+	nice $(PYTEST) tests/simulated/jobs $(SIMULATION_SAMPLE:%=--ignore %)
+
 test-planted-bugs: $(STAMP)
 	nice $(PYTEST) tests/simulated/planted_bugs
 
@@ -257,7 +275,7 @@ check-workflows: $(WORKFLOW_LINTER)
 # Whatever no other suite names runs here, so that a new directory of tests cannot be forgotten.
 test-rest: setup-all emulators-torch
 	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) tests \
-		$(addprefix --ignore ,$(UNIT_TESTS) $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
+		$(addprefix --ignore ,tests/unit tests/simulated/jobs $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
 		tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
@@ -269,7 +287,7 @@ test-bridge-and-verify: conda-setup
 
 # Its jobs on several nodes take etcd from .venv.
 test-megatron-loop: $(STAMP) conda-setup
-	$(call conda-pytest) tests/megatron $(addprefix --ignore ,$(MEGATRON_RECOVERY_TESTS) $(UNSHARED_TESTS))
+	$(call conda-pytest) tests/megatron $(UNSHARED_TESTS:%=--ignore %) $(MEGATRON_RECOVERY_TESTS:%=--deselect %)
 
 # Scripts under torchrun and under everstep. Asynchronous saves need nvidia-resiliency-ext.
 CONFORMANCE = $(call conda-pytest,$(CONDA)/packages/nvrx) tests/gpu/conformance
@@ -330,25 +348,32 @@ conda-emulator: conda-setup
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
 	$(call on-stubs,$(NEWEST_TORCH)) true
 
-# The stamp is written last, so that an interrupted installation is retried. One test needs
-# nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in every process.
-$(STAMP):
+# Stamps are written last, so that an interrupted installation is retried.
+$(RUNTIME):
 	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit( \
 		"everstep needs Python 3.11 or newer. Choose one with, for example, PYTHON=python3.12.")'
 	@echo "torch for $(TORCH); NVIDIA driver: $(or $(DRIVER),none). Set TORCH=cpu or TORCH=cuda to override."
-	test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)
-	rm -f $(VENV)/.everstep-*
+	@echo "Installing torch ($(if $(filter cuda,$(TORCH)),2.7,0.2) GB) and everstep into $(VENV)."
+	@test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)
+	@rm -f $(VENV)/.everstep-* $(VENV)/.dev-*
 	$(if $(filter-out $(TORCH),$(INSTALLED)),$(PIP) uninstall --yes torch)
-	@test $(TORCH) = cuda || $(PIP) install -c constraints.txt --no-deps torch \
+	@test $(TORCH) = cuda || $(INSTALL) --no-deps torch \
 		--index-url $(CPU_INDEX) --retries 2 --timeout 15 \
 		|| echo "Cannot install torch from $(CPU_INDEX). Using PyPI's torch instead, with CUDA (2.7 GB)."
-	$(PIP) install -c constraints.txt -e '.[dev]'
-	-$(PIP) install -c constraints.txt --no-deps nvidia-resiliency-ext
-	touch $@
+	@$(INSTALL) -e '.$(if $(filter cuda,$(TORCH)),[nvidia])'
+	@touch $@
+
+# One test needs nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in
+# every process.
+$(STAMP): $(RUNTIME)
+	@echo "Installing the optional packages and the development tools into $(VENV)."
+	@$(INSTALL) -e '.[dev]'
+	-@$(INSTALL) --no-deps nvidia-resiliency-ext
+	@touch $@
 
 # The schemas for the Helm chart's tests.
 $(KUBE_STAMP): $(STAMP)
-	$(PIP) install -c constraints.txt -e '.[kube]'
+	$(INSTALL) -e '.[kube]'
 	rm -f $(VENV)/.kube-*
 	touch $@
 
@@ -390,9 +415,10 @@ $(VENDOR_STAMP):
 
 # Installs an add-on of versions.mk into ENVIRONMENT/packages/NAME. The directory gets its name last,
 # so that an interrupted installation is retried.
-ADD = $(dir $(@D))bin/python -m pip install --quiet --no-compile --no-warn-conflicts --target $@.part
+ADD = $(dir $(@D))bin/python -m pip install -qq --no-compile --no-warn-conflicts --target $@.part
 define install-add-on
 $(if $($*.alone)$($*.with-deps),,$(error versions.mk has no add-on named '$*'))
+echo "Installing $@."
 rm -rf $@ $@.part
 $(if $($*.with-deps),$(ADD) $($*.with-deps))
 $(if $($*.alone),$(ADD) --no-deps $($*.alone))
@@ -400,8 +426,12 @@ $(if $($*.patch),cd $@.part && $($*.patch))
 mv $@.part $@
 endef
 
+# The demo uses these two. The others are for tests, which need the development tools anyway.
+$(MEGATRON) $(CPU_TORCH): $(VENV)/packages/%: versions.mk $(RUNTIME)
+	@$(install-add-on)
+
 $(VENV)/packages/%: versions.mk $(STAMP)
-	$(install-add-on)
+	@$(install-add-on)
 
 define install-cuda-torch
 rm -rf $@ $@.part
@@ -416,10 +446,10 @@ $(OLDER_TORCHES:%=$(CUDA_TORCH)-%): $(CUDA_TORCH)-%: $(STUB_PINS)-%.txt | $(STAM
 	$(install-cuda-torch)
 
 $(CONDA)/packages/%: versions.mk constraints.txt $(CONDA_STAMP)
-	$(install-add-on)
+	@$(install-add-on)
 
 $(VENDOR)/packages/%: versions.mk $(VENDOR_STAMP)
-	$(install-add-on)
+	@$(install-add-on)
 
 $(WORKFLOW_LINTER): | $(STAMP)
 	$(NEEDS_MICROMAMBA)

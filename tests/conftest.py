@@ -4,9 +4,11 @@ import gc
 import os
 import signal
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
+import typer.testing
 
 from everstep.trainer.model import in_subprocess
 from tests import measuring, properties
@@ -18,6 +20,8 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build/cache")
 in_subprocess._ask = measuring.ask
+# CliRunner would build all commands for each call, which takes longer than most of them run.
+typer.testing._get_command = cache(typer.testing._get_command)
 # Each search for garbage would go through all that torch and thousands of tests have defined.
 gc.set_threshold(50_000)
 properties.load_profile()

@@ -16,7 +16,9 @@ from tests import suites
 ROOT = Path(__file__).parents[2]
 CPU_INDEX = "--index-url https://download.pytorch.org/whl/cpu"
 FOR_A_TEST = "nvidia-resiliency-ext"
-EVERYTHING = "-m pip install -c constraints.txt -e .[dev]"
+RUNTIME = "-m pip install -qq --no-compile -c constraints.txt -e ."
+WITH_NVML = f"{RUNTIME}[nvidia]"
+EVERYTHING = f"{RUNTIME}[dev]"
 
 # Makes an environment whose python is this script again, and fails where a test wants it to.
 INTERPRETER = """#!/bin/sh
@@ -24,6 +26,8 @@ case "$*" in
     *sys.version_info\\[*) echo 3.12 ;;
     "-m venv --clear "*) mkdir -p "$4/bin" && cp "$0" "$4/bin/python" && touch "$4/bin/pip" \\
         && chmod +x "$4/bin/pip" ;;
+    *--target*) echo "$*" >> calls; mkdir -p .venv/packages/megatron.part/megatron/core ;;
+    *"Machine.here()"*) exit 1 ;;
     "-m pip"*) echo "$*" >> calls; case "$*" in *$FAILS*) exit 1 ;; esac ;;
 esac
 """
@@ -35,13 +39,15 @@ class Checkout:
 
     folder: Path
 
-    def setup(self, *variables: str, fails: str = "nothing") -> tuple[str, list[str]]:
-        """What `make setup` prints, and the calls of pip that it made for everstep itself."""
+    def setup(
+        self, *variables: str, fails: str = "nothing", target: str = "setup"
+    ) -> tuple[str, list[str]]:
+        """What make prints, and the calls of pip that it made for everstep itself."""
         calls = self.folder / "calls"
         calls.write_text("")
         path = f"{self.folder}:{os.environ['PATH']}"
         made = subprocess.run(
-            ["make", "setup", *variables],
+            ["make", target, *variables],
             cwd=self.folder,
             env={"PATH": path, "FAILS": fails},
             capture_output=True,
@@ -66,27 +72,35 @@ def checkout(tmp_path: Path) -> Checkout:
 
 
 def test_a_machine_without_a_driver_gets_torch_without_cuda(checkout: Checkout) -> None:
-    printed, (torch, everything) = checkout.setup("DRIVER=")
+    printed, (torch, *others) = checkout.setup("DRIVER=")
     assert "torch for cpu; NVIDIA driver: none." in printed
     assert "--no-deps torch" in torch and CPU_INDEX in torch
-    assert everything == EVERYTHING
+    assert others == [RUNTIME, EVERYTHING]
+
+
+def test_the_demo_installs_no_extras_and_the_setup_adds_only_those(checkout: Checkout) -> None:
+    printed, (_, runtime, megatron) = checkout.setup("DRIVER=", target="demo")
+    assert runtime == RUNTIME and "megatron-core==" in megatron
+    assert "Installing torch" in printed and "pip" not in printed
+    assert checkout.setup()[1] == [EVERYTHING]
+    assert checkout.setup(target="demo")[1] == []
 
 
 def test_a_machine_with_a_driver_gets_torch_with_cuda(checkout: Checkout) -> None:
     printed, calls = checkout.setup("DRIVER=/dev/nvidiactl")
     assert "torch for cuda; NVIDIA driver: /dev/nvidiactl." in printed
-    assert calls == [EVERYTHING]
+    assert calls == [WITH_NVML, EVERYTHING]
 
 
 def test_without_pytorchs_index_the_set_up_goes_on(checkout: Checkout) -> None:
     printed, calls = checkout.setup("DRIVER=", fails="index-url")
     assert "Using PyPI's torch instead, with CUDA (2.7 GB)" in printed
-    assert calls[1:] == [EVERYTHING]
+    assert calls[1:] == [RUNTIME, EVERYTHING]
 
 
 def test_only_new_requirements_are_installed_again(checkout: Checkout) -> None:
     checkout.setup("DRIVER=", fails="dev")
-    assert len(checkout.setup("DRIVER=")[1]) == 2
+    assert checkout.setup("DRIVER=")[1] == [EVERYTHING]
     (checkout.folder / "pyproject.toml").touch()
     # A driver that came later changes nothing in an environment that works.
     assert checkout.setup("DRIVER=/dev/nvidiactl")[1] == []
@@ -96,7 +110,11 @@ def test_only_new_requirements_are_installed_again(checkout: Checkout) -> None:
 
 def test_the_other_torch_takes_the_place_of_the_first(checkout: Checkout) -> None:
     checkout.setup("DRIVER=")
-    assert checkout.setup("TORCH=cuda")[1] == ["-m pip uninstall --yes torch", EVERYTHING]
+    assert checkout.setup("TORCH=cuda")[1] == [
+        "-m pip uninstall --yes torch",
+        WITH_NVML,
+        EVERYTHING,
+    ]
     assert checkout.setup()[1] == []
 
 

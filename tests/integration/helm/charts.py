@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,13 @@ def pods(found: list[Object]) -> Iterator[Object]:
 
 def validate(found: Object, version: str) -> None:
     """Raise what is wrong with an object for a version of Kubernetes."""
+    _validate_once(json.dumps(found), version)
+
+
+@cache
+def _validate_once(text: str, version: str) -> None:
+    """Most objects recur in many tests, and each validation reads all of Kubernetes' schemas."""
+    found = json.loads(text)
     own = HERE / "schemas" / f"{found['kind']}.json"
     if not own.exists():
         kubernetes_validate.validate(found, version, strict=True)

@@ -1,6 +1,6 @@
 """A worker is killed, and nothing of the job changes: real processes, real signals.
 
-``make test`` runs one job in which a worker dies in every phase once; ``make chaos`` kills each of
+CI runs one job in which a worker dies in every phase once; ``make chaos`` kills each of
 the eight workers in each of the five phases.
 """
 

@@ -1,6 +1,6 @@
 """Recoveries in place keep all invariants, whatever happens to the kept processes.
 
-``make test`` plays 32 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
+CI plays 32 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
 """
 

@@ -1,6 +1,6 @@
 """A job finishes although one node's link is broken, slow, or fails now and then.
 
-``make test`` plays 20 seeds, which is each fault with each symptom, and ``make chaos`` 2,000.
+CI plays 20 seeds, which is each fault with each symptom, and ``make chaos`` 2,000.
 EVERSTEP_SIM_SEEDS sets another number, EVERSTEP_SIM_SEED plays one alone.
 """
 

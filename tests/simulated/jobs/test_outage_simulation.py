@@ -1,6 +1,6 @@
 """A run on Megatron's loop keeps its state through outages, terminations and errors that repeat.
 
-``make test`` plays 100 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
+CI plays 100 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
 """
 

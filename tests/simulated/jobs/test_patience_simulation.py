@@ -1,6 +1,6 @@
 """If the faults stop within a job's patience and enough GPUs are healthy, the job finishes.
 
-``make test`` plays 40 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
+CI plays 40 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
 """
 

@@ -1,6 +1,6 @@
 """Recovery under every interleaving that a seed can think of, with the real decisions.
 
-``make test`` plays 200 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
+CI plays 200 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone. Two of seven seeds are jobs on Megatron's own loop, and half of
 those may have guests.
 """

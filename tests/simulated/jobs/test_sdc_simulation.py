@@ -1,6 +1,6 @@
 """With default settings, a job finds the GPU that computes wrongly, and blames no other.
 
-``make test`` plays 16 seeds of each kind, ``make chaos`` 1,000. EVERSTEP_SIM_SEEDS sets another
+CI plays 16 seeds of each kind, ``make chaos`` 1,000. EVERSTEP_SIM_SEEDS sets another
 number, EVERSTEP_SIM_SEED plays one alone, and ``pytest -s`` shows the figures.
 """
 

@@ -1,6 +1,6 @@
 """All invariants of Megatron's loop also hold if only some steps get a snapshot.
 
-``make test`` plays 40 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
+CI plays 40 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
 """
 

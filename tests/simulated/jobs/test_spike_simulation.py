@@ -1,6 +1,6 @@
 """Reruns, skips and rollbacks keep all invariants, whatever fails in the middle of them.
 
-``make test`` plays 24 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
+CI plays 24 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
 """
 
