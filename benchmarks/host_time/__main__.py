@@ -54,6 +54,9 @@ def measure(checkout: Path, folder: Path, limit_seconds: float = LIMIT_SECONDS) 
     results = folder / "host-time.json"
     with patch.object(launchers, "SCRIPT", _probed_script(results)):
         launching.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
+    if not results.exists():
+        output = (folder / "job/log").read_text()
+        raise RunError(f"{output}\nThe probe did not finish. See above whether its rank restarted.")
     found: Run = json.loads(results.read_text())
     if not Path(found["source"]).is_relative_to(checkout):
         raise RunError(f"The job ran the everstep in {found['source']}, not in {checkout}.")
