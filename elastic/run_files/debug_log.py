@@ -5,6 +5,8 @@ So a line never waits for storage and outlasts a kill, and no wrapper has to pas
 
 Records go straight to a handler. A `Logger` would share its settings with the script, obey its
 `logging.disable`, and be seen by its record factories and error trackers.
+
+Callers leave out flags, variables and the texts of errors, since these may hold secrets.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 NCCL works with any placement. These libraries instead compute a rank's neighbors from its number
 and map their memory, which fails if a spare has put one of them elsewhere.
+
+HybridEP's groups depend on NUM_OF_HYBRID_EP_RANKS_PER_NVLINK_DOMAIN, so a dry run needs the job's
+value of that variable.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ so such a rank gets a new process.
 
 So does one whose host waits in NCCL for a peer, as in the first use of an algorithm. It sleeps
 between its attempts to connect, and would wake up in a communicator that the abort has freed.
+
+A rank that is still connecting to a peer gets a new process, and NCCL may even end it with a
+segmentation fault. On torch 2.7, the stages of an interleaved pipeline get new processes too
+(`ABORTS_IN_TURN`). Neither counts against its GPU.
 """
 
 from __future__ import annotations
