@@ -118,7 +118,30 @@ HURRY = "the snapshot may have to be written at once"
 
 
 class MegatronJob(Job):
-    """The controller's state of a job on Megatron's loop, built from the store."""
+    """The controller's state of a job on Megatron's loop, built from the store.
+
+    The controller handles one event at a time, and calls `after_event` after each until the job is
+    over. A recovery spans many events, in this order:
+
+    1. The `record_` methods collect evidence. A lost rank leads straight to `stop_ranks`, while a
+       script's error or a wrong result sets `_restart_for`, on which `complete_if_done` acts.
+    2. `stop_ranks` begins a generation. The loss of another rank returns here from any later point.
+    3. Once the nodes have reported their snapshots, `plan_now` chooses the state to load.
+    4. `_plan_from` has the policy judge the old plan, and only then chooses a layout, which must
+       respect the new bans. It may wait or end the job instead.
+    5. `_publish_restart` sends the plan, and `record_phase` follows the ranks until they train.
+
+    Invariants:
+
+    - Nothing blocks. To wait, `plan_now` returns without a plan, and runs again from the top on a
+      later event. So all that comes before `_publish_restart` must be safe to repeat.
+    - No plan is made while the agents write a snapshot, whose memory new ranks could reuse.
+    - The policy judges a plan once. Its record precedes the next plan among the effects, which are
+      performed in order, so a new leader never finds a plan without the bans behind it.
+    - `_restart_for` keeps the first reason, and only the next plan clears it.
+    - A new leader has only the store, the journal and the workers' statuses (`recall`). Whatever
+      must outlast this object has to be in one of them, which is why the parts annotate each plan.
+    """
 
     loop = "megatron"
     saves: MegatronSaves
@@ -558,6 +581,8 @@ class MegatronJob(Job):
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result
+
+        # Choose the state to load: the newest, unless a rollback wants an earlier one.
         if not (self._results.awaits_rerun or self._next_trial):
             self._rollbacks.take_request()
         self._rollbacks.aim()
@@ -591,12 +616,16 @@ class MegatronJob(Job):
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
+
+        # Write the snapshot first if its nodes are leaving, or a rollback abandons a checkpoint.
         is_leaving = self._terminations.hold_all_copies(state.holders)
         needs_copy = is_leaving or self._rollbacks.abandons_checkpoint(state)
         if needs_copy and (order := self._states.write(state, now)):
             return result + order
         if (waits := self._retries.wait(state, now)) is not None:
             return result + waits
+
+        # Choose the layout, and publish it unless starting workers are worth waiting for.
         newest = state
         state = self._instead_of(newest)
         restart = self._states.restart_from(state)
@@ -620,6 +649,8 @@ class MegatronJob(Job):
                 self._rollbacks.move_aside(newest.step)
             plan = self._with_check(self._in_place.add_to_plan(plan, now), state, chosen_from, now)
             return result + self._end.store(now) + self._publish_restart(plan, now)
+
+        # No layout is possible with these workers.
         if self.ending is not None:
             return result + self._end.by_writing(state, plan.reason, now)
         if not self.plans:
@@ -698,14 +729,17 @@ class MegatronJob(Job):
         committed = min(self.committed, plan.resume_step - 1)
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
-        plan = self._in_place.annotate_plan(self._rollbacks.annotate_plan(plan))
-        plan = self.policy.annotate_plan(self._with_snapshot_figures(plan, now))
+        plan = self._rollbacks.annotate_plan(plan)
+        plan = self._in_place.annotate_plan(plan)
+        plan = self._with_snapshot_figures(plan, now)
+        plan = self.policy.annotate_plan(plan)
         plan = self._flaky.annotate_plan(plan, now)
         self._results.carry_over(plan)
         result = self.policy.store()
-        result += self._publish(
-            self._memory.annotate_plan(self._calibration.annotate_plan(plan)), now
-        )
+        measured = self._calibration.annotate_plan(plan)
+        measured = self._memory.annotate_plan(measured)
+        result += self._publish(measured, now)
+
         self.policy.record_plan()
         self.saves.discard_steps(plan.generation, plan.resume_step)
         self._pauses.record_plan(plan.generation, now)
@@ -713,7 +747,8 @@ class MegatronJob(Job):
         self._shortage.record_plan()
         self._requests.record_plan()
         self._states.committed_before = committed
-        self._restart_for = self._states.rollback = None
+        self._restart_for = None
+        self._states.rollback = None
         self._replacements = Replacements(self)
         return result
 

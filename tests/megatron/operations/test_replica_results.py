@@ -25,7 +25,7 @@ def ask_after_each_step(measured_from):
     def step_logged(steps, step, logged, plain=StepCoordinator.step_logged):
         plain(steps, step, logged)
         if step + 1 == measured_from:
-            steps._reruns.evidence.measure_for(1e6)
+            steps._reruns.evidence._measures_until = float("inf")
         replicas = steps._reruns.evidence.of(step - 1)
         if steps._assignment.rank == 0:
             results = [it.loss for it in replicas], [it.grad_norm for it in replicas]

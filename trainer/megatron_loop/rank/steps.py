@@ -92,9 +92,28 @@ AUDIT_STEPS = 32
 class StepCoordinator:
     """The hooks that run between Megatron's steps to take snapshots and save checkpoints.
 
-    The hooks also run the votes in which the ranks agree on when to do so. Ranks of reduced-TP
-    replicas do not use this class. The class implements `adapter.steps.loop.Listener`. Create it
-    before the script runs, and close `resources` when the plan has ended.
+    This is the `steps.loop.Listener` of each rank of a full replica, for one plan. Create it before
+    the script runs, and close `resources` when the plan has ended. The calls come in this order:
+
+    1. `model_built` loads the plan's snapshot, if any, and `training_begins` sets up new ones.
+       `_loop_begins` confirms the loaded state once more, after all of the script's own setup.
+    2. Each step has `step_begins`, `update_begins`, `step_logged`, any `evaluating` and `saving`,
+       and `step_ends`, unless Megatron itself exits there. A skipped one has only `step_skipped`.
+    3. `step_ends` counts the previous vote and obeys it. If training goes on, it casts the next
+       ballot, and only then takes a snapshot that is due, because that may have to await the vote.
+    4. `loop_exits` or `training_ended` secures the last checkpoint, and `script_ended` reports the
+       remaining steps. A pause raises `Paused` instead, and a failure may end any of these calls.
+
+    Invariants:
+
+    - All ranks cast the same votes in the same order. A request reaches them at different times,
+      so `receive` only notes it, and a vote decides when they all save, pause or exit.
+    - `_vote` is counted before `_cast_ballot` replaces it, or a commit or an order would be lost.
+    - The optimizer changes no tensor that a snapshot is still copying (`update_begins`).
+    - An aborted collective leaves garbage without an error (`soundness`), so a vote comes before
+      every `saving` block and every `_report` of a committed step.
+    - A vote's losses are judged before its commit is counted, so that a suspect step is abandoned
+      while the snapshot before it still exists.
     """
 
     def __init__(
@@ -135,10 +154,12 @@ class StepCoordinator:
         self._snapshots: Snapshots | None = None
         self.votes = votes
         self._vote: Future[VoteResult] | None = None
+        """The vote that `_cast_ballot` has begun, until it is counted."""
         self._votes_cast = 0
-        self.step_began = self._evaluation_began = 0.0
+        self.step_began = 0.0
+        self._evaluation_began = 0.0
         self._done = assignment.plan.resume_step - 1
-        """The newest step that is done."""
+        """The newest step that was loaded, logged or skipped. It may not be committed yet."""
         self._schedule = SnapshotSchedule(
             assignment, link, watch, votes, lambda: self._done, self._small_state, self._proof
         )
@@ -148,11 +169,16 @@ class StepCoordinator:
         self._saves = RankSaver(assignment, link, watch, votes, chosen_iteration(assignment))
         resources.callback(self._saves.close)
         self._saves.spike_since = lambda: self._reports.spike_since
-        self._owes_checkpoint = self._has_trained = self._is_retrying = False
+        self._owes_checkpoint = False
+        """Whether a save was unfinished when the loaded snapshot was taken."""
+        self._has_loop_ended = False
+        self._is_retrying = False
         self._being_saved: int | None = None
-        self._is_between_steps = self._is_own_save = False
+        self._is_between_steps = False
+        self._is_own_save = False
         self._can_read_state = True
-        self._is_loading = self._has_begun = False
+        self._is_loading = False
+        self._has_begun = False
         self._own = OwnState(self.do_without_snapshots)
         resources.callback(self._own.close)
         self._next_audit = 0
@@ -425,7 +451,7 @@ class StepCoordinator:
                 yield
         seconds = self._saves.blocked_seconds[step] = self._assignment.spec.clock.now() - began
         self._reports.add_save(seconds)
-        if self._has_trained:
+        if self._has_loop_ended:
             self._secure_last_save()
             self._files.finish()
 
@@ -452,10 +478,14 @@ class StepCoordinator:
             # Either may turn snapshots off, and the pause then needs a checkpoint.
             self.commit_pending()
             self._schedule.use_freed_memory()
+
+        # Save a checkpoint, if the ranks have agreed on one or cannot stop without it.
         needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
         is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
             self._save_extra()
+
+        # Exit or pause. A finished save is reported even if training goes on.
         if agreed & {PAUSE, EXIT}:
             self._files.loop_is_ended(step + 1)
         if is_last or PAUSE in agreed:
@@ -481,6 +511,8 @@ class StepCoordinator:
                 self.commit_pending()
             self.leave(pauses=True)
             raise Paused
+
+        # Training goes on, with the next vote and the snapshot in the background.
         if self._schedule.is_spaced and self._assignment.rank == 0:
             self._reports.report_trained()
         if self._needs_snapshot(step):
@@ -659,7 +691,7 @@ class StepCoordinator:
     @property
     def _may_rerun_spike(self) -> bool:
         """Whether the running step could yet turn out to be a spike that is rerun."""
-        is_in_step = self._start_seconds > 0 and not self._has_trained
+        is_in_step = self._start_seconds > 0 and not self._has_loop_ended
         return self._judges_losses and self._takes_snapshots and is_in_step and self._may_be_warm
 
     @property
@@ -757,7 +789,7 @@ class StepCoordinator:
         self._loop_begins()
         self._save_if_owed()
         self.loop_exits()
-        self._has_trained = True
+        self._has_loop_ended = True
 
     def _secure_last_save(self) -> None:
         """Wait for a save that no later one can make up for, and retry it if it has failed."""

@@ -270,8 +270,8 @@ class Snapshots:
         try:
             return self._sent[step].done() and self._sent[step].result() is None
         except StateUnsupported as error:
-            # One statement, because another thread reads them together.
-            self.problem, self.lacks_memory = str(error), isinstance(error, _NoRoom)
+            self.problem = str(error)
+            self.lacks_memory = isinstance(error, _NoRoom)
             return False
 
     def wait(self) -> None:

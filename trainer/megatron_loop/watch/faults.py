@@ -45,8 +45,8 @@ class RankFaults:
 
     def follow(self, gpu: Gpu, assignment: RankContext) -> None:
         """Fire those of a GPU's faults that target this rank's position in a new plan."""
-        # One statement, because another thread reads them together.
-        self._assignment, self._step = assignment, assignment.plan.resume_step
+        self._assignment = assignment
+        self._step = assignment.plan.resume_step
         started_at = assignment.spec.started_at
         self._hook = FaultHook(gpu.faults, assignment.node, started_at, self._announce)
         self._lasting = list(gpu.lasting_faults)

@@ -177,7 +177,7 @@ class RankMonitor:
         self.interruption = Interruption()
         self.is_after_training = False
         self._stand_in: Callable[[], None] | None = None
-        # One statement, because another thread reads them together.
+        # One statement, because the heartbeat thread reads them together.
         self._assignment, self._log.identity = assignment, identity_of(assignment)
         self._faults.follow(gpu, assignment)
         self._waits = Waits(self._log.read, self._step_returned)
@@ -240,7 +240,7 @@ class RankMonitor:
         if ends_guests_step:
             self._faults.fire(FaultPhase.OPTIMIZER, self.step)
         if step is not None:
-            # One statement, because another thread reads them together.
+            # One statement, because the heartbeat thread reads them together.
             self.step, self._next_step, self._steps_begun = step, step + 1, self._steps_begun + 1
             self._locator.stream = current_stream()
             # Megatron may have lowered the timeouts, which the next long wait reads again.
