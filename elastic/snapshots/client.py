@@ -431,7 +431,7 @@ def _by_block(ranges: Ranges) -> _Pieces:
             pieces.setdefault(number, []).append((start, rest[: BLOCK_BYTES - start]))
             rest = rest[BLOCK_BYTES - start :]
             start = 0
-            number = number + 1
+            number += 1
     return pieces
 
 

@@ -189,7 +189,7 @@ class Pace:
         self._steps += 1
         if has_snapshot:
             self._newest = step
-            self._taken = self._taken + 1
+            self._taken += 1
             self._is_wanted = False
             self._taken_at = self._ends[-1]
         if self._steps < WINDOW_STEPS or not (is_due or has_snapshot):

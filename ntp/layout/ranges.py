@@ -123,7 +123,7 @@ def deal(ranges: Iterable[Range], amounts: Iterable[int]) -> Iterator[tuple[Rang
                 stop = piece.stop
             end = min(stop, start + amount)
             shard.append(Range(start, end))
-            amount = amount - (end - start)
+            amount -= end - start
             start = end
         yield tuple(shard)
     assert start == stop and next(left, None) is None, "The amounts do not use up the ranges."

@@ -84,7 +84,7 @@ class Stored:
         # Megatron may remove the checkpoint at any time.
         with suppress(FileNotFoundError):
             for found in (path.stat() for path in self.folder.rglob("*") if path.is_file()):
-                size = size + found.st_size
+                size += found.st_size
                 written = max(written, found.st_mtime)
         return size, written
 

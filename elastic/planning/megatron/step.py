@@ -268,7 +268,7 @@ def _guest_counts(total: int, world: Runner, guests: Sequence[Runner]) -> list[i
     for index, guest in reversed(list(enumerate(guests))):
         if (spared := guest.streams * (counts[index] - fewer[guest])) <= surplus:
             counts[index] = fewer[guest]
-            surplus = surplus - spared
+            surplus -= spared
     return counts
 
 

@@ -134,8 +134,8 @@ class Texts:
                 remedy = "Raise --seq-length, or use --too-long drop or --too-long cut."
                 self._skip(conversation.broken(problem, remedy), path)
             elif rules.too_long == "cut" and marks[:capacity].any():
-                self.cut = self.cut + 1
-                self.cut_tokens = self.cut_tokens + len(ids) - capacity
+                self.cut += 1
+                self.cut_tokens += len(ids) - capacity
                 yield ids[:capacity], marks[:capacity]
             else:
                 self.dropped += 1

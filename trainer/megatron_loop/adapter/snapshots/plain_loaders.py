@@ -45,7 +45,7 @@ class _InOrder:
     def __next__(self) -> Any:
         batch = self._read_ahead.pop() if self._read_ahead else next(self._iterator)
         self._first_digest = self._first_digest or _digest(batch)
-        self._given = self._given + 1
+        self._given += 1
         return batch
 
     def save_state(self) -> tuple[str, int] | None:
