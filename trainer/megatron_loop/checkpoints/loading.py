@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from everstep.elastic.checkpoint.last_load import (
     LAST_LOAD,
     LastLoad,
@@ -191,6 +193,8 @@ def _record_load(assignment: RankContext, iteration: int) -> None:
     config = assignment.config
     save = assignment.config.checkpoint.location
     flags = load_flags(config.megatron.load, save, config.script.arguments)
+    # JSON cannot hold a path that is not UTF-8.
+    run_dir = str(assignment.logs.parent.absolute()).encode(errors="replace").decode()
     before = read_last_load(save)
     tracked = tracked_iteration(save)
     is_changed = before is not None and before.flags != flags
@@ -200,6 +204,9 @@ def _record_load(assignment: RankContext, iteration: int) -> None:
             is_ordered = is_changed or before.is_ordered
         elif before.is_ordered and not is_changed and before.tracked == tracked:
             # Still no checkpoint has the result of that order.
+            if before.run_dir != run_dir:
+                with suppress(OSError):
+                    write_last_load(save, replace(before, run_dir=run_dir))
             return
     own = config.megatron.load.own_non_persistent(save)
     in_load = None
@@ -222,8 +229,7 @@ def _record_load(assignment: RankContext, iteration: int) -> None:
         options=options,
         parallel_sizes=sizes,
         data=data,
-        # JSON cannot hold a path that is not UTF-8.
-        run_dir=str(assignment.logs.parent.absolute()).encode(errors="replace").decode(),
+        run_dir=run_dir,
     )
     try:
         write_last_load(save, record)
