@@ -6,7 +6,7 @@ because another machine computed the stored steps.
 
 From 0.5.0 (da2bb91) on, the script registers a count of its microbatches. The run of 0.6.0
 (4a4ee80) was last launched with --ckpt-step, and only its record of that load keeps the same
-command from going back again.
+command from going back again. The run of 0.7.0 (c468852) had two nodes under Slurm.
 """
 
 import shutil
@@ -15,15 +15,20 @@ from pathlib import Path
 import pytest
 import torch
 
+from everstep.trainer.operations.find_run import find_run_dir
 from tests.megatron.support.jobs import run_job
 from tests.released.checks import steps_of
 
 RELEASED = Path(__file__).parents[2] / "released"
-RUNS = sorted(RELEASED.glob("*/megatron_loop"))
+RUNS = [
+    # The run of 0.7.0 has the same kinds of state as that of 0.5.0.
+    pytest.param(run, marks=[pytest.mark.chaos] if run.parent.name == "da2bb91" else [])
+    for run in sorted(RELEASED.glob("*/megatron_loop"))
+]
 STOCK_SCRIPT = RELEASED / "1b928f8/megatron_loop/pretrain_focal.py"
 """It trains like the later scripts, which stock Megatron cannot run as they import everstep."""
 LOAD_FLAGS = {"4a4ee80": "--ckpt-step 4"}
-MICROBATCHES = {"da2bb91": 20, "4a4ee80": 12}
+MICROBATCHES = {"da2bb91": 20, "4a4ee80": 12, "c468852": 20}
 """The registered count at the end: two for each iteration since a checkpoint was last loaded."""
 
 
@@ -53,6 +58,7 @@ def test_a_stored_run_resumes_and_ends_on_stock_weights(stock, tmp_path, stored,
     assert job.entries("plan")[-1]["resume_step"] == step
     if source == "snapshot" and release in MICROBATCHES:
         assert f"trained on {MICROBATCHES[release]} microbatches" in job.run.output
+    assert find_run_dir(folder / "saved") == folder / "run"
     before = steps_of(stored / "run/steps.jsonl")[:step]
     assert job.run.steps[: len(before)] == before
     reference = stock(flags, ranks=2, script=STOCK_SCRIPT, transformer_engine=True)
