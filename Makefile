@@ -216,14 +216,16 @@ image: $(STAMP) ## Build the image without a registry, and run the demo in it (D
 
 # The suites of `make test`.
 
-# These unit tests are left to `make test-all`: those of the frozen loop, and those that generate
-# weeks of a job's history.
+# These unit tests are left to `make test-all`: those of the frozen loop, and slow ones that generate
+# weeks of history or thousands of inputs, or start an interpreter for each case.
 OTHER_UNIT_TESTS := $(addprefix tests/unit/, \
 	elastic/controller/own_loop elastic/planning/own_loop ntp/uneven trainer/own_loop trainer/weights \
 	trainer/data trainer/launch/test_new_stage.py trainer/launch/test_resume.py \
 	trainer/views/test_plan_stages.py trainer/views/test_plan_text.py \
-	elastic/run_files/test_age.py elastic/simulation)
-SIMULATION_SAMPLE := $(patsubst %,tests/simulated/jobs/test_%_simulation.py,in_place link patience)
+	elastic/run_files/test_age.py elastic/simulation ntp/layout \
+	trainer/config/test_any_value.py trainer/config/test_input_limits.py \
+	trainer/launch/test_any_command.py trainer/launch/test_reading_effects.py test_requirements.py)
+SIMULATION_SAMPLE := $(patsubst %,tests/simulated/jobs/test_%_simulation.py,in_place patience)
 test-unit: $(STAMP)
 	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit $(OTHER_UNIT_TESTS:%=--ignore %)
 

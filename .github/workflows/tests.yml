@@ -58,7 +58,9 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: make system-tools setup
+      - run: make system-tools
+      - run: make setup
+        if: matrix.target != 'demo' # it must work with only what it installs
       - run: make "$TARGET"
         env:
           TARGET: ${{ matrix.target }}
