@@ -145,8 +145,8 @@ class ModelConfig(Settings):
     transformer_impl: Literal["local", "transformer_engine"] | None = None
     """Implementation of the layers: megatron-core's own (`local`), or Transformer Engine's, which
     needs GPUs. If null, Transformer Engine is used if it is installed and has fused attention for
-    the model (docs/gpus.md). Null means `local` if model.provider is set, or if the run began under
-    a version whose default was `local`."""
+    the model. Null means `local` if model.provider is set, or if the run began under a version
+    whose default was `local`."""
     init_method_std: float = Field(default=0.02, gt=0, le=100)
     """Standard deviation of the initial weights."""
     peak_flops: float | None = Field(default=None, ge=1e6, le=1e18)
