@@ -87,7 +87,8 @@ class Probe:
         self._listen(self._learn, self._forget)
         _monitoring.set_events(self._tool, self._events | _monitoring.events.PY_UNWIND)
         yield from range(LEARNING_STEPS)
-        _monitoring.set_events(self._tool, 0)
+        # A function may end with an exception, which Python reports only for all functions or none.
+        _monitoring.set_events(self._tool, _monitoring.events.PY_UNWIND)
 
         # The probe's own records would cause a collection in every step, on anybody's time.
         gc.disable()
@@ -96,6 +97,7 @@ class Probe:
         for code in self._ours:
             self._accounts[id(code)] = f"{Path(code.co_filename).name} {code.co_qualname}"
         functions = yield from self._time(DETAILED_STEPS, self._borders + self._ours)
+        _monitoring.set_events(self._tool, 0)
         gc.collect()
         gc.enable()
 
