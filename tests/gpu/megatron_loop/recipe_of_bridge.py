@@ -1,1 +1,0 @@
-../../megatron/support/programs/recipe_of_bridge.py
