@@ -99,7 +99,7 @@ class StepCoordinator:
        `_loop_begins` confirms the loaded state once more, after all of the script's own setup.
     2. Each step has `step_begins`, `update_begins`, `step_logged`, any `evaluating` and `saving`,
        and `step_ends`, unless Megatron itself exits there. A skipped one has only `step_skipped`.
-    3. `step_ends` counts the previous vote and obeys it. If training goes on, it casts the next
+    3. `step_ends` counts the previous vote and obeys it. If training continues, it casts the next
        ballot, and only then takes a snapshot that is due, because that may have to await the vote.
     4. `loop_exits` or `training_ended` secures the last checkpoint, and `script_ended` reports the
        remaining steps. A pause raises `Paused` instead, and a failure may end any of these calls.
@@ -485,7 +485,7 @@ class StepCoordinator:
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
             self._save_extra()
 
-        # Exit or pause. A finished save is reported even if training goes on.
+        # Exit or pause. A finished save is reported even if training continues.
         if agreed & {PAUSE, EXIT}:
             self._files.loop_is_ended(step + 1)
         if is_last or PAUSE in agreed:
@@ -512,7 +512,7 @@ class StepCoordinator:
             self.leave(pauses=True)
             raise Paused
 
-        # Training goes on, with the next vote and the snapshot in the background.
+        # Training continues, with the next vote and the snapshot in the background.
         if self._schedule.is_spaced and self._assignment.rank == 0:
             self._reports.report_trained()
         if self._needs_snapshot(step):
