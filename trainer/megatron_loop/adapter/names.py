@@ -112,6 +112,12 @@ class Name(NamedTuple):
         return _missing_parameter(self, self.signature(), f"the script's {self.path}")
 
 
+def megatron_version() -> tuple[int, int]:
+    from megatron.core import package_info
+
+    return package_info.MAJOR, package_info.MINOR
+
+
 def _is_between(first: str | None, last: str | None) -> bool:
     """Return whether the imported Megatron is known to be within these minor versions of 0."""
     info: Any = sys.modules.get("megatron.core.package_info")
