@@ -23,7 +23,7 @@ from tests.add_ons import add_on
 from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.rank import WITH_EVERSTEP
-from tests.gpu.stock_megatron.results import read_run
+from tests.gpu.stock_megatron.results import TRACES, read_run
 
 FOCAL = ROOT / "tests/e2e/scripts/pretrain_focal.py"
 LIMIT_SECONDS = 300
@@ -45,6 +45,7 @@ def run_stock(
     seconds=LIMIT_SECONDS,
     with_everstep=False,
     checkout=None,
+    traces=False,
 ):
     """Run `script` as torchrun would, in `folder`, and return its `results.Run`.
 
@@ -67,6 +68,7 @@ def run_stock(
         "MASTER_PORT": str(store.port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",
         WITH_EVERSTEP: "1" if with_everstep else "",
+        TRACES: "1" if traces else "",
         **connections(*flags),
         **(environment or {}),
     }

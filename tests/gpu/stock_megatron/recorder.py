@@ -15,7 +15,7 @@ from megatron.training.training import unwrap_model
 
 from tests.emulator.environment import level
 from tests.gpu.stock_megatron import bridge
-from tests.gpu.stock_megatron.results import NO_TRACES, Rank, Step
+from tests.gpu.stock_megatron.results import TRACES, Rank, Step
 
 
 class Recorder:
@@ -24,7 +24,8 @@ class Recorder:
     def __init__(self):
         self._logged, self._traces, self._weights, self._optimizer_state = {}, {}, {}, {}
         self._between, self._peak_bytes, self._flops = {}, 0, 0.0
-        self._traced = (lambda: nullcontext([])) if os.environ.get(NO_TRACES) else level().traced
+        self._has_traces = bool(os.environ.get(TRACES))
+        self._traced = level().traced if self._has_traces else lambda: nullcontext([])
         _wrap("train", self._train)
         _wrap("checkpoint_and_decide_exit", self._end_step)
         _wrap("train_step", self._train_step)
@@ -44,8 +45,8 @@ class Recorder:
             steps,
             self._weights,
             self._optimizer_state,
-            self._traces,
-            self._between,
+            self._traces if self._has_traces else None,
+            self._between if self._has_traces else None,
             self._peak_bytes,
             self._flops,
         )

@@ -11,8 +11,8 @@ from torch.distributed import checkpoint
 from everstep.trainer.emulator.reports import Report
 from tests.emulator.trace import Operator
 
-NO_TRACES = "STOCK_RANK_NO_TRACES"
-"""Ranks that have this variable leave their traces empty, which is quicker."""
+TRACES = "STOCK_RANK_TRACES"
+"""Only ranks that have this variable record what they launch, because that is slow."""
 
 
 @dataclass(frozen=True)
@@ -33,15 +33,16 @@ class Rank:
     """One process. Steps count from 1, and tensors are this rank's shards after the last one.
 
     `traces` has what each call of Megatron's `train_step` launched, and `between` what its logging
-    and its save launched afterwards. `peak_bytes` is the most GPU memory that the steps allocated.
-    `flops` are those of all steps of the run, by Megatron's count.
+    and its save launched afterwards. Both are None unless the run had `traces=True`. `peak_bytes`
+    is the most GPU memory that the steps allocated. `flops` are those of all steps of the run, by
+    Megatron's count.
     """
 
     steps: dict[int, Step]
     weights: dict[str, torch.Tensor]
     optimizer_state: dict[str, torch.Tensor]
-    traces: dict[int, list[Operator]]
-    between: dict[int, list[Operator]]
+    traces: dict[int, list[Operator]] | None
+    between: dict[int, list[Operator]] | None
     peak_bytes: int
     flops: float
 

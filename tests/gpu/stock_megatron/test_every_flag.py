@@ -27,7 +27,6 @@ from tests.gpu.stock_megatron.cases import (
     Case,
 )
 from tests.gpu.stock_megatron.oracle import ROOT, run_stock
-from tests.gpu.stock_megatron.results import NO_TRACES
 from tests.own_loop.cuda.jobs import ON_GPUS
 
 SCRIPT = ROOT / "tests/gpu/stock_megatron/pretrain_plain.py"
@@ -57,7 +56,7 @@ def flags_of(case, folder, out):
 def in_megatron(case, folder, out):
     """The launch line that starts from Megatron's initial weights, and Megatron's run of it."""
     flags = flags_of(case, folder, out)
-    options = {"script": SCRIPT, "transformer_engine": True, "environment": {NO_TRACES: "1"}}
+    options = {"script": SCRIPT, "transformer_engine": True}
     options["ranks"] = case.ranks
     first_step = "--exit-interval 1 --save saved --save-interval 1 --no-save-optim"
     run_stock(out / "first", flags, first_step, **options)

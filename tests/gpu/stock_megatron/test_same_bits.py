@@ -11,6 +11,7 @@ from everstep.trainer.emulator import reports
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, LIMIT_SECONDS, rank_variables, run_stock, words
 from tests.gpu.stock_megatron.results import (
+    TRACES,
     bit_differences,
     read_run,
     reports_beyond,
@@ -29,7 +30,7 @@ class Job:
 
     def run(self, stock, *more):
         flags = (SMALL, self.tuning, self.flags, *more)
-        return stock(*flags, ranks=4, transformer_engine=self.transformer_engine)
+        return stock(*flags, ranks=4, transformer_engine=self.transformer_engine, traces=True)
 
     def saving(self, stock):
         return self.run(stock, f"--save saved --save-interval {SAVED_AT}")
@@ -131,6 +132,7 @@ def test_forked_ranks_have_the_bits_of_ranks_that_torchrun_starts(stock, tmp_pat
     command += words(SMALL, TUNED, MAIN.flags)
     reported = tmp_path / "reports.jsonl"
     environment = rank_variables(transformer_engine=True) | {reports.VARIABLE: str(reported)}
+    environment[TRACES] = "1"
     with subprocess.Popen(command, env=environment, cwd=tmp_path) as process:
         try:
             assert process.wait(LIMIT_SECONDS) == 0

@@ -13,7 +13,6 @@ import pytest
 
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
-from tests.gpu.stock_megatron.results import NO_TRACES
 from tests.megatron.support import guests, scaling
 from tests.megatron.support.commands import drain
 from tests.megatron.support.disturbances import wait_for_growth
@@ -263,10 +262,7 @@ def shrink_checksum_buffers():
 
 
 @pytest.mark.chaos
-def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(
-    stock, tmp_path, monkeypatch
-):
-    monkeypatch.setenv(NO_TRACES, "1")
+def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(stock, tmp_path):
     count = 50
     flags = SMALL, TUNED, f"--train-iters {4 * count + 5} --eval-iters 0 --num-layers 1"
     flags += ("--global-batch-size 2 --micro-batch-size 1",)

@@ -47,7 +47,8 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
 
 @pytest.mark.chaos
 def test_an_undisturbed_recipe_launches_what_stock_bridge_does(stock, tmp_path):
-    job, reference = run_recipe(tmp_path, patches=[pin_before_first_copy]), stock(ranks=2, **STOCK)
+    job = run_recipe(tmp_path, patches=[pin_before_first_copy], traces=True)
+    reference = stock(ranks=2, traces=True, **STOCK)
     check_same_bits(job, reference)
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
         # Before the saves of the other two, everstep checks that the weights are finite.

@@ -18,11 +18,11 @@ from tests.megatron.support.layouts import LAYOUTS
 )
 def test_an_undisturbed_job_launches_the_same_kernels_and_collectives(stock, tmp_path, name):
     layout = LAYOUTS[name]
-    engine = {"transformer_engine": layout.transformer_engine}
+    options = {"transformer_engine": layout.transformer_engine, "traces": True}
     job = run_job(
-        tmp_path, SMALL, layout.flags, gpus=layout.ranks, patches=[pin_before_first_copy], **engine
+        tmp_path, SMALL, layout.flags, gpus=layout.ranks, patches=[pin_before_first_copy], **options
     )
-    reference = stock(SMALL, layout.flags, ranks=layout.ranks, **engine)
+    reference = stock(SMALL, layout.flags, ranks=layout.ranks, **options)
     check_same_bits(job, reference)
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
         copies = 0

@@ -1,7 +1,6 @@
 """Counts the FLOPs and bytes of a job's ranks for `benchmarks.guest_cost`, which has the method."""
 
 import json
-import os
 from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch
@@ -9,7 +8,6 @@ from unittest.mock import patch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from everstep.trainer.selftest.commands import RunError
-from tests.gpu.stock_megatron.results import NO_TRACES
 from tests.megatron.support.jobs import kill, run_job
 from tests.megatron.support.numbered import SCRIPT
 
@@ -84,7 +82,6 @@ def _count_in_ranks(path):
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
 
-    os.environ[NO_TRACES] = "1"
     begin, end, compute = (
         StepCoordinator.training_begins,
         StepCoordinator.step_ends,

@@ -74,6 +74,7 @@ def run_job(
     options="--loop megatron",
     built_in="",
     damages=(),
+    traces=False,
 ):
     """Run a job with `gpus` on each node, `spares` among them all, in `folder`.
 
@@ -90,6 +91,7 @@ def run_job(
     line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
     environment = variables(MAX_GPUS, transformer_engine=transformer_engine)
     environment |= {reports.VARIABLE: str(reported), **connections(*flags), **SECRETS}
+    environment[results.TRACES] = "1" if traces else ""
     patches = (partial(os.chdir, folder), partial(record_ranks, folder), *patches)
     trains = "--dry-run" not in options
     oracle = no_harm(folder, "run", built_in, *flags, damages=damages, makes_folders=trains)

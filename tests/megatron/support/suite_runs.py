@@ -15,7 +15,7 @@ import torch
 from everstep.trainer.emulator.reports import read_reports
 from everstep.trainer.script import user_files
 from tests.gpu.stock_megatron.oracle import StockFailed, run_stock
-from tests.gpu.stock_megatron.results import NO_TRACES, read_run, reports_beyond
+from tests.gpu.stock_megatron.results import read_run, reports_beyond
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 
 STOCK_SECONDS = 600
@@ -36,7 +36,7 @@ def stock_run(folder, checkout, script, arguments, ranks, environment):
             ranks=ranks,
             script=checkout / script,
             transformer_engine=True,
-            environment=environment | {NO_TRACES: "1"},
+            environment=environment,
             seconds=STOCK_SECONDS,
             checkout=checkout,
         )
@@ -157,5 +157,5 @@ def _problem(job):
 def _prepare(checkout, environment):
     """The fork server has imported the checkout's Megatron already. A snapshot of that code would
     not be used, and would take a quarter of the time."""
-    os.environ.update(environment | {NO_TRACES: "1"})
+    os.environ.update(environment)
     user_files._NEVER_THE_USERS += (f"{checkout}/megatron/",)
