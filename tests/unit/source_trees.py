@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import ast
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("trainer", "elastic", "ntp", "health")
+
+
+@cache
+def _parse(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"))
 
 
 def modules(*folders: str) -> dict[str, ast.Module]:
@@ -18,7 +24,7 @@ def modules(*folders: str) -> dict[str, ast.Module]:
             name = ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
             if folder in PACKAGES:
                 name = f"everstep.{name}"
-            found[name] = ast.parse(path.read_text(encoding="utf-8"))
+            found[name] = _parse(path)
     return found
 
 

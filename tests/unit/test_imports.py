@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 
 import pytest
@@ -24,6 +25,7 @@ def names_bound(target: ast.expr) -> Iterator[str]:
     yield from (node.id for node in ast.walk(target) if isinstance(node, ast.Name))
 
 
+@cache
 def defined_names(tree: ast.Module) -> set[str]:
     """What a module defines itself, also within an `if` or `try` of its top level."""
     names: set[str] = set()
@@ -47,10 +49,18 @@ def defined_names(tree: ast.Module) -> set[str]:
     return names
 
 
+def statements(parent: ast.AST) -> Iterator[ast.AST]:
+    """Walk a tree without its expressions, which are most of it and have no imports."""
+    for node in ast.iter_child_nodes(parent):
+        if not isinstance(node, ast.expr):
+            yield node
+            yield from statements(node)
+
+
 def forwarded_imports(trees: dict[str, ast.Module], name: str) -> list[str]:
     """Imports of module `name` that take a name from a module of `trees` that imported it."""
     found = []
-    for node in ast.walk(trees[name] if name in trees else PRODUCT[name]):
+    for node in statements(trees[name]):
         if not isinstance(node, ast.ImportFrom) or node.module not in PRODUCT:
             continue
         defined = defined_names(PRODUCT[node.module])
@@ -109,7 +119,7 @@ def test_no_circle_of_imports() -> None:
 def imported_test_files(tree: ast.Module) -> set[str]:
     """The modules named test_* that a module imports anywhere, or takes a name from."""
     names: set[str] = set()
-    for node in ast.walk(tree):
+    for node in statements(tree):
         match node:
             case ast.Import(names=aliases):
                 names.update(alias.name for alias in aliases)
