@@ -50,8 +50,7 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Lengthen the property tests if EVERSTEP_SEARCH is set."""
-    properties.extend_search(items)
+    properties.scale_examples(items)
 
 
 def pytest_deselected(items: list[pytest.Item]) -> None:

@@ -4,11 +4,14 @@
 """
 
 import os
+from math import ceil
 
 from hypothesis import HealthCheck, is_hypothesis_test, settings
 from hypothesis.internal.conjecture import providers
 
 SEARCH = int(os.environ.get("EVERSTEP_SEARCH") or 0)
+FROZEN_FOLDERS = {"own_loop", "uneven"}
+"""The frozen loop seldom changes, so outside a search its tests draw a quarter of the examples."""
 
 
 def load_profile():
@@ -23,13 +26,15 @@ def load_profile():
         providers._get_local_constants = providers.Constants
 
 
-def extend_search(items):
-    """Apply EVERSTEP_SEARCH. A profile would not reach the tests that have their own settings."""
-    if not SEARCH:
-        return
+def scale_examples(items):
+    """Set how much each test draws. A profile would not reach those with their own settings."""
     # The cases of a parametrized test share one function.
-    for test in filter(is_hypothesis_test, {item.function for item in items}):
+    for test, path in {(item.function, item.path) for item in items}:
+        if not is_hypothesis_test(test):
+            continue
         own = test._hypothesis_internal_use_settings
-        test._hypothesis_internal_use_settings = settings(
-            own, derandomize=False, max_examples=SEARCH * own.max_examples
-        )
+        if SEARCH:
+            own = settings(own, derandomize=False, max_examples=SEARCH * own.max_examples)
+        elif FROZEN_FOLDERS.intersection(path.parts):
+            own = settings(own, max_examples=ceil(own.max_examples / 4))
+        test._hypothesis_internal_use_settings = own

@@ -1,5 +1,6 @@
 """`tests.properties` relies on private names of hypothesis, so these tests check its effect."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,7 @@ from hypothesis.internal.conjecture import providers
 from tests import properties
 
 
-def examples(**own_settings):
+def examples(folder="health", **own_settings):
     """Return what a test with two parametrized cases draws in one of them."""
     drawn = []
 
@@ -19,7 +20,7 @@ def examples(**own_settings):
     def test(number):
         drawn.append(number)
 
-    properties.extend_search([SimpleNamespace(function=test)] * 2)
+    properties.scale_examples([SimpleNamespace(function=test, path=Path(folder))] * 2)
     test()
     return drawn
 
@@ -38,3 +39,9 @@ def test_a_search_is_random_and_longer_despite_a_tests_own_settings(monkeypatch)
     first, second = (examples(max_examples=10, derandomize=True) for _ in range(2))
     assert len(first) == len(second) == 30
     assert first != second
+
+
+@pytest.mark.parametrize(("search", "expected"), [(0, 5), (2, 40)])
+def test_the_frozen_loop_draws_fewer_examples_except_in_a_search(monkeypatch, search, expected):
+    monkeypatch.setattr(properties, "SEARCH", search)
+    assert len(examples("trainer/own_loop", max_examples=20)) == expected
