@@ -52,6 +52,7 @@ def pods(cluster, kubelet, tmp_path, monkeypatch):
     return AgentPods.find(KubernetesConfig(), variables)
 
 
+@pytest.mark.chaos
 def test_pods_take_all_gpus_that_damaged_nodes_have_left(cluster, kubelet, pods):
     kubectl = partial(cluster.kubectl, "-n", NAMESPACE)
 

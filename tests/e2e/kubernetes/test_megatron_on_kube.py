@@ -110,6 +110,7 @@ def test_panels_metrics_log_and_report_agree_with_the_status(job, tmp_path):
     assert incident["line"] in unescape(report(job.run_dir))
 
 
+@pytest.mark.chaos
 def test_a_pod_without_usable_gpus_is_replaced_on_another_node(job, drivers):
     node = job.node_of("run1-agent-0")
     drivers.ask_for_reboot(node)

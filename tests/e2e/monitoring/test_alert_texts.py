@@ -5,6 +5,7 @@ import subprocess
 from collections import defaultdict
 from pathlib import Path
 
+import pytest
 import yaml
 
 from everstep.elastic.metrics.job_metrics import JobMetrics
@@ -129,6 +130,7 @@ def test_the_overview_keeps_an_outcome_that_was_scraped_once_between_two_evaluat
     )
 
 
+@pytest.mark.chaos
 def test_the_goodput_alert_lasts_as_long_as_a_slowdown_through_a_change_of_leader(tmp_path):
     """The job takes 15 s per step, except for 30 s from the end of hour 1 to that of hour 5."""
     entries = list(RunReader(RUN).read())

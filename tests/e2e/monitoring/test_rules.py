@@ -38,13 +38,18 @@ def test_rules_are_valid_and_those_that_are_kept() -> None:
     run(program("promtool"), "check", "rules", PROMETHEUS / "rules.yml")
 
 
-def test_each_alert_fires_for_one_job_and_nearly_for_another() -> None:
-    tests = yaml.safe_load((PROMETHEUS / "tests.yml").read_text())["tests"]
+@pytest.mark.parametrize("halted_for", ["30m", pytest.param("8h", marks=pytest.mark.chaos)])
+def test_each_alert_fires_for_one_job_and_nearly_for_another(tmp_path, halted_for) -> None:
+    # promtool renders a firing alert's text for every minute, which is slow for a halted job.
+    text = (PROMETHEUS / "tests.yml").read_text()
+    (tmp_path / "tests.yml").write_text(text.replace("eval_time: 8h", f"eval_time: {halted_for}"))
+    (tmp_path / "rules.yml").symlink_to(PROMETHEUS / "rules.yml")
+    tests = yaml.safe_load(text)["tests"]
     assert sorted(test["name"] for test in tests) == sorted(NAMES)
     for test in tests:
         jobs = {re.findall('job="(\\w+)"', each["series"])[0] for each in test["input_series"]}
         assert jobs >= {"fires", "nearly"}, test["name"]
-    run(program("promtool"), "test", "rules", PROMETHEUS / "tests.yml")
+    run(program("promtool"), "test", "rules", tmp_path / "tests.yml")
 
 
 @pytest.mark.chaos

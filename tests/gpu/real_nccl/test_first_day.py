@@ -42,6 +42,7 @@ def test_the_gpu_check_passes(tmp_path):
     run_module(tmp_path, "everstep", "gpu-check")
 
 
+@pytest.mark.chaos
 def test_a_spare_warms_up_and_joins(tmp_path):
     run_module(tmp_path, "everstep", "gpu-check", "--only=warm spare")
     (journal,) = tmp_path.glob("runs/*/in-place-spare/run/journal.jsonl")

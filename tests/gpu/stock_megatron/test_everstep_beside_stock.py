@@ -16,6 +16,7 @@ FLAGS = f"""{SMALL} --weight-decay 0.1 --clip-grad 0.5 --lr-decay-style cosine
 TP2 = "--tensor-model-parallel-size 2"
 
 
+@pytest.mark.chaos
 def test_everstep_has_the_losses_of_stock_megatron_in_float32(stock, tmp_path):
     first_step = "--exit-interval 1 --save saved --save-interval 1"
     first = stock(FLAGS, first_step, transformer_engine=True)

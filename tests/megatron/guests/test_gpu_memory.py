@@ -71,14 +71,15 @@ def check_forecast(job, plan):
     return after
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     "flags",
     [
         pytest.param(TP2, id="TP2"),
-        pytest.param(f"{TP2} {RECOMPUTED}", id="recomputed", marks=pytest.mark.chaos),
-        pytest.param(PP2, id="PP2 + PP1", marks=pytest.mark.chaos),
-        pytest.param(PP4, id="interleaved PP4 + PP3", marks=pytest.mark.chaos),
-        pytest.param(EXPERTS, id="EP2", marks=pytest.mark.chaos),
+        pytest.param(f"{TP2} {RECOMPUTED}", id="recomputed"),
+        pytest.param(PP2, id="PP2 + PP1"),
+        pytest.param(PP4, id="interleaved PP4 + PP3"),
+        pytest.param(EXPERTS, id="EP2"),
     ],
 )
 def test_a_plan_predicts_the_peaks_of_a_guest_and_of_the_full_replica(tmp_path, flags):

@@ -18,9 +18,10 @@ AMPLE = "--moe-expert-rank-capacity-factor 2 --moe-paged-stash"
 OVERFLOWS = "--moe-expert-rank-capacity-factor 0.1"
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("factor", "damaged", "replicas"),
-    [(AMPLE, "guest", 3), pytest.param(OVERFLOWS, "drop", 2, marks=pytest.mark.chaos)],
+    [(AMPLE, "guest", 3), (OVERFLOWS, "drop", 2)],
 )
 def test_the_job_continues_without_a_gpu_and_grows_back(stock, tmp_path, factor, damaged, replicas):
     reference = stock(JOB, factor, ranks=4, **SCRIPT)

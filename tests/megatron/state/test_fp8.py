@@ -78,8 +78,10 @@ def test_delayed_scaling_survives_a_kill_in_other_layouts(stock, tmp_path, name)
     "name",
     [
         "delayed",
-        "mxfp8",
-        *(pytest.param(it, marks=pytest.mark.chaos) for it in ("current", "blockwise", "nvfp4")),
+        *(
+            pytest.param(it, marks=pytest.mark.chaos)
+            for it in ("mxfp8", "current", "blockwise", "nvfp4")
+        ),
     ],
 )
 def test_frozen_weights_and_those_of_a_skipped_update_keep_their_scales(stock, tmp_path, name):

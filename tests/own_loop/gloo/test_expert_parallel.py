@@ -201,6 +201,7 @@ def test_a_context_with_windows_sinks_and_other_positions(cluster, name):
     check(cluster, (FAMILIES | OTHERS)[name], [], replicas=2, context=2)
 
 
+@pytest.mark.chaos
 def test_context_and_experts_together(cluster):
     check(cluster, DEEPSEEK, [(2, 0, 0)], replicas=4, context=2, expert=4)
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from builders import model_shape
 from saved import numbered, save
 
@@ -42,6 +43,7 @@ print(len(expected), "tensors")
 """
 
 
+@pytest.mark.chaos
 def test_torch_loads_a_checkpoint_of_uneven_slots_in_two_stages(tmp_path: Path) -> None:
     shape = model_shape(tied=True)
     layout = vacate(full_layout(atom_counts(shape), 3, 2), SlotRef(1, 0))

@@ -138,6 +138,7 @@ def test_all_agree_on_a_step_that_some_did_not_compute_anew(tmp_path: Path) -> N
     assert run.summary["lost_steps"] == 0
 
 
+@pytest.mark.chaos
 def test_after_a_rollback_the_job_is_as_if_it_never_had_the_data(tmp_path: Path) -> None:
     going_back = [*SMALL, "rerun.on_correct_result=rollback", "checkpoint.every_steps=2"]
     run = run_job(tmp_path / "job", [BAD_DATA], going_back)
