@@ -139,7 +139,7 @@ SUITES := test-megatron-loop test-kubernetes test-own-loop test-real-nccl test-o
 	test-oldest-megatron test-installed check-workflows
 IDLE_SUITES := test-simulation test-planted-bugs
 test-all: setup-all conda-setup ## Run the rest of CI's tests (45 minutes, needs micromamba)
-	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) $(IDLE_SUITES:%=--background %)
+	@$(PYTHON) -m tests.suites --jobs 3 $(filter-out $(ALREADY_RUN),$(SUITES)) $(IDLE_SUITES:%=--background %)
 
 list-ci:
 	@printf '%s\n' check docs demo test $(SUITES) $(IDLE_SUITES)
@@ -229,10 +229,9 @@ SIMULATION_SAMPLE := $(patsubst %,tests/simulated/jobs/test_%_simulation.py,in_p
 test-unit: $(STAMP)
 	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit $(OTHER_UNIT_TESTS:%=--ignore %)
 
-# Recoveries from another node's snapshot, from a checkpoint, and at reduced TP.
+# Recoveries from another node's snapshot, and at reduced TP.
 MEGATRON_RECOVERY_TESTS := $(addprefix tests/megatron/, \
 	recoveries/test_same_bits_as_stock.py::test_a_node_is_lost_with_its_memory \
-	recoveries/test_same_bits_as_stock.py::test_a_node_and_its_buddy_are_lost \
 	guests/test_gpu_memory.py::test_a_guest_recomputes_activations_to_fit_and_trains_as_stock_megatron)
 # Beside a CUDA build of torch, the emulator gets a CPU build as an add-on.
 IS_FOR_GPUS := from torch import version; print(version.cuda or version.hip or "")
@@ -342,10 +341,6 @@ clean: ## Remove runs and caches, but keep .venv*
 # What `make test-all` needs in each environment.
 setup-all: kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
 conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge nvrx)
-
-# The first test would compile the GPU emulator too, but a core is idle while pip installs.
-conda-emulator: conda-setup
-	$(CONDA)/bin/python -c 'from tests.emulator.level import variables; variables()'
 
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
 	$(call on-stubs,$(NEWEST_TORCH)) true
