@@ -88,7 +88,7 @@ def test_an_agent_that_adopts_its_old_workers_again_is_found(
     monkeypatch.setattr(SimProcesses, "kill_all", spare)
     monkeypatch.setattr(SimProcesses, "watch", known)
     monkeypatch.setattr(AgentMachine, "_start", adopt)
-    found = first_violation()[0]
+    found = first_violation(since=26)[0]
     assert any(words in found for words in ("are placed", "changes plan", "is written twice"))
 
 
@@ -130,7 +130,7 @@ def test_a_life_that_reuses_the_numbers_of_its_processes_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("everstep.elastic.agent.devices.INCARNATIONS_PER_LIFE", 0)
-    found = first_violation()[0]
+    found = first_violation(since=26)[0]
     assert "are placed" in found or "counts on state that is gone" in found
 
 

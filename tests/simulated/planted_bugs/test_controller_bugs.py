@@ -161,4 +161,4 @@ def test_a_stall_that_counts_after_its_generation_is_found(
 
 def test_a_stall_that_nobody_breaks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Job, "break_stall", lambda job, awaited, now: [])
-    assert "is left waiting" in first_violation()[0]
+    assert "is left waiting" in first_violation(since=37)[0]

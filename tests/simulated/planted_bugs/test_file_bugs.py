@@ -27,7 +27,7 @@ def test_a_torn_line_that_is_taken_for_the_end_of_the_world_is_found(
 
     monkeypatch.setattr("everstep.elastic.run_files.journal.read_lines", strict)
     # Every new leader raises.
-    assert first_violation()[0].startswith("DecodeError")
+    assert first_violation(since=212)[0].startswith("DecodeError")
 
 
 def test_a_write_whose_result_nobody_looks_at_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

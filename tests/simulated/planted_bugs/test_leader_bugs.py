@@ -126,6 +126,6 @@ def test_the_end_of_an_agents_lease_that_is_not_passed_on_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("everstep.elastic.leader.term.node_of_agent", lambda job, key: None)
-    found = first_violation()[0]
+    found = first_violation(since=66)[0]
     words = ("are placed", "the journal lacks", "were to be removed")
     assert any(each in found for each in words)

@@ -117,7 +117,7 @@ def test_agents_that_save_only_when_a_leader_asks_are_found(monkeypatch):
         return False
 
     monkeypatch.setattr(SnapshotKeeper, "save", save_nothing)
-    assert "on living nodes" in violation()
+    assert "on living nodes" in violation(since=52)
 
 
 def test_agents_that_rely_on_a_slow_writer_are_found(monkeypatch):
