@@ -253,7 +253,7 @@ test-services: kube-install $(VENV)/packages/oldest-protobuf
 	$(PYTEST) $(SERVICE_TESTS)
 	$(call path,$(VENV)/packages/oldest-protobuf) $(PYTEST) tests/integration/store/test_conformance.py -k etcd
 
-# One real job for each area of everstep's own loop, and what the releases have stored.
+# Real jobs for the main areas of everstep's own loop, and what the releases have stored.
 OWN_LOOP_TESTS := tests/own_loop tests/e2e/weights tests/released
 test-own-loop: setup-all emulators-torch
 	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS)

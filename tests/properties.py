@@ -29,12 +29,12 @@ def load_profile():
 def scale_examples(items):
     """Set how much each test draws. A profile would not reach those with their own settings."""
     # The cases of a parametrized test share one function.
-    for test, path in {(item.function, item.path) for item in items}:
+    for test, path in {(item.function, item.nodeid.partition("::")[0]) for item in items}:
         if not is_hypothesis_test(test):
             continue
         own = test._hypothesis_internal_use_settings
         if SEARCH:
             own = settings(own, derandomize=False, max_examples=SEARCH * own.max_examples)
-        elif FROZEN_FOLDERS.intersection(path.parts):
+        elif FROZEN_FOLDERS.intersection(path.split("/")):
             own = settings(own, max_examples=ceil(own.max_examples / 4))
         test._hypothesis_internal_use_settings = own

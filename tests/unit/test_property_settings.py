@@ -1,6 +1,5 @@
 """`tests.properties` relies on private names of hypothesis, so these tests check its effect."""
 
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -20,7 +19,7 @@ def examples(folder="health", **own_settings):
     def test(number):
         drawn.append(number)
 
-    properties.scale_examples([SimpleNamespace(function=test, path=Path(folder))] * 2)
+    properties.scale_examples([SimpleNamespace(function=test, nodeid=f"{folder}/a.py::test")] * 2)
     test()
     return drawn
 

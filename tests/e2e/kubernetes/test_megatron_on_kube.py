@@ -125,6 +125,7 @@ def test_a_pod_without_usable_gpus_is_replaced_on_another_node(job, drivers):
 
 def test_controllers_may_delete_only_the_agents_pods(job):
     account = "--as=system:serviceaccount:default:run1-controller"
+    job.cluster.kubectl("delete", "pod", "run1-agent-0", "--dry-run=server", account)
     with pytest.raises(CommandFailed, match="Forbidden"):
         job.cluster.kubectl("delete", "pod", "run1-etcd-0", "--dry-run=server", account)
 

@@ -42,6 +42,7 @@ def test_rules_are_valid_and_those_that_are_kept() -> None:
 def test_each_alert_fires_for_one_job_and_nearly_for_another(tmp_path, halted_for) -> None:
     # promtool renders a firing alert's text for every minute, which is slow for a halted job.
     text = (PROMETHEUS / "tests.yml").read_text()
+    assert "eval_time: 8h" in text
     (tmp_path / "tests.yml").write_text(text.replace("eval_time: 8h", f"eval_time: {halted_for}"))
     (tmp_path / "rules.yml").symlink_to(PROMETHEUS / "rules.yml")
     tests = yaml.safe_load(text)["tests"]

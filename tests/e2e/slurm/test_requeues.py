@@ -50,7 +50,6 @@ def reasons_for_saves(job):
     return [each["reason"] for each in job.entries("finish")]
 
 
-@pytest.mark.chaos
 def test_job_trades_a_broken_node_for_an_idle_one_and_saves_by_the_clock_behind_a_shell(slurm, job):
     number = submit(slurm, job, "--nodes=1-2", wrapper="""sh -c '"$@"; exit' -""")
     wait_for_steps(job)

@@ -279,3 +279,11 @@ def test_clients_reach_each_member_of_etcd_and_the_released_service_keeps_its_ad
     assert job["store"]["endpoints"] == ["run1-etcd-ready.prod.svc:2379"]
     assert find(found, "Service", "-etcd-ready")["spec"]["clusterIP"] == "None"
     assert "clusterIP" not in find(found, "Service", "-etcd")["spec"]
+
+
+def test_min_gpus_per_node_lets_the_controllers_create_fallback_pods():
+    found = objects(example("values-megatron") | {"minGpusPerNode": 7})
+    rule = {"apiGroups": [""], "resources": ["pods"], "verbs": ["list", "delete", "create"]}
+    assert rule in find(found, "Role", "-controller")["rules"]
+    pod = find(found, "Deployment", "-controller")["spec"]["template"]["spec"]
+    assert {"name": "EVERSTEP_KUBE_MIN_GPUS", "value": "7"} in pod["containers"][0]["env"]

@@ -85,14 +85,13 @@ def check_same_casts(job, stock):
     assert not results.reports_beyond(stock, job.reports)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     "flags",
     [
         pytest.param(STAGES, id="fewer stages"),
-        pytest.param(STAGES.replace(OVERLAP, ""), id="no overlap"),
-        pytest.param(f"{PP2} {NVFP4}", id="nvfp4"),
-        pytest.param(OF_EXPERTS, id="reduced EP"),
+        pytest.param(STAGES.replace(OVERLAP, ""), id="no overlap", marks=pytest.mark.chaos),
+        pytest.param(f"{PP2} {NVFP4}", id="nvfp4", marks=pytest.mark.chaos),
+        pytest.param(OF_EXPERTS, id="reduced EP", marks=pytest.mark.chaos),
     ],
 )
 def test_a_guest_at_the_same_tp_casts_the_same_weights(stock, tmp_path, flags):

@@ -173,11 +173,10 @@ def test_a_plain_stop_keeps_the_iterations_since_the_last_snapshot(stock, tmp_pa
         assert [line["loss"] for line in job.run.steps] == stock(*FLAGS, ranks=2).losses
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     "interval",
     [
-        "27",
+        pytest.param("27", marks=pytest.mark.chaos),
         "100 --non-persistent-ckpt-type global --non-persistent-save-interval 27",
     ],
     ids=["regular", "non-persistent"],

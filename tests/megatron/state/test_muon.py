@@ -1,4 +1,4 @@
-"""Megatron's Muon. No release of emerging-optimizers fits megatron-core 0.21, so `make test-all`
+"""Megatron's Muon. No release of emerging-optimizers fits megatron-core 0.21, so `make chaos`
 runs this with the oldest version."""
 
 from importlib.util import find_spec
