@@ -31,7 +31,8 @@ class Results:
     batches: dict
     """For each iteration, the sorted samples of its last attempt."""
     sizes: dict
-    """For each DP size, the first iteration that had it."""
+    """For each DP size, the first iteration whose last attempt had it. A spike's rerun on fewer
+    GPUs does not count, since it must change no bit."""
     curves: dict
     """For each of TensorBoard's tags, the (step, value) of all its events."""
     checkpoints: dict
@@ -47,12 +48,15 @@ class Results:
 def read_results(job):
     samples = defaultdict(set)
     trained = defaultdict(list)
-    sizes = {}
+    last_sizes = {}
     for line in map(json.loads, job.passes.read_text().splitlines()):
         samples[line["iteration"], line["is_training"]].add(line["sample"])
-        sizes[line["ranks"]] = min(line["iteration"], sizes.get(line["ranks"], END))
+        last_sizes[line["iteration"], line["is_training"]] = line["ranks"]
         if line["is_training"]:
             trained[line["iteration"]].append(line["sample"])
+    sizes = {}
+    for (iteration, _), size in sorted(last_sizes.items()):
+        sizes.setdefault(size, iteration)
     batches = {iteration: sorted(seen[-BATCH:]) for iteration, seen in trained.items()}
     curves = defaultdict(list)
     for path in sorted(job.tensorboard.glob("events.*")):
