@@ -15,7 +15,7 @@ from everstep.trainer.megatron_loop.adapter.container import View
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.library import Library, parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
-from everstep.trainer.megatron_loop.adapter.names import megatron_version
+from everstep.trainer.megatron_loop.adapter.names import imported_version
 from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
 from everstep.trainer.megatron_loop.adapter.reduced_tp.model import flags_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -82,7 +82,7 @@ def _copy_of(args: Namespace) -> Namespace:
             flags["why_no_guests"] = (
                 "the script sets sizes in its config container; pass them as flags"
             )
-    if megatron_version() >= (0, 20) and flags.get("freeze_all_layers"):
+    if imported_version() >= (0, 20) and flags.get("freeze_all_layers"):
         # Megatron then loads only the weights.
         flags["finetune"] = True
     return Namespace(**flags)

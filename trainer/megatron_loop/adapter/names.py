@@ -112,7 +112,8 @@ class Name(NamedTuple):
         return _missing_parameter(self, self.signature(), f"the script's {self.path}")
 
 
-def megatron_version() -> tuple[int, int]:
+def imported_version() -> tuple[int, int]:
+    """Return the major and minor version of the Megatron that this process imports."""
     from megatron.core import package_info
 
     return package_info.MAJOR, package_info.MINOR

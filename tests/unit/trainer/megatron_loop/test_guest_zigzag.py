@@ -77,7 +77,7 @@ def test_the_default_communication_allows_any_degree(kind):
     ],
 )
 def test_a_form_that_cannot_be_padded_needs_a_dividing_degree(monkeypatch, name, value):
-    monkeypatch.setattr(limits, "megatron_version", lambda: (0, 19))
+    monkeypatch.setattr(limits, "imported_version", lambda: (0, 19))
     (why,) = limits.context_obstacles({name: value}, LLAMA, 6)
     assert f"--{name.replace('_', '-')} " in why
     assert not any(limits.context_obstacles({name: value}, LLAMA, 4))

@@ -19,7 +19,7 @@ from everstep.trainer.megatron_loop.adapter.layer_patterns import (
     pattern_of,
     transformer_layers,
 )
-from everstep.trainer.megatron_loop.adapter.names import megatron_version
+from everstep.trainer.megatron_loop.adapter.names import imported_version
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 
 _GROUPED = "keeps all experts in one matrix, which a guest cannot reshard"
@@ -192,7 +192,7 @@ def context_obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterat
         yield "--dataloader-inter-document-masking cannot be padded with context parallelism"
     if args.get("position_embedding_type") == "mrope":
         yield "--position-embedding-type mrope cannot be padded with context parallelism"
-    if args.get("mtp_num_layers") and megatron_version() < (0, 21):
+    if args.get("mtp_num_layers") and imported_version() < (0, 21):
         yield "before megatron-core 0.21, --mtp-num-layers averages over each CP rank's own tokens"
 
 
@@ -221,7 +221,7 @@ def _router_obstacles(args: dict[str, Any]) -> Iterator[str]:
 
     With padding, the last TP rank has fewer real tokens than the other ranks.
     """
-    version = megatron_version()
+    version = imported_version()
     if version < (0, 20):
         yield "before megatron-core 0.20, routers count the tokens that pad a sequence"
     if args.get("dataloader_inter_document_masking"):
