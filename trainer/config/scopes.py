@@ -10,6 +10,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from fnmatch import fnmatchcase
+from functools import cache
 from typing import Any, Final
 
 
@@ -211,6 +212,7 @@ _OTHERS: Final = {
 """The scopes of all other settings, by name pattern. The first match applies."""
 
 
+@cache
 def scope_of(name: str) -> Scope:
     """Return the scope of the setting with this dotted name. A list's entries share the list's."""
     name = name.partition("[]")[0]
