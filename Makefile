@@ -28,10 +28,11 @@ $(if $(filter-out cpu cuda,$(TORCH)),$(error TORCH must be cpu or cuda, not '$(T
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 
 # Empty files whose names record what is installed. RUNTIME stands for everstep and its dependencies,
-# and STAMP for the optional packages and development tools too.
+# STAMP for the packages of the tests too, and DEV_STAMP for the linters and MkDocs as well.
 REQUIREMENTS := $(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 RUNTIME := $(VENV)/.everstep-$(TORCH)-$(REQUIREMENTS)
-STAMP := $(VENV)/.dev-$(REQUIREMENTS)
+STAMP := $(VENV)/.test-$(REQUIREMENTS)
+DEV_STAMP := $(VENV)/.dev-$(REQUIREMENTS)
 KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
 KUBE_PROGRAMS := $(VENV)/packages/kubernetes/.kubernetes-$(KUBERNETES)-helm-$(HELM)
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
@@ -89,18 +90,18 @@ demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its retu
 test: $(MEGATRON) $(VENV)/packages/engine ## Run the unit tests, a sample of the simulation and real Megatron recoveries (5 to 10 minutes)
 	@$(PYTHON) -m tests.suites test-unit --background test-megatron-recovery
 
-check: $(STAMP) ## Check formatting, lint, types and the direction of imports
+check: $(DEV_STAMP) ## Check formatting, lint, types and the direction of imports
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/hadolint deploy/Dockerfile deploy/Dockerfile.cuda
 
-docs: $(STAMP) ## Build the manual as a searchable site in build/site, and fail on broken links
+docs: $(DEV_STAMP) ## Build the manual as a searchable site in build/site, and fail on broken links
 	$(BIN)/mkdocs build --strict
 	@echo "To read and search it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 
-setup: $(STAMP) ## Only install everstep and the development tools into .venv
+setup: $(DEV_STAMP) ## Only install everstep and the development tools into .venv
 	@echo "everstep is ready: $(BIN)/everstep"
 
 ## On your GPUs
@@ -224,8 +225,9 @@ OTHER_UNIT_TESTS := $(addprefix tests/unit/, \
 	trainer/views/test_plan_stages.py trainer/views/test_plan_text.py \
 	elastic/run_files/test_age.py elastic/simulation ntp/layout \
 	trainer/config/test_any_value.py trainer/config/test_input_limits.py \
-	trainer/launch/test_any_command.py trainer/launch/test_reading_effects.py test_requirements.py)
-SIMULATION_SAMPLE := $(patsubst %,tests/simulated/jobs/test_%_simulation.py,in_place patience)
+	trainer/launch/test_any_command.py trainer/launch/test_reading_effects.py test_requirements.py \
+	trainer/megatron_loop/test_script_runs.py trainer/model/test_metadata.py trainer/numerics/test_spike.py)
+SIMULATION_SAMPLE := tests/simulated/jobs/test_in_place_simulation.py
 test-unit: $(STAMP)
 	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit $(OTHER_UNIT_TESTS:%=--ignore %)
 
@@ -264,7 +266,7 @@ test-slurm: slurm-test
 
 # The simulation has no deadlines in real time, so it can take what the other suites leave idle.
 test-simulation: $(STAMP)
-	nice $(PYTEST) tests/simulated/jobs $(SIMULATION_SAMPLE:%=--ignore %)
+	nice $(PYTEST) tests/simulated/jobs --ignore $(SIMULATION_SAMPLE)
 
 test-planted-bugs: $(STAMP)
 	nice $(PYTEST) tests/simulated/planted_bugs
@@ -339,7 +341,7 @@ clean: ## Remove runs and caches, but keep .venv*
 	find . -path './.venv*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # What `make test-all` needs in each environment.
-setup-all: kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
+setup-all: $(DEV_STAMP) kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
 conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge nvrx)
 
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
@@ -352,7 +354,7 @@ $(RUNTIME):
 	@echo "torch for $(TORCH); NVIDIA driver: $(or $(DRIVER),none). Set TORCH=cpu or TORCH=cuda to override."
 	@echo "Installing torch ($(if $(filter cuda,$(TORCH)),2.7,0.2) GB) and everstep into $(VENV)."
 	@test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)
-	@rm -f $(VENV)/.everstep-* $(VENV)/.dev-*
+	@rm -f $(VENV)/.everstep-* $(VENV)/.test-* $(VENV)/.dev-*
 	$(if $(filter-out $(TORCH),$(INSTALLED)),$(PIP) uninstall --yes torch)
 	@test $(TORCH) = cuda || $(INSTALL) --no-deps torch \
 		--index-url $(CPU_INDEX) --retries 2 --timeout 15 \
@@ -363,9 +365,14 @@ $(RUNTIME):
 # One test needs nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in
 # every process.
 $(STAMP): $(RUNTIME)
-	@echo "Installing the optional packages and the development tools into $(VENV)."
-	@$(INSTALL) -e '.[dev]'
+	@echo "Installing the optional packages and pytest into $(VENV)."
+	@$(INSTALL) -e '.[test]'
 	-@$(INSTALL) --no-deps nvidia-resiliency-ext
+	@touch $@
+
+$(DEV_STAMP): $(STAMP)
+	@echo "Installing the linters and MkDocs into $(VENV)."
+	@$(INSTALL) -e '.[dev]'
 	@touch $@
 
 # The schemas for the Helm chart's tests.
@@ -423,9 +430,15 @@ $(if $($*.patch),cd $@.part && $($*.patch))
 mv $@.part $@
 endef
 
-# The demo uses these two. The others are for tests, which need the development tools anyway.
-$(MEGATRON) $(CPU_TORCH): $(VENV)/packages/%: versions.mk $(RUNTIME)
+# The demo uses these two. The others are for tests, which need STAMP anyway.
+$(CPU_TORCH): $(VENV)/packages/%: versions.mk $(RUNTIME)
 	@$(install-add-on)
+
+# Without this import, all ranks of the first job would compile the same modules at once. Should it
+# fail, that job says why.
+$(MEGATRON): $(VENV)/packages/%: versions.mk $(RUNTIME)
+	@$(install-add-on)
+	@PYTHONPATH=$@ $(BIN)/python -c 'import megatron.training' > /dev/null 2>&1 || true
 
 $(VENV)/packages/%: versions.mk $(STAMP)
 	@$(install-add-on)

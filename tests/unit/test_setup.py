@@ -18,6 +18,7 @@ CPU_INDEX = "--index-url https://download.pytorch.org/whl/cpu"
 FOR_A_TEST = "nvidia-resiliency-ext"
 RUNTIME = "-m pip install -qq --no-compile -c constraints.txt -e ."
 WITH_NVML = f"{RUNTIME}[nvidia]"
+FOR_TESTS = f"{RUNTIME}[test]"
 EVERYTHING = f"{RUNTIME}[dev]"
 
 # Makes an environment whose python is this script again, and fails where a test wants it to.
@@ -75,13 +76,14 @@ def test_a_machine_without_a_driver_gets_torch_without_cuda(checkout: Checkout) 
     printed, (torch, *others) = checkout.setup("DRIVER=")
     assert "torch for cpu; NVIDIA driver: none." in printed
     assert "--no-deps torch" in torch and CPU_INDEX in torch
-    assert others == [RUNTIME, EVERYTHING]
+    assert others == [RUNTIME, FOR_TESTS, EVERYTHING]
 
 
-def test_the_demo_installs_no_extras_and_the_setup_adds_only_those(checkout: Checkout) -> None:
+def test_the_demo_and_the_tests_install_only_the_extras_they_need(checkout: Checkout) -> None:
     printed, (_, runtime, megatron) = checkout.setup("DRIVER=", target="demo")
     assert runtime == RUNTIME and "megatron-core==" in megatron
     assert "Installing torch" in printed and "pip" not in printed
+    assert checkout.setup(target="test-unit")[1] == [FOR_TESTS]
     assert checkout.setup()[1] == [EVERYTHING]
     assert checkout.setup(target="demo")[1] == []
 
@@ -89,13 +91,13 @@ def test_the_demo_installs_no_extras_and_the_setup_adds_only_those(checkout: Che
 def test_a_machine_with_a_driver_gets_torch_with_cuda(checkout: Checkout) -> None:
     printed, calls = checkout.setup("DRIVER=/dev/nvidiactl")
     assert "torch for cuda; NVIDIA driver: /dev/nvidiactl." in printed
-    assert calls == [WITH_NVML, EVERYTHING]
+    assert calls == [WITH_NVML, FOR_TESTS, EVERYTHING]
 
 
 def test_without_pytorchs_index_the_set_up_goes_on(checkout: Checkout) -> None:
     printed, calls = checkout.setup("DRIVER=", fails="index-url")
     assert "Using PyPI's torch instead, with CUDA (2.7 GB)" in printed
-    assert calls[1:] == [RUNTIME, EVERYTHING]
+    assert calls[1:] == [RUNTIME, FOR_TESTS, EVERYTHING]
 
 
 def test_only_new_requirements_are_installed_again(checkout: Checkout) -> None:
@@ -113,6 +115,7 @@ def test_the_other_torch_takes_the_place_of_the_first(checkout: Checkout) -> Non
     assert checkout.setup("TORCH=cuda")[1] == [
         "-m pip uninstall --yes torch",
         WITH_NVML,
+        FOR_TESTS,
         EVERYTHING,
     ]
     assert checkout.setup()[1] == []
