@@ -20,7 +20,7 @@ HANGS = 0.1
 """The share of failures that only a timeout detects. ByteRobust reports 9.9 %."""
 LOW_OVERHEAD = 0.003
 """The lowest overhead that ByteRobust measured for a snapshot of every step (Table 8)."""
-HOST_SECONDS = 0.0035
+HOST_SECONDS = 0.0055
 """What Megatron's loop adds to a step however rare its snapshots are (docs/benchmarks.md)."""
 COMPILING = 44 / 150
 """The first step's share of `Costs.cold_rank`. The rest is mainly CUDA's (TrainMover, 4.1)."""

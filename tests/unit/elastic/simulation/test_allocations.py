@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from everstep.elastic.simulation.costs import FREE
+from everstep.elastic.simulation.costs import FREE, HOST_SECONDS
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, Failure
 from everstep.elastic.simulation.scenario import PEERS, Policy, Scenario, megatron_twin
@@ -65,7 +65,7 @@ def test_crash_of_all_ranks_costs_a_burn_in_but_no_launch():
 
 def test_first_iterations_of_an_allocation_all_pay_for_a_snapshot():
     """A snapshot costs 0.1 s, and usually only every tenth iteration gets one."""
-    costs = COSTS | {"step": 10, "megatron_ratio": 1.01035}
+    costs = COSTS | {"step": 10, "megatron_ratio": 1.01 + HOST_SECONDS / 10}
     seconds = play(costs=costs, snapshot_limit=0.00101).seconds
     assert seconds["limit"] == pytest.approx(450 + WINDOW_STEPS * 0.09)
 
