@@ -87,7 +87,7 @@ demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its retu
 		then packages=$(abspath $(CPU_TORCH)):$$packages; fi; \
 	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m everstep demo $(if $(CI),--loop megatron)
 
-test: $(MEGATRON) $(VENV)/packages/engine ## Run the unit tests, a sample of the simulation and real Megatron recoveries (5 to 10 minutes)
+test: $(MEGATRON) $(VENV)/packages/engine ## Run the fast unit tests, a sample of the simulation and real Megatron recoveries (5 to 10 minutes)
 	@$(PYTHON) -m tests.suites test-unit --background test-megatron-recovery
 
 check: $(DEV_STAMP) ## Check formatting, lint, types and the direction of imports
@@ -341,7 +341,7 @@ clean: ## Remove runs and caches, but keep .venv*
 	find . -path './.venv*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # What `make test-all` needs in each environment.
-setup-all: $(DEV_STAMP) kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
+setup-all: kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
 conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge nvrx)
 
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
@@ -376,7 +376,7 @@ $(DEV_STAMP): $(STAMP)
 	@touch $@
 
 # The schemas for the Helm chart's tests.
-$(KUBE_STAMP): $(STAMP)
+$(KUBE_STAMP): $(DEV_STAMP)
 	$(INSTALL) -e '.[kube]'
 	rm -f $(VENV)/.kube-*
 	touch $@
@@ -435,10 +435,10 @@ $(CPU_TORCH): $(VENV)/packages/%: versions.mk $(RUNTIME)
 	@$(install-add-on)
 
 # Without this import, all ranks of the first job would compile the same modules at once. Should it
-# fail, that job says why.
+# fail, that job says why. Collecting garbage would only slow it down.
 $(MEGATRON): $(VENV)/packages/%: versions.mk $(RUNTIME)
 	@$(install-add-on)
-	@PYTHONPATH=$@ $(BIN)/python -c 'import megatron.training' > /dev/null 2>&1 || true
+	@PYTHONPATH=$@ $(BIN)/python -c 'import gc; gc.disable(); import megatron.training; gc.freeze()' > /dev/null 2>&1 || true
 
 $(VENV)/packages/%: versions.mk $(STAMP)
 	@$(install-add-on)

@@ -60,7 +60,7 @@ jobs:
           init-shell: none
       - run: make system-tools
       - run: make setup
-        if: matrix.target != 'demo' # it must work with only what it installs
+        if: matrix.target != 'demo' && matrix.target != 'test' # they must work with only what they install
       - run: make "$TARGET"
         env:
           TARGET: ${{ matrix.target }}
