@@ -341,7 +341,7 @@ clean: ## Remove runs and caches, but keep .venv*
 	find . -path './.venv*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # What `make test-all` needs in each environment.
-setup-all: kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
+setup-all: $(DEV_STAMP) kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
 conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge nvrx)
 
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
@@ -375,7 +375,7 @@ $(DEV_STAMP): $(STAMP)
 	@$(INSTALL) -e '.[dev]'
 	@touch $@
 
-# The schemas for the Helm chart's tests.
+# The schemas for the Helm chart's tests. They follow the linters, so that two pips never run at once.
 $(KUBE_STAMP): $(DEV_STAMP)
 	$(INSTALL) -e '.[kube]'
 	rm -f $(VENV)/.kube-*
