@@ -135,12 +135,17 @@ $(WHEELS)/unpacked:
 
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the simulation takes whatever time is still idle.
-SUITES := test-megatron-loop test-kubernetes test-own-loop test-real-nccl test-other-units test-services \
-	test-slurm test-rest test-bridge-and-verify test-conformance test-engine test-gpu-check \
-	test-oldest-megatron test-installed check-workflows
+SUITES := test-megatron-failures test-megatron-loop test-kubernetes test-conformance test-real-nccl test-services \
+	test-slurm test-rest test-own-loop test-bridge-and-verify test-other-units
+CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-installed
+SUITES += $(if $(CONDA_SUITES_HAVE_RUN),,$(CONDA_SUITES)) check-workflows
 IDLE_SUITES := test-simulation test-planted-bugs
 test-all: setup-all conda-setup ## Run the rest of CI's tests (45 minutes, needs micromamba)
-	@$(PYTHON) -m tests.suites --jobs 3 $(filter-out $(ALREADY_RUN),$(SUITES)) $(IDLE_SUITES:%=--background %)
+	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) $(IDLE_SUITES:%=--background %)
+
+# These need nothing of .venv, so .ci/run has them run while that is installed.
+test-conda-suites: conda-setup
+	@$(PYTHON) -m tests.suites $(CONDA_SUITES)
 
 list-ci:
 	@printf '%s\n' check docs demo test $(SUITES) $(IDLE_SUITES)
@@ -217,19 +222,22 @@ image: $(STAMP) ## Build the image without a registry, and run the demo in it (D
 
 # The suites of `make test`.
 
-# These unit tests are left to `make test-all`: those of the frozen loop, and slow ones that generate
-# weeks of history or thousands of inputs, or start an interpreter for each case.
+# These unit tests are left to `make test-all`. Most of them generate weeks of history or thousands of
+# inputs, or start an interpreter for each case.
 OTHER_UNIT_TESTS := $(addprefix tests/unit/, \
-	elastic/controller/own_loop elastic/planning/own_loop ntp/uneven trainer/own_loop trainer/weights \
-	trainer/data trainer/launch/test_new_stage.py trainer/launch/test_resume.py \
-	trainer/views/test_plan_stages.py trainer/views/test_plan_text.py \
-	elastic/run_files/test_age.py elastic/simulation ntp/layout \
+	elastic/controller/own_loop trainer/weights trainer/data trainer/launch/test_resume.py \
+	elastic/run_files/test_age.py elastic/simulation ntp/layout trainer/process/test_profiler.py \
 	trainer/config/test_any_value.py trainer/config/test_input_limits.py \
 	trainer/launch/test_any_command.py trainer/launch/test_reading_effects.py test_requirements.py \
-	trainer/megatron_loop/test_script_runs.py trainer/model/test_metadata.py trainer/numerics/test_spike.py)
+	trainer/megatron_loop/test_script_runs.py trainer/numerics/test_spike.py)
+# The slow ones of the frozen loop are left to `make chaos`.
+FROZEN_UNIT_TESTS := $(addprefix tests/unit/, \
+	elastic/planning/own_loop ntp/uneven trainer/own_loop trainer/launch/test_new_stage.py \
+	trainer/model/test_metadata.py trainer/views/test_plan_stages.py trainer/views/test_plan_text.py)
 SIMULATION_SAMPLE := tests/simulated/jobs/test_in_place_simulation.py
 test-unit: $(STAMP)
-	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit $(OTHER_UNIT_TESTS:%=--ignore %)
+	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit \
+		$(addprefix --ignore ,$(OTHER_UNIT_TESTS) $(FROZEN_UNIT_TESTS))
 
 # Recoveries from another node's snapshot, and at reduced TP.
 MEGATRON_RECOVERY_TESTS := $(addprefix tests/megatron/, \
@@ -255,8 +263,9 @@ test-services: kube-install $(VENV)/packages/oldest-protobuf
 	$(PYTEST) $(SERVICE_TESTS)
 	$(call path,$(VENV)/packages/oldest-protobuf) $(PYTEST) tests/integration/store/test_conformance.py -k etcd
 
-# Real jobs for the main areas of everstep's own loop, and what the releases have stored.
-OWN_LOOP_TESTS := tests/own_loop tests/e2e/weights tests/released
+# One job that tests everstep's own loop, those that test the shared control plane through that loop,
+# and what the releases have stored.
+OWN_LOOP_TESTS := tests/own_loop tests/released
 test-own-loop: setup-all emulators-torch
 	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS)
 
@@ -279,7 +288,7 @@ check-workflows: $(WORKFLOW_LINTER)
 test-rest: setup-all emulators-torch
 	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) tests \
 		$(addprefix --ignore ,tests/unit tests/simulated/jobs $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
-		tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
+		tests/e2e/kubernetes tests/e2e/slurm tests/e2e/weights tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
 
@@ -288,19 +297,22 @@ UNSHARED_TESTS := $(addprefix tests/megatron/,scripts/test_bridge.py scripts/tes
 test-bridge-and-verify: conda-setup
 	$(call conda-pytest) $(UNSHARED_TESTS)
 
-# Its jobs on several nodes take etcd from .venv.
+# As one suite, these two would end long after the others. Their jobs on several nodes take etcd from .venv.
+FAILURE_TESTS := $(addprefix tests/megatron/,recoveries guests shrinking)
+test-megatron-failures: $(STAMP) conda-setup
+	$(call conda-pytest) $(FAILURE_TESTS) $(MEGATRON_RECOVERY_TESTS:%=--deselect %)
+
 test-megatron-loop: $(STAMP) conda-setup
-	$(call conda-pytest) tests/megatron $(UNSHARED_TESTS:%=--ignore %) $(MEGATRON_RECOVERY_TESTS:%=--deselect %)
+	$(call conda-pytest) tests/megatron $(addprefix --ignore ,$(FAILURE_TESTS) $(UNSHARED_TESTS))
 
 # Scripts under torchrun and under everstep. Asynchronous saves need nvidia-resiliency-ext.
 CONFORMANCE = $(call conda-pytest,$(CONDA)/packages/nvrx) tests/gpu/conformance
 test-conformance: $(STAMP) conda-setup
 	$(CONFORMANCE)
 
-# The emulator's kernels and the runs of stock Megatron, and the other tests that need its scripts.
-ENGINE_TESTS := tests/gpu/transformer_engine tests/gpu/stock_megatron tests/own_loop/engine
-test-engine: conda-setup
-	$(call conda-pytest) $(ENGINE_TESTS) tests/e2e/scripts/test_megatron_lm_loop.py tests/released/test_released_megatron_lm.py
+# The runs of stock Megatron, and the other tests that need its scripts.
+test-stock-megatron: conda-setup
+	$(call conda-pytest) tests/gpu/stock_megatron tests/e2e/scripts/test_megatron_lm_loop.py tests/released/test_released_megatron_lm.py
 
 test-oldest-megatron: conda-setup
 	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/megatron/scripts/test_any_version.py
@@ -341,8 +353,8 @@ clean: ## Remove runs and caches, but keep .venv*
 	find . -path './.venv*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # What `make test-all` needs in each environment.
-setup-all: $(DEV_STAMP) kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
-conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge nvrx)
+setup-all: $(DEV_STAMP) kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine oldest-protobuf)
+conda-setup: conda-install $(OLDEST) $(addprefix $(CONDA)/packages/,megatron19 engine optional bridge nvrx)
 
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
 	$(call on-stubs,$(NEWEST_TORCH)) true

@@ -1,11 +1,11 @@
-# The parts of `make chaos`, which run the tests with the marker `chaos`. Each part is sized for
-# about an hour on two cores, so split one that grows beyond that.
+# The parts of `make chaos`, which run the tests with the marker `chaos` and the folders that CI leaves
+# out. Each part is sized for about an hour on two cores, so split one that grows beyond that.
 
 MEGATRON_AREAS := recoveries guests shrinking state operations scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
-CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run conformance combinations \
+CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run conformance combinations healthy \
 	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes slurm mounts simulation properties \
-	own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
+	weights engine own-loop-units own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
 # Megatron's loop, with a part for each folder of tests/megatron.
@@ -28,11 +28,17 @@ chaos-marathon-slurm: $(MEGATRON) $(VENV)/packages/engine $(VENV)/packages/nvrx
 chaos-marathon-kubernetes: kube-install $(MEGATRON) $(VENV)/packages/engine
 	$(MARATHON_PYTEST) $(MARATHON_ON_KUBERNETES)
 
+HEALTHY_JOBS := tests/gpu/conformance/test_healthy_jobs.py
+
 chaos-conformance: $(STAMP) conda-setup
-	$(CONFORMANCE) -m chaos -k 'not combination'
+	$(CONFORMANCE) -m chaos -k 'not combination' --ignore $(HEALTHY_JOBS)
 
 chaos-combinations: $(STAMP) conda-setup
-	$(CONFORMANCE) -m chaos -k combination
+	$(CONFORMANCE) -m chaos -k combination --ignore $(HEALTHY_JOBS)
+
+# EVERSTEP_SEED is the first seed.
+chaos-healthy: $(STAMP) conda-setup
+	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos $(HEALTHY_JOBS)
 
 chaos-next-megatron: $(STAMP) conda-setup
 	$(call conda-pytest) -s -m chaos tests/gpu/next_megatron
@@ -77,9 +83,19 @@ chaos-simulation: $(STAMP)
 chaos-properties: setup-all
 	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis
 
+PYTEST_IN_PAIRS = $(PYTEST) -n 2 --dist loadfile
+
+chaos-weights: setup-all $(VENV)/packages/transformers4
+	$(PYTEST_IN_PAIRS) -m 'chaos or not chaos' tests/e2e/weights
+
+# The kernels of the emulated Transformer Engine.
+chaos-engine: conda-setup
+	$(call conda-pytest) -m 'chaos or not chaos' tests/gpu/transformer_engine
+
 # everstep's own loop.
 
-PYTEST_IN_PAIRS = $(PYTEST) -n 2 --dist loadfile
+chaos-own-loop-units: $(STAMP)
+	$(PYTEST_IN_PAIRS) -m 'chaos or not chaos' $(FROZEN_UNIT_TESTS)
 
 chaos-own-loop-jobs: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos tests/own_loop/jobs
@@ -96,20 +112,20 @@ chaos-own-loop-on-gpus: $(STAMP)
 		$(ON_GPUS:%=tests/own_loop/jobs/test_%.py) tests/own_loop/gloo/test_sharded_optimizer.py
 
 chaos-own-loop-engine: conda-setup
-	$(call conda-pytest) -m chaos $(ENGINE_TESTS)
+	$(call conda-pytest) -m chaos tests/gpu/stock_megatron tests/own_loop/engine
 
-# Weights, scripts, torchrun, the emulator and whatever else no other part names.
+# Scripts, torchrun, the emulator and whatever else no other part names.
 chaos-rest: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos tests \
 		$(addprefix --ignore ,tests/own_loop/jobs $(NUMERICS_TESTS) $(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
-		tests/mounts tests/integration/processes)
+		tests/e2e/weights tests/mounts tests/integration/processes $(FROZEN_UNIT_TESTS))
 	$(PYTEST) -m chaos tests/integration/processes
 
 # The suites of chaos-versions.
 
 .PHONY: test-add-ons test-newest-versions test-vendor test-vendor-all test-s3
 
-test-add-ons: conda-setup
+test-add-ons: conda-setup $(MUON)
 	$(call conda-pytest,$(OLDEST)) -m chaos tests/megatron/scripts/test_any_version.py
 	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/megatron/,state/test_muon.py scripts/test_reference_model.py)
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \

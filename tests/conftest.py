@@ -27,13 +27,15 @@ gc.set_threshold(50_000)
 properties.load_profile()
 
 SEPARATE_SUITES = {
-    "megatron": "test-megatron-recovery test-megatron-loop test-bridge-and-verify",
+    "megatron": (
+        "test-megatron-recovery test-megatron-failures test-megatron-loop test-bridge-and-verify"
+    ),
     "gpu/conformance": "test-conformance",
     "gpu/next_megatron": "chaos-next-megatron",
     "gpu/real_nccl": "test-real-nccl",
-    "gpu/stock_megatron": "test-engine",
-    "gpu/transformer_engine": "test-engine",
-    "own_loop/engine": "test-engine",
+    "gpu/stock_megatron": "test-stock-megatron",
+    "gpu/transformer_engine": "chaos-engine",
+    "own_loop/engine": "chaos-own-loop-engine",
 }
 """Folders that need megatron-core 0.19 or newer, and the targets of make that run them."""
 collect_ignore = list(SEPARATE_SUITES)

@@ -1,6 +1,6 @@
 """Which loop a script of Megatron-LM gets, and its job on Megatron's loop, on a host without GPUs.
 
-These tests need Megatron-LM's package, which `make test-engine` has.
+These tests need Megatron-LM's package, which `make test-stock-megatron` has.
 """
 
 import os

@@ -1,11 +1,8 @@
 """A job that loses and regains a worker on emulated GPUs, compared with the same job on one CPU."""
 
-import pytest
-
 from tests.emulator.environment import emulated_gpus
 from tests.own_loop.jobs.checks import check_survived
 from tests.own_loop.jobs.replacements import wait_for_replacements
-from tests.own_loop.jobs.test_kills import PHASES
 from tests.support.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job, shape
 
 KILLED_IN, BACK_AFTER, STEPS = 2, 5, 8
@@ -25,15 +22,6 @@ JOBS = {
     "shard_optimizer": (*shape(tensor=2, replicas=4), "train.shard_optimizer=true"),
     "optimizer guest": (*shape(tensor=2, replicas=5), "train.shard_optimizer=true"),
 }
-
-
-def each_job_and_phase(in_ci):
-    """Parameters of a test: `in_ci` has a phase for some jobs, and all other pairs are chaos."""
-    return [
-        pytest.param(job, phase, marks=() if in_ci.get(job) == phase else pytest.mark.chaos)
-        for job in JOBS
-        for phase in PHASES
-    ]
 
 
 def kill(phase="backward", replica=1, slot=0, stage=0):

@@ -1,7 +1,4 @@
-"""On emulated GPUs, a job loses a worker, gets it back, and has the losses of one CPU.
-
-CI kills one job. `make chaos` kills each kind of job in every phase.
-"""
+"""On emulated GPUs, a job loses a worker, gets it back, and has the losses of one CPU."""
 
 import pytest
 
@@ -9,21 +6,23 @@ from tests.own_loop.cuda.jobs import (
     JOBS,
     STEPS,
     check_survives,
-    each_job_and_phase,
     kill,
     run_on_gpus,
     run_on_one_cpu,
 )
 from tests.own_loop.jobs.checks import check_comparison
+from tests.own_loop.jobs.test_kills import PHASES
 from tests.support.launcher import shape
+
+pytestmark = pytest.mark.chaos
 
 # A kill in the optimizer interrupts the next parameter gather for some ranks of a healthy replica.
 # The others are in the forward pass by then, where NCCL would let them wait for ever.
-IN_CI = {"shard_optimizer": "optimizer"}
 PEAK_FLOPS = 10**9
 
 
-@pytest.mark.parametrize(("job", "phase"), each_job_and_phase(IN_CI))
+@pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.parametrize("job", JOBS)
 def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
     run = check_survives(tmp_path, (*JOBS[job], f"model.peak_flops={PEAK_FLOPS}"), kill(phase))
     # The lost GPU still counts.
@@ -36,7 +35,6 @@ def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
         assert step["peak_memory_bytes"] > 0
 
 
-@pytest.mark.chaos
 def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint(tmp_path):
     settings = (*shape(tensor=2, replicas=2), "checkpoint.every_steps=1")
     first = run_on_gpus(tmp_path / "gpus", (*settings, "train.steps=2", "train.decay_steps=8"), [])

@@ -41,6 +41,8 @@ from everstep.ntp.uneven.comm.stable_group import StableGroup
 from everstep.trainer.emulator.nccl.links import Links
 from tests.support.launcher import wait_until_gone
 
+pytestmark = pytest.mark.chaos
+
 WORLD = GroupSpec(GroupAxis.WORLD, (), (0, 1))
 TENSOR = GroupSpec(GroupAxis.TENSOR, (0,), (0, 1))
 LIMIT_SECONDS = 3.0
@@ -554,7 +556,6 @@ def test_the_product_follows_the_rules_of_nccl(cluster: GpuCluster, fault: str) 
     run(cluster, fault, is_planted=False)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_fault_is_found_if_it_is_planted(cluster: GpuCluster, fault: str) -> None:
     *_, sign = FAULTS[fault]

@@ -11,6 +11,8 @@ from everstep.trainer.emulator.environment import EmulatorReported
 from tests.own_loop.cuda.jobs import run_on_gpus
 from tests.support.launcher import shape
 
+pytestmark = pytest.mark.chaos
+
 
 def run_with(folder, *patches):
     settings = (*shape(replicas=2), "train.steps=2")
@@ -37,7 +39,6 @@ def compare_plans_on_the_host():
     Worker._compare_digests = on_the_host
 
 
-@pytest.mark.chaos
 def test_a_host_tensor_in_a_collective_is_caught(tmp_path, record_property):
     run = run_with(tmp_path, compare_plans_on_the_host)
     assert run.exit_code != 0 and "Tensors must be CUDA and dense" in run.output
@@ -62,7 +63,6 @@ def scale_on_the_gradient_stream(*, records):
     grad_sync.GradientSync._end = scaling
 
 
-@pytest.mark.chaos
 def test_a_missing_record_stream_is_caught(tmp_path, record_property):
     sound = run_with(tmp_path / "sound", partial(scale_on_the_gradient_stream, records=True))
     assert sound.exit_code == 0, sound.output

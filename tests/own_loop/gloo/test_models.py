@@ -28,6 +28,8 @@ from everstep.trainer.own_loop.step.initial_weights import own_values
 from tests.own_loop.jobs.checks import check_like_calm
 from tests.support.launcher import ONE_PIECE, run_job
 
+pytestmark = pytest.mark.chaos
+
 LOST = Coordinate(1, 0, 1)
 
 
@@ -38,7 +40,6 @@ def job(model, tensor=1, replicas=1, train=(), **parallel):
     return RunConfig.model_validate(settings | {"model": model, "parallel": parallel})
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_job_loses_and_regains_a_worker_and_goes_on_at_another_layout(name, tmp_path):
     model = [f"model={json.dumps(FAMILIES[name])}", "train.seq_length=13", "train.steps=20"]
@@ -64,7 +65,6 @@ def test_a_job_loses_and_regains_a_worker_and_goes_on_at_another_layout(name, tm
         assert ours["loss"] == pytest.approx(theirs["loss"], abs=1e-9)
 
 
-@pytest.mark.chaos
 def test_a_pipeline_stage_may_be_frozen(tmp_path):
     model = ["model={provider: 'providers:frozen_in_the_middle'}", "model.check=false"]
     model += ["train.steps=3", *ONE_PIECE]
@@ -84,7 +84,6 @@ def check_story(cluster, model, trap=None, train=(), tolerance=1e-9, **parallel)
     check_like(got, run_story(cluster, whole, story(whole, {})), tolerance)
 
 
-@pytest.mark.chaos
 def test_counts_and_mtp_with_stages_parts_and_recomputation(cluster):
     model = FAMILIES["deepseek_v3"]
     more = {"moe_router_load_balancing_type": "aux_loss", "mtp_num_layers": 2}
@@ -93,7 +92,6 @@ def test_counts_and_mtp_with_stages_parts_and_recomputation(cluster):
     check_story(cluster, model, train={"shard_optimizer": True}, pipeline=2, sequence_parallel=True)
 
 
-@pytest.mark.chaos
 def test_further_losses_follow_the_loss_scale(cluster):
     model = FAMILIES["deepseek_v3"]
     model = model | {"megatron": model["megatron"] | {"mtp_loss_scaling_factor": 3.0}}
@@ -101,7 +99,6 @@ def test_further_losses_follow_the_loss_scale(cluster):
     check_story(cluster, model, train=train, tolerance=0.1)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("tied", [False, True])
 def test_fast_paths_compute_the_same(cluster, tied):
     fast = ("cross_entropy_loss_fusion", "moe_grouped_gemm", "gradient_accumulation_fusion")
@@ -111,13 +108,11 @@ def test_fast_paths_compute_the_same(cluster, tied):
     check_story(cluster, model, "only_fast_paths", {"dtype": "float32"}, tolerance=1e-2)
 
 
-@pytest.mark.chaos
 def test_an_expert_bias_that_is_not_resharded_is_found(cluster):
     with pytest.raises(Mismatch, match="step 3: replicas differ"):
         check_story(cluster, FAMILIES["deepseek_v3"], "expert_bias_not_resharded")
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("name", OTHERS)
 def test_uneven_shards_are_the_model_in_one_piece(name):
     found = inspect_model(job(OTHERS[name]))
@@ -134,7 +129,6 @@ def check_command(tmp_path, model, *more):
 MIXER = "decoder.layers.1.self_attention"
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("provider", "code", "words"),
     [
@@ -159,7 +153,6 @@ def test_a_mistake_is_named(tmp_path, provider, code, words):
     assert result.exit_code == code and re.search(words, result.output, re.S), result.output
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("family", "setting", "words"),
     [
@@ -188,7 +181,6 @@ def test_a_setting_is_refused(tmp_path, family, setting, words):
     assert result.exit_code == 2 and words in result.output, result.output
 
 
-@pytest.mark.chaos
 def test_a_job_checks_its_model_first(tmp_path):
     run = run_job(tmp_path, overrides=["model={provider: 'providers:packed'}"])
     assert run.exit_code == 2 and "enter.weight" in run.output and not run.directory.exists()
@@ -200,7 +192,6 @@ def unsummed_rank(_rank):
     return examination.checked(json.dumps(request).encode()).refusal
 
 
-@pytest.mark.chaos
 def test_a_partial_gradient_that_is_not_summed_is_named(cluster):
     assert f"The gradient of {MIXER}.norm.weight is off" in cluster.run(unsummed_rank, 1)[0]
 
@@ -210,7 +201,6 @@ def own_values_rank(_rank):
     return own_values(model, measure.measure(model).tensors, 0)
 
 
-@pytest.mark.chaos
 def test_values_that_a_module_gives_are_kept(cluster):
     (own,) = cluster.run(own_values_rank, 1)
     assert not own.pop(f"{MIXER}.leave.weight").any()
@@ -222,7 +212,6 @@ def pickled_rank(_rank):
     return len(pickle.dumps(steps[0].gradients)) / (8 * model.parameters)
 
 
-@pytest.mark.chaos
 def test_the_gradients_of_a_check_travel_once(cluster):
     assert cluster.run(pickled_rank, 1)[0] < 2
 

@@ -28,6 +28,8 @@ from everstep.ntp.uneven.comm.gloo import STAR_LIMIT_BYTES
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.uneven.comm.stable_group import StableGroup
 
+pytestmark = pytest.mark.chaos
+
 SMALL = 7
 LARGE = STAR_LIMIT_BYTES // 8
 """Elements of float64 that do and do not take the star, in a group of three."""
@@ -109,7 +111,6 @@ def aborted_rank(rank: Rank, elements: int) -> str | None:
     return text
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("elements", [SMALL, LARGE])
 def test_abort_ends_blocked_operations_on_both_ends(cluster: Cluster, elements: int) -> None:
     texts = cluster.run(aborted_rank, 3, elements)
@@ -191,7 +192,6 @@ def generations_rank(rank: Rank) -> list[tuple[int, int]]:
     return counts
 
 
-@pytest.mark.chaos
 def test_generations_leave_nothing_behind(cluster: Cluster) -> None:
     for counts in cluster.run(generations_rank, 4):
         assert len(counts) == 25
@@ -222,7 +222,6 @@ def kept_rank(rank: Rank) -> list[float]:
     return sums
 
 
-@pytest.mark.chaos
 def test_a_kept_communicator_works_on(cluster: Cluster) -> None:
     assert cluster.run(kept_rank, 4) == [[2, 2, 3], [2, 2, 3], [1, 3], []]
 
@@ -248,7 +247,6 @@ def star_rank(rank: Rank) -> list[tuple[bool, str]]:
     return outcomes
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_star_equals_ring(cluster: Cluster, size: int) -> None:
     if size == 1:
@@ -279,7 +277,6 @@ def rank_order_rank(rank: Rank) -> tuple[torch.Tensor, torch.Tensor]:
     return mine, total
 
 
-@pytest.mark.chaos
 def test_star_adds_in_rank_order(cluster: Cluster) -> None:
     results = cluster.run(rank_order_rank, 4)
     expected = results[0][0].clone()
@@ -303,7 +300,6 @@ def reused_rank(rank: Rank) -> list[list[float]]:
     return sums
 
 
-@pytest.mark.chaos
 def test_a_sum_may_be_overwritten_while_it_is_on_its_way_to_others(cluster: Cluster) -> None:
     assert cluster.run(reused_rank, 3) == [[[3.0 * turn + 3.0] for turn in range(5)]] * 3
 
@@ -327,7 +323,6 @@ def star_with_one_that_dies(rank: Rank, dies: int) -> tuple[bool, str]:
     return is_connection_error(caught.value), str(caught.value)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("dies", [0, 1])
 def test_a_rank_lost_in_the_middle_of_its_part_of_a_star_is_noticed(
     cluster: Cluster, dies: int
@@ -370,7 +365,6 @@ def told_rank(rank: Rank) -> list[str]:
     return told.words
 
 
-@pytest.mark.chaos
 def test_a_small_all_reduce_is_one_wait_also_if_it_fails(cluster: Cluster) -> None:
     assert cluster.run(told_rank, 3) == [["wait", "resume"] * 2] * 3
 
@@ -390,12 +384,10 @@ def unbound_rank(rank: Rank) -> list[bool]:
     return recognised
 
 
-@pytest.mark.chaos
 def test_unbound_groups_say_so(cluster: Cluster) -> None:
     assert cluster.run(unbound_rank, 1) == [[True] * 6]
 
 
-@pytest.mark.chaos
 def test_programming_errors_are_not_connection_errors() -> None:
     assert not is_connection_error(ValueError("gloo"))
     assert not is_connection_error(RuntimeError("mat1 and mat2 shapes cannot be multiplied"))
@@ -415,7 +407,6 @@ def impatient_rank(rank: Rank) -> str:
     return waited
 
 
-@pytest.mark.chaos
 def test_a_message_is_awaited_as_long_as_an_operation_not_as_long_as_a_build(
     cluster: Cluster,
 ) -> None:

@@ -25,6 +25,8 @@ from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 
+pytestmark = pytest.mark.chaos
+
 SPECS = tensor_specs(SHAPE)
 SIZES = atom_elements_by_axis(SPECS)
 FULL = full_layout(atom_counts(SHAPE), 4, 2)
@@ -144,7 +146,6 @@ def test_vacate_and_heal(cluster: Cluster) -> None:
     check_stages(cluster, stages_of(LOST, LOST))
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("limits", [DEFAULT_LIMITS, TINY], ids=["one message", "many messages"])
 def test_fail_heal_fail_heal_without_a_step(cluster: Cluster, limits: TransferLimits) -> None:
     stages = stages_of(LOST, LOST, LOST, LOST)
@@ -152,32 +153,27 @@ def test_fail_heal_fail_heal_without_a_step(cluster: Cluster, limits: TransferLi
     check_stages(cluster, stages, limits=limits)
 
 
-@pytest.mark.chaos
 def test_the_same_slot_fails_in_both_replicas(cluster: Cluster) -> None:
     # Nobody is at home for slot 2 in the middle, yet each adopted piece has a holder.
     check_stages(cluster, stages_of(LOST, HEALTHY, LOST, HEALTHY))
 
 
-@pytest.mark.chaos
 def test_down_to_degree_1_and_back(cluster: Cluster) -> None:
     downward = (LOST, OTHER, SlotRef(1, 3))
     check_stages(cluster, stages_of(*downward, *reversed(downward)))
 
 
-@pytest.mark.chaos
 def test_a_replaced_process_gets_everything(cluster: Cluster) -> None:
     reduced = stages_of(LOST)[1]
     stages = [Stage(FULL), Stage(FULL, (OTHER,)), reduced, Stage(reduced.layout, (OTHER,))]
     check_stages(cluster, stages, limits=TINY)
 
 
-@pytest.mark.chaos
 def test_a_whole_replica_returns(cluster: Cluster) -> None:
     alone = Stage(ParallelLayout(4, FULL.replicas[:1]))
     check_stages(cluster, [Stage(FULL), alone, Stage(FULL), stages_of(LOST)[1]])
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("active", [(0, 1), (3,)])
 def test_several_slots_at_once(cluster: Cluster, active: tuple[int, ...]) -> None:
     changed = layout_of(SHAPE, 4, (0, 1, 2, 3), active)

@@ -12,6 +12,8 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 
+pytestmark = pytest.mark.chaos
+
 STEPS = 5
 TOLERANCE = 1e-12
 
@@ -123,7 +125,6 @@ def check_like(got: list[StepDone], wanted: list[StepDone], tolerance: float = T
 SLOT = Coordinate(1, 0, 0)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("split", [(2, 2), (3, 1)])
 def test_two_replicas_are_one(cluster: Cluster, split: tuple[int, ...]) -> None:
     check_training(cluster, {}, split)
@@ -133,7 +134,6 @@ def test_a_reduced_replica_changes_nothing(cluster: Cluster) -> None:
     check_training(cluster, {2: (SLOT,), 4: ()})
 
 
-@pytest.mark.chaos
 def test_a_dropped_replica_changes_nothing(cluster: Cluster) -> None:
     check_training(cluster, {1: (SLOT, Coordinate(1, 0, 1)), 3: (SLOT,), 4: ()})
 
@@ -145,7 +145,6 @@ def moving_story(config: RunConfig, absent: Mapping[int, tuple[Coordinate, ...]]
     return chapters
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("tensor", "pipeline", "absent"),
     [

@@ -10,6 +10,8 @@ import pytest
 from tests.own_loop.jobs.checks import check_comparison
 from tests.support.launcher import ONE_PIECE, Run, run_job
 
+pytestmark = pytest.mark.chaos
+
 STEPS, LOST_IN = 30, 25
 
 
@@ -44,7 +46,6 @@ def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_in_its_living_processe
     assert run.left_over == ()
 
 
-@pytest.mark.chaos
 def test_a_damaged_checkpoint_is_refused_and_an_older_one_serves(tmp_path: Path) -> None:
     settings = (
         "cluster.nodes=1",

@@ -10,6 +10,8 @@ from everstep.trainer.views.compare import compare_runs
 from tests.own_loop.jobs.checks import check_comparison, check_like_calm
 from tests.support.launcher import ONE_PIECE, run_job
 
+pytestmark = pytest.mark.chaos
+
 FOUR_WORKERS = ("cluster.devices_per_node=2", "parallel.tensor=2")
 
 
@@ -61,7 +63,6 @@ def test_a_job_passes_from_stage_to_stage_without_a_restart(calm):
     assert {step["generation"] for step in calm.steps} == {1}
 
 
-@pytest.mark.chaos
 def test_kills_at_both_borders_a_rollback_across_one_and_another_layout(job, calm, tmp_path):
     # The only checkpoint before the end is the one with which the job stops after step 6.
     faults = [kill(4, "vote", 1, 1)]
@@ -89,7 +90,6 @@ def test_kills_at_both_borders_a_rollback_across_one_and_another_layout(job, cal
         assert again.steps[step]["valid_loss"] == expected
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("phase", ["forward", "grad_sync", "vote", "optimizer"])
 def test_kills_in_the_first_step_of_each_stage(job, calm, tmp_path, phase):
     faults = [kill(4, phase, 1, 3), kill(8, phase, 0, 0)]
@@ -97,7 +97,6 @@ def test_kills_in_the_first_step_of_each_stage(job, calm, tmp_path, phase):
     check_like_calm(run, calm, tolerance=1e-9, failures=2)
 
 
-@pytest.mark.chaos
 def test_batches_that_a_rollback_leaves_out_move_no_border(job, tmp_path):
     bad = {"at_step": 5, "target": {"samples": [2]}, "kind": "nan_loss"}
     job = [*job, *FOUR_WORKERS, "checkpoint.every_steps=2", "rerun.on_correct_result=rollback"]

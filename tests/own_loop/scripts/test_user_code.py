@@ -10,6 +10,8 @@ from tests.e2e.scripts.command import kill, run_script
 from tests.e2e.scripts.impatient import retry_once, warn_at_once
 from tests.own_loop.jobs.checks import check_survived
 
+pytestmark = pytest.mark.chaos
+
 SCRIPT = Path(__file__).with_name("demanding.py")
 ONE = "--set parallel.replicas=1"
 
@@ -41,7 +43,6 @@ def oracle(tmp_path_factory):
     return run_with(tmp_path_factory.mktemp("oracle"), "torch-loss", ONE)
 
 
-@pytest.mark.chaos
 def test_masks_crops_hiccups_and_slowness_change_no_loss(tmp_path, oracle):
     run = run_with(
         tmp_path,
@@ -105,7 +106,6 @@ BUGS = [
 ]
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("quirk", "options", "checkpoint", "words"),
     BUGS,
@@ -115,7 +115,6 @@ def test_a_bug_halts_the_job_with_a_checkpoint(tmp_path, quirk, options, checkpo
     check_halted(run_with(tmp_path, quirk, options), checkpoint, words)
 
 
-@pytest.mark.chaos
 def test_a_worker_that_alone_cannot_read_is_replaced(tmp_path, oracle):
     run = run_with(tmp_path, "stale-file", patches=[retry_once])
     check_survived(run, oracle, tolerance=1e-9, failures=1)
@@ -124,7 +123,6 @@ def test_a_worker_that_alone_cannot_read_is_replaced(tmp_path, oracle):
     assert "Stale file handle" in failure["evidence"]
 
 
-@pytest.mark.chaos
 def test_nothing_is_read_beside_a_loss_that_seeds_the_global_generators(tmp_path):
     run = run_with(tmp_path, "seeded-loss signal-handler", f"{ONE} --set train.steps=3")
     assert run.exit_code == 0 and "so no data is read ahead" in run.output, run.output
@@ -133,7 +131,6 @@ def test_nothing_is_read_beside_a_loss_that_seeds_the_global_generators(tmp_path
     assert re.findall(r"read (\d+)", after_step_0)[:4] == ["4", "5", "6", "7"]
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(("quirk", "saved"), [("sample-aborts", [4]), ("all-abort", [])])
 def test_an_abort_that_repeats_halts_the_job_and_saves_what_survives(tmp_path, quirk, saved):
     run = run_with(tmp_path, quirk, "--set parallel.replicas=4" if saved else "")
