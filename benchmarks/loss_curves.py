@@ -17,6 +17,7 @@ from pathlib import Path
 
 from benchmarks.lib.common import run_main
 from everstep.elastic.config.numerics import SpikeConfig
+from everstep.trainer.numerics.backoff import HUGE_RISE
 from everstep.trainer.numerics.loss_curve import LossCurve
 
 CASES = "tests/functional_tests/test_cases"
@@ -55,7 +56,7 @@ def main() -> None:
                 above = f"loss {loss:.3f} is above {reading.bounds.loss:.3f}"
                 print(f"    iteration {iteration}: {above} ({reading.in_a_row} in a row)")
             spikes += reading.in_a_row == 1
-            reruns += reading.wants_rerun
+            reruns += reading.unexplained_rise >= HUGE_RISE
             largest = max(largest, reading.rise.loss)
             rollbacks += reading.in_a_row == settings.patience
     values = sum(len(losses) for _, losses in curves)

@@ -44,8 +44,8 @@ class RerunConfig(Settings):
     the update. `rollback` rolls back at least rerun.rollback_steps steps, and skips the samples
     from there to the suspect step. `halt` ends the job with exit code 17.
 
-    If null, the job reruns only large spikes, trains on those that no GPU explains, and halts at a
-    NaN.
+    If null, the job reruns only NaNs, infinities, 1,000-fold rises and what Megatron's own checks
+    reject. It trains on spikes that no GPU explains, and halts at a NaN.
 
     On the frozen loop, null means `continue`."""
     on_undecided: Literal["continue", "exit"] = "continue"

@@ -432,7 +432,7 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.SPIKE: Kind(
         _check_numerical_faults,
         ("factor", "persistent", *MICROBATCH_ARGUMENTS),
-        "The kind spike needs a factor for the loss and the gradients. Add args: {factor: 100}.",
+        "The kind spike needs a factor for the loss and the gradients. Add args: {factor: 100000}.",
     ),
     FaultInjection.XID: Kind(
         _check_hardware, ("code",), "The kind xid needs an XID number. Add args: {code: 95}."

@@ -172,7 +172,7 @@ class FaultInjection(StrEnum):
     `probability`, `seed` and `gradients_only` are rejected, also for `spike`."""
     SPIKE = "spike"
     """The output of the target GPU's forward pass is multiplied by the required argument `factor`,
-    such as 100, before the script's loss function. The other arguments are those of `nan_loss`, so
+    such as 1e5, before the script's loss function. The other arguments are those of `nan_loss`, so
     `factor: 1e12` with `gradients_only: true` gives a huge gradient norm and a normal loss.
 
     On the frozen loop, the gradients and the reported loss of the target GPU or samples are

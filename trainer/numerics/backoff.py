@@ -11,16 +11,16 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
+HUGE_RISE: Final = 1000.0
+"""The factor over the recent level from which every job reruns a step. A rerun starts the script
+again, so this must be a rise that hardly any healthy job has."""
 LARGE_RISE: Final = 5.0
-"""The factor over the recent level from which every job reruns a step."""
+"""The factor from which a step is a spike whatever the detector says. Healthy jobs have those."""
 CLEAR_RISE: Final = 2.0
 """The factor from which a rerun has not made a large rise go away."""
 TRAINING_PER_RERUN: Final = 1000.0
 """The seconds of training that make up for a second of a fruitless rerun. That is 0.1 %, which
 leaves as much again for the backoff during which a run ends."""
-DOUBTFUL_RERUNS: Final = 12
-"""How many spikes may vanish without proof before others are no longer rerun. A GPU that errs now
-and then is found only after several."""
 
 
 class Rise(NamedTuple):
@@ -42,26 +42,16 @@ class Backoff(NamedTuple):
     covers_not_finite: bool = False
     """Whether the job has trained on a NaN or an infinity, which says nothing about other rises."""
 
-    def wants_rerun(self, rise: Rise) -> bool:
-        """Return whether a step with this rise is rerun, even if no policy asks for that."""
+    def unexplained(self, rise: Rise) -> float:
+        """Return the largest factor of a rise that is far beyond those of the data, or 0."""
         if math.inf in rise and not self.covers_not_finite:
-            return True
-        loss, grad_norm = _finite_part(rise)
-        return loss >= LARGE_RISE * self.loss or grad_norm >= LARGE_RISE * self.grad_norm
+            return math.inf
+        pairs = zip(_finite_part(rise), (self.loss, self.grad_norm), strict=True)
+        return max((new for new, seen in pairs if new >= LARGE_RISE * seen), default=0.0)
 
-    def after(
-        self, rise: Rise, step_seconds: float, rerun_seconds: float = 0.0, *, is_proof: bool = True
-    ) -> Backoff:
-        """Return the backoff once a step is trained on, after reruns that took `rerun_seconds`.
-
-        `is_proof` says that a normal result of theirs shows a fault, and not just other rounding.
-        """
+    def after(self, rise: Rise, step_seconds: float, rerun_seconds: float = 0.0) -> Backoff:
+        """Return the backoff once a step is trained on, after reruns that took `rerun_seconds`."""
         owed = TRAINING_PER_RERUN * rerun_seconds
-        if owed > 0 and not is_proof and max(rise) < CLEAR_RISE:
-            if self.seconds < DOUBTFUL_RERUNS * owed:
-                return self._replace(seconds=self.seconds + owed)
-            # The spike was at least this high, or it would not have been rerun.
-            rise = Rise(LARGE_RISE * self.loss, LARGE_RISE * self.grad_norm)
         if owed > 0 and max(rise) >= CLEAR_RISE:
             loss, grad_norm = _finite_part(rise)
             return Backoff(

@@ -56,8 +56,9 @@ class Reading(NamedTuple):
     is_borderline: bool = False
     """Whether a normal result is nearer to a bound than to the usual value."""
     rise: Rise = Rise()
-    wants_rerun: bool = False
-    """Whether the result is worth a rerun even if no policy asks for one."""
+    unexplained_rise: float = 0.0
+    """The factor that decides on a rerun: that of a large rise, unless the backoff covers it."""
+    begins_spike: bool = False
 
     def __str__(self) -> str:
         step, loss, norm = self.point
@@ -68,21 +69,28 @@ class Reading(NamedTuple):
 
 
 class LossCurve:
-    """The recent `points` of a job. At most `span` of them matter."""
+    """The recent `points` of a job. At most `span` of them matter.
 
-    def __init__(self, settings: SpikeConfig) -> None:
+    In a job that `rolls_back` by itself, every alarm opens a spike until that is decided, so that
+    retention keeps a checkpoint to return to.
+    """
+
+    def __init__(self, settings: SpikeConfig, *, rolls_back: bool = False) -> None:
+        self._patience = settings.patience if rolls_back else 0
         self._detector = SpikeDetector(settings)
         self._kept = 2 * max(settings.window, FIRST_VALUES)
         self.span = self._kept + LONGEST_SPIKE
         self.points: deque[Point] = deque()
         self.spike_since: int | None = None
         """The first step of a spike from which the loss or the norm has not recovered. This
-        outlasts the detector's alarms, which end once its trend has caught up."""
+        outlasts the detector's alarms, which end once its trend has caught up. The norm counts
+        only with a large rise, since a smaller batch may well double it for good."""
         self.backoff = Backoff()
         self._normal = Bounds(math.inf, math.inf)
         self._loss_level = _Level()
         self._norm_level = _Level()
         self._first = 0
+        self._was_spike = False
 
     def add(self, step: int, loss: float, grad_norm: float) -> Reading:
         """Judge the next step. One without a finite norm, as in a float16 overflow, is ignored."""
@@ -94,6 +102,7 @@ class LossCurve:
         bounds = self._detector.bounds
         reading = self._judge(point, bounds) if bounds else Reading(point)
         self._detector.observe(point.loss, grad_norm, reading.in_a_row)
+        self._was_spike = reading.kind is not None
         if reading.rise.loss < LARGE_RISE:
             self._loss_level.add(point.loss)
         if reading.rise.grad_norm < LARGE_RISE:
@@ -113,8 +122,8 @@ class LossCurve:
             finite.loss if math.isfinite(point.loss) else math.inf,
             finite.grad_norm if math.isfinite(point.grad_norm) else math.inf,
         )
-        wants_rerun = point.ruins_weights or self.backoff.wants_rerun(rise)
-        return Reading(point, kind, None, in_a_row + 1, first, rise=rise, wants_rerun=wants_rerun)
+        factor = math.inf if point.ruins_weights else self.backoff.unexplained(rise)
+        return Reading(point, kind, None, in_a_row + 1, first, rise=rise, unexplained_rise=factor)
 
     def _accept_as_normal(self) -> None:
         self.spike_since = None
@@ -138,18 +147,28 @@ class LossCurve:
         in_a_row = self._detector.in_a_row + 1 if kind else 0
         if max(rise) >= LARGE_RISE:
             kind = AnomalyKind.SPIKE if rise.loss >= LARGE_RISE else AnomalyKind.GRAD_NORM
+        normal = Bounds(bounds.loss, large.grad_norm)
+        if normal.exceeded_by(loss, norm) or 0 < in_a_row <= self._patience:
+            if self.spike_since is None:
+                self.spike_since = step
+                self._normal = normal
+        elif not self._normal.exceeded_by(loss, norm):
+            self.spike_since = None
         if kind is None:
-            if not self._normal.exceeded_by(loss, norm):
-                self.spike_since = None
             is_borderline = self._is_borderline(point, bounds)
             return Reading(point, None, bounds, is_borderline=is_borderline, rise=rise)
-        if self.spike_since is None:
-            self.spike_since = step
-            self._normal = bounds
         if in_a_row <= 1:
             self._first = step
-        reading = Reading(point, kind, bounds, in_a_row, self._first, rise=rise)
-        return reading._replace(wants_rerun=self.backoff.wants_rerun(rise))
+        return Reading(
+            point,
+            kind,
+            bounds,
+            in_a_row,
+            self._first,
+            rise=rise,
+            unexplained_rise=self.backoff.unexplained(rise),
+            begins_spike=in_a_row == 1 or not self._was_spike,
+        )
 
     def _is_borderline(self, point: Point, bounds: Bounds) -> bool:
         _, losses, norms = zip(*(self.points[i] for i in range(-USUAL_STEPS, 0)), strict=True)

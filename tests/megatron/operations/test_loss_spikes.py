@@ -1,4 +1,4 @@
-"""Every job finds out where a large spike comes from. A policy decides about those of the data."""
+"""Every job finds out where a huge spike comes from. A policy decides about those of the data."""
 
 import math
 from functools import partial
@@ -33,11 +33,11 @@ def scale_outputs(factors):
     RankFaults.is_idle, RankFaults.output_factor = False, output_factor
 
 
-def test_by_default_a_spike_of_the_data_is_rerun_once_and_ends_on_torchruns_bits(
+def test_by_default_a_huge_spike_of_the_data_is_rerun_once_and_ends_on_torchruns_bits(
     stock, tmp_path, monkeypatch
 ):
     """One replica explains it, so the other tries it alone. Its iteration evaluates and saves."""
-    monkeypatch.setenv("SPIKES", spikes := "12:1e3 14:1e3")
+    monkeypatch.setenv("SPIKES", spikes := "12:1e5 14:1e5")
     flags = *FLAGS, "--num-layers 1 --eval-iters 1 --eval-interval 12"
     settings = *AFTER_TEN_STEPS, "health.max_recoveries=1"
     job = run_job(tmp_path, *flags, SAVES, "--save-interval 12", script=SPIKY, settings=settings)
@@ -56,7 +56,7 @@ def test_by_default_a_spike_of_the_data_is_rerun_once_and_ends_on_torchruns_bits
 
 @pytest.mark.chaos
 def test_a_spike_shortly_before_the_time_limit_is_only_reported(tmp_path, monkeypatch):
-    monkeypatch.setenv("SPIKES", "12:1e3")
+    monkeypatch.setenv("SPIKES", "12:1e5")
     flags = *FLAGS, SAVES, "--num-layers 1 --exit-duration-in-mins 60"
     options = {"settings": AFTER_TEN_STEPS, "patches": [leave_no_time]}
     job = run_job(tmp_path, *flags, script=SPIKY, **options)
@@ -137,7 +137,7 @@ def test_a_spike_right_after_a_requeue_is_rerun_and_a_float16_overflow_is_not(tm
     flags = *FLAGS, SAVES, layout, "--train-iters 24 --exit-interval 20"
     patches = [partial(scale_outputs, {15: math.inf, 20: 30.0, 21: 30.0})]
     for _ in range(2):
-        job = run_job(tmp_path, *flags, settings=AFTER_TEN_STEPS, patches=patches)
+        job = run_job(tmp_path, *flags, settings=with_policy("continue"), patches=patches)
 
     assert job.run.steps[15]["grad_norm"] is None
     found = [(step, action) for step, _, action, _ in anomalies(job)]

@@ -123,8 +123,8 @@ def with_faulty_gpu(seed):
         job.spikes = _spikes(rng, job, 4 if job.policy else 30)
         # The GPU also begins to fail right after a spike of the data, or in the middle of it.
         job.fault = job.fault._replace(onset=min(job.spikes) + rng.choice((0, 1, 2, 50)))
-    elif sizes == (1e4, 1e4):
-        # Only without spikes of the data can a job afford to rerun all errors of this size.
+    elif sizes == (1e4, 1e4) and job.policy:
+        # Only a job with a policy reruns errors of this size.
         job.fault = job.fault._replace(sizes=rng.choice(((10, 10), (10, 1000), sizes)))
     return job
 
@@ -140,8 +140,8 @@ def with_spiky_data(seed):
     job.allocation_seconds = rng.choice((seconds / 5, math.inf))
     count = min(1000, 15 / rng.random()) if is_long else min(100, 4 / rng.random() ** 0.5)
     job.spikes = _spikes(rng, job, round(count))
-    if rng.random() < 0.15:
-        # Some data gives norms as huge as those of a faulty GPU.
+    if rng.random() < 0.7:
+        # Without a policy, only norms as huge as those of a faulty GPU are rerun.
         for step, spike in job.spikes.items():
             if spike.grad_norm > 30:
                 job.spikes[step] = spike._replace(grad_norm=spike.grad_norm**2)

@@ -55,13 +55,13 @@ def test_reruns_without_a_backoff_are_found():
 
 
 def test_a_backoff_that_hides_a_faulty_gpu_is_found():
-    def wants_rerun(self, rise):
-        return not self.seconds and max(rise) >= backoff.LARGE_RISE
+    def unexplained(self, rise):
+        return 0.0 if self.seconds else max(rise)
 
     def suits(job):
         return job.spikes and job.fault.sizes[0] > 0
 
-    bug = patch.object(backoff.Backoff, "wants_rerun", wants_rerun)
+    bug = patch.object(backoff.Backoff, "unexplained", unexplained)
     assert_found(bug, "trains on a wrong result", faulty_world, suits)
 
 

@@ -48,7 +48,8 @@ class StepReports:
         self._waiting: dict[int, Future[StepDone]] = {}
         self._received: dict[int, tuple[StepMetrics, Reading]] = {}
         self._has_loss = assignment.rank == assignment.world_size - 1
-        self._curve = LossCurve(assignment.config.spike)
+        rolls_back = assignment.config.rerun.on_correct_result == "rollback"
+        self._curve = LossCurve(assignment.config.spike, rolls_back=rolls_back)
         self._unsent: dict[int, Reading] = {}
         self.newest: Reading | None = None
         """The latest reading that a vote has brought. `spike_since` is of the same step."""
@@ -184,20 +185,12 @@ class StepReports:
         is_sound = is_skipped or math.isfinite(point.loss + point.grad_norm)
         reading = curve.add(*point) if is_sound else curve.not_finite(point)
         self._unsent[done.step] = reading
-        curve.backoff = self._backoff_after(done, reading)
+        rerun = self._assignment.plan.pending_rerun
+        rerun_seconds = done.at - rerun.since if rerun and rerun.step == done.step else 0.0
+        curve.backoff = curve.backoff.after(reading.rise, done.compute_seconds, rerun_seconds)
         backoff = curve.backoff if curve.backoff.seconds else None
         metrics = replace(metrics, spike_since=curve.spike_since, rerun_backoff=backoff)
         return replace(done, step_metrics=metrics)
-
-    def _backoff_after(self, done: StepDone, reading: Reading) -> Backoff:
-        backoff = self._curve.backoff
-        rerun = self._assignment.plan.pending_rerun
-        if rerun is None or rerun.step != done.step:
-            return backoff.after(reading.rise, done.compute_seconds)
-        is_exact = rerun.has_same_weights and not rerun.is_settled
-        is_proof = rerun.seen.is_huge or (is_exact and not done.step_metrics.update_skipped)
-        seconds = done.at - rerun.since
-        return backoff.after(reading.rise, done.compute_seconds, seconds, is_proof=is_proof)
 
     def _judged_again(self, done: StepDone) -> StepDone:
         """Add a step to the loss curve that earlier ranks have accepted."""

@@ -23,7 +23,7 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
-from everstep.trainer.numerics.backoff import LARGE_RISE
+from everstep.trainer.numerics.backoff import HUGE_RISE, LARGE_RISE
 from everstep.trainer.numerics.loss_curve import Reading
 
 NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
@@ -33,8 +33,6 @@ BEYOND_ROUNDING: Final = 4.0
 """The factor between two spikes from the same state that no nondeterministic kernel explains."""
 BEYOND_DROPOUT: Final = 20.0
 """The same for two runs with other random numbers."""
-HUGE_RISE: Final = 1000.0
-"""The rise of a norm that data seldom causes. It guides the search, but proves nothing."""
 MAX_FAILURES: Final = 16
 """The number of wrong runs after which the diagnosis of a step is given up."""
 
@@ -80,7 +78,7 @@ class Run(NamedTuple):
     @property
     def is_huge(self) -> bool:
         """Whether a wrong result is far beyond the usual spikes."""
-        return self.reading is None or self.reading.rise.grad_norm >= HUGE_RISE
+        return self.reading is None or max(self.reading.rise) >= HUGE_RISE
 
     @property
     def sources(self) -> tuple[Member, ...] | None:

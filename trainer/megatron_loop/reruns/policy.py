@@ -10,7 +10,7 @@ from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, RerunVerdict
-from everstep.trainer.numerics.backoff import CLEAR_RISE
+from everstep.trainer.numerics.backoff import CLEAR_RISE, HUGE_RISE, LARGE_RISE
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.policy import remedy_for
 
@@ -36,12 +36,18 @@ class Policy:
             return True
         return reading.in_a_row > 1 and self.settings.on_correct_result == "rollback"
 
-    def at_first_sight(self, reading: Reading, *, can_repeat: bool) -> RerunVerdict | None:
-        """Return why the ranks must abandon a step that has run once, or None to keep it."""
+    def at_first_sight(
+        self, reading: Reading, *, can_repeat: bool, is_suspect: bool = False
+    ) -> RerunVerdict | None:
+        """Return why the ranks must abandon a step that has run once, or None to keep it.
+
+        `is_suspect` says that more than its size speaks against the result.
+        """
         if reading.kind is None:
             return None
         can_repeat = can_repeat and self.settings.enabled
-        if can_repeat and reading.wants_rerun:
+        threshold = LARGE_RISE if self.settings.has_policy or is_suspect else HUGE_RISE
+        if can_repeat and reading.unexplained_rise >= threshold:
             return _REPEAT
         return self._as_chosen(reading, can_repeat=can_repeat) if self.covers(reading) else None
 

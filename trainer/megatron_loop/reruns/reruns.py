@@ -34,6 +34,10 @@ _KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
 MAX_RANKS_NAMED: Final = 8
 BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE = range(3)
 """The numbers of a step's anomalies. The controller keeps the first report with each number."""
+_ADVICE: Final = (
+    "; it is trained on, and `--set rerun.on_correct_result=continue` would rerun such spikes to "
+    "check the GPUs"
+)
 
 
 class Progress(Protocol):
@@ -87,6 +91,9 @@ class Reruns:
         self.why_inexact: Callable[[], str] = str
         """Returns how a recovery may change this rank's samples or random numbers, or ""."""
         self.evidence = ReplicaEvidence(assignment, guest_results)
+        self._tolerated: set[int] = set()
+        """The steps that the script's own checks have rerun in place, without ending the job."""
+        self._advice = "" if config.rerun.has_policy or not config.rerun.enabled else _ADVICE
 
     def _pending_at(self, step: int) -> PendingRerun | None:
         pending_rerun = self._assignment.plan.pending_rerun
@@ -132,9 +139,10 @@ class Reruns:
             return None
         # From a checkpoint, the way may lead through spikes that earlier ranks have accepted.
         is_on_the_way = plan.pending_rerun is not None and step < plan.pending_rerun.step
-        if is_on_the_way and not (self._has_snapshot or reading.wants_rerun):
+        if is_on_the_way and not (self._has_snapshot or reading.unexplained_rise):
             return None
-        return self.policy.at_first_sight(reading, can_repeat=can_repeat)
+        is_suspect = step in self._tolerated
+        return self.policy.at_first_sight(reading, can_repeat=can_repeat, is_suspect=is_suspect)
 
     def step_logged(self, step: int) -> None:
         """Judge a step if it is a rerun. If it must be abandoned, this never returns."""
@@ -165,13 +173,15 @@ class Reruns:
             self._watch.await_end()
 
     def step_committed(self, done: StepDone, reading: Reading) -> None:
-        """Report a spike that begins with this step, in case no diagnosis has."""
-        if reading.kind in NOT_FINITE:
+        """Report a spike that begins with this step, unless a diagnosis has."""
+        if not (reading.kind and reading.begins_spike and self._assignment.reports_for_all):
             return
-        if reading.kind and reading.in_a_row == 1 and self._assignment.reports_for_all:
-            found = RerunVerdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), str(reading))
-            which = done.generation, done.member, done.step, BY_LOSS_CURVE
-            self._link.send(Anomaly(*which, reading.kind, *found, done.at, done.at))
+        if self._pending_at(done.step) and self._judges_losses:
+            return
+        found = RerunVerdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), f"{reading}{self._advice}")
+        self._advice = ""
+        which = done.generation, done.member, done.step, BY_LOSS_CURVE
+        self._link.send(Anomaly(*which, reading.kind, *found, done.at, done.at))
 
     # Megatron's checks.
 
@@ -183,6 +193,8 @@ class Reruns:
         # A rerun has passed only once `step_logged` has seen its loss.
         if finding is Finding.PASSED and (pending_rerun is None or self._judges_losses):
             return
+        if finding is Finding.TOLERATED:
+            self._tolerated.add(step)
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
             self._steps.commit_pending()

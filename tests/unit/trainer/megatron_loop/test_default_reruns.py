@@ -43,11 +43,23 @@ class Job:
 @pytest.mark.parametrize("threshold", [6.0, 1e9])
 @pytest.mark.parametrize(
     ("loss", "norm", "expected"),
-    [(14, 4.9, False), (16, 1, True), (3, 5, True), (math.nan, 1, True), (3, math.inf, True)],
+    [
+        (2900, 999, False),
+        (3100, 1, True),
+        (3, 1000, True),
+        (math.nan, 1, True),
+        (3, math.inf, True),
+    ],
 )
-def test_a_nan_or_a_fivefold_rise_is_rerun(loss, norm, expected, threshold):
+def test_only_a_nan_or_a_thousandfold_rise_is_rerun(loss, norm, expected, threshold):
     assert Job(threshold).reruns(loss, norm) == expected
     assert not Job(threshold, enabled=False).reruns(loss, norm)
+
+
+def test_a_fivefold_rise_is_rerun_if_a_policy_or_megatrons_own_check_asks_for_it():
+    assert Job(1e9, on_correct_result="continue").reruns(norm=5)
+    job = Job()
+    assert job.policy.at_first_sight(job.read(norm=5), can_repeat=True, is_suspect=True)
 
 
 def test_nothing_is_rerun_without_a_snapshot():
@@ -73,9 +85,8 @@ def test_a_huge_norm_is_rerun_during_a_smaller_spike(choice):
 
 def test_huge_norms_keep_the_spike_open_and_do_not_raise_the_level():
     job = Job()
-    assert all(job.read(norm=5e11).wants_rerun for _ in range(300))
-    assert job.read(norm=6).wants_rerun
-    job.read(norm=3)
+    assert all(job.read(norm=5e11).unexplained_rise == 5e11 for _ in range(300))
+    assert job.read(norm=6).unexplained_rise == 6
     assert job.curve.spike_since == 101
     job.read()
     assert job.curve.spike_since is None
@@ -83,19 +94,19 @@ def test_huge_norms_keep_the_spike_open_and_do_not_raise_the_level():
 
 def test_a_norm_that_never_comes_down_is_rerun_once_and_becomes_the_level():
     job = Job()
-    assert sum(job.reruns(norm=10) for _ in range(LONGEST_SPIKE + 200)) == 1
-    assert (job.read(norm=10).rise.grad_norm, job.curve.spike_since) == (1, None)
+    assert sum(job.reruns(norm=1e4) for _ in range(LONGEST_SPIKE + 200)) == 1
+    assert (job.read(norm=1e4).rise.grad_norm, job.curve.spike_since) == (1, None)
 
 
 def test_a_loss_around_zero_and_a_missing_norm_have_no_level():
     curve, random = LossCurve(SpikeConfig(window=32)), Random(0)
-    assert not any(curve.add(step, random.gauss(0.1, 1), 0).wants_rerun for step in range(500))
+    assert not any(curve.add(step, random.gauss(0.1, 1), 0).unexplained_rise for step in range(500))
 
 
 def test_the_backoff_hides_neither_a_nan_nor_a_far_larger_result():
     job = Job()
-    assert job.reruns(norm=20)
-    assert not job.reruns(norm=60)
+    assert job.reruns(norm=2000)
+    assert not job.reruns(norm=6000)
     assert job.reruns(norm=5e11)
     assert job.reruns(norm=math.inf)
     assert job.reruns(norm=math.nan) and job.reruns(norm=math.nan)
@@ -110,16 +121,6 @@ def test_a_nan_that_is_only_logged_is_rerun_once_and_hides_no_huge_norm():
 def test_an_infinite_norm_of_the_data_hides_no_huge_one():
     job = Job()
     assert [job.reruns(norm=it) for it in (math.inf, math.inf, 5e11)] == [True, False, True]
-
-
-def test_spikes_that_vanish_from_other_weights_back_off_only_after_a_dozen():
-    backoff = Backoff()
-    for _ in range(13):
-        assert backoff.wants_rerun(Rise(1.0, 5.0))
-        backoff = backoff.after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0, is_proof=False)
-    assert [backoff.wants_rerun(Rise(1.0, it)) for it in (10, 100)] == [False, True]
-    backoff = backoff.after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0, is_proof=False)
-    assert [backoff.wants_rerun(Rise(1.0, it)) for it in (100, 1000)] == [False, True]
 
 
 @pytest.mark.parametrize(("earlier", "is_borderline"), [(2.05, True), (5.0, False)])
@@ -147,7 +148,7 @@ def test_spiky_data_costs_at_most_a_fifth_of_a_percent(rerun_seconds, share_of_s
     backoff, random, steps, step_seconds, lost = Backoff(), Random(1), 200_000, 20.0, 0.0
     for _ in range(steps):
         rise = Rise(1.0, 5 * random.paretovariate(1) if random.random() < share_of_spikes else 1.0)
-        cost = rerun_seconds * backoff.wants_rerun(rise)
+        cost = rerun_seconds * bool(backoff.unexplained(rise))
         backoff = backoff.after(rise, step_seconds, cost)
         lost += cost
     assert 2 * rerun_seconds <= lost <= 0.002 * steps * step_seconds

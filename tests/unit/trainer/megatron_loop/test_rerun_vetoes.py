@@ -21,7 +21,7 @@ from everstep.trainer.megatron_loop.reruns.vetoes import Vetoes
 from everstep.trainer.numerics.backoff import Backoff
 from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
 
-SPIKE = Reading(Point(50, 3.0, 9.0), AnomalyKind.GRAD_NORM, None, 1, 50, wants_rerun=True)
+SPIKE = Reading(Point(50, 3.0, 9e3), AnomalyKind.GRAD_NORM, None, 1, 50, unexplained_rise=9e3)
 NAN = SPIKE._replace(point=Point(50, 3.0, math.nan), kind=AnomalyKind.NAN)
 
 

@@ -39,6 +39,34 @@ def test_a_loss_that_never_comes_down_becomes_normal():
     assert curve.spike_since is None and len(curve.points) < 300
 
 
+def test_a_doubled_norm_is_reported_once_and_opens_no_spike():
+    curve = steady_curve()
+    for step in range(300, 400):
+        assert curve.add(step, 3.0, 2.0).begins_spike == (step == 300)
+        assert curve.spike_since is None
+
+
+def test_a_doubled_norm_does_not_keep_a_spike_of_the_loss_open():
+    curve = steady_curve()
+    curve.add(300, 9.0, 2.0)
+    curve.add(301, 3.0, 2.0)
+    assert curve.spike_since is None
+
+
+def test_a_job_that_rolls_back_keeps_a_small_spike_open_for_its_patience():
+    curve = LossCurve(SETTINGS, rolls_back=True)
+    extend(curve, 3.0, range(300))
+    for step in range(300, 320):
+        curve.add(step, 3.0, 2.0)
+        assert curve.spike_since == (300 if step < 310 else None)
+
+
+def test_a_fivefold_rise_is_reported_once_even_if_the_detector_allows_it():
+    curve = LossCurve(SpikeConfig(window=32, threshold=1e9))
+    extend(curve, 3.0, range(300))
+    assert [it.begins_spike for it in extend(curve, 20.0, [300, 301])] == [True, False]
+
+
 def test_an_overflow_neither_is_a_spike_nor_ends_one():
     extend(curve := steady_curve(), 9.0, [300])
     assert curve.add(301, 9.0, math.nan).kind is None

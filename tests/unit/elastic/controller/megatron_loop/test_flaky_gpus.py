@@ -55,7 +55,7 @@ class Job(MegatronStage):
         norms[rows[0]] = max(norms[rows[0]], of_data)
         norm = max(norms.values())
         kind = AnomalyKind.GRAD_NORM if norm > 5 else None
-        reading = Reading(Point(step, 3.0, norm), kind, rise=Rise(1.0, norm), wants_rerun=True)
+        reading = Reading(Point(step, 3.0, norm), kind, rise=Rise(1.0, norm), unexplained_rise=HUGE)
         replicas = [ReplicaResult(it, 3.0, norms[it] * self._has_norms) for it in rows]
         run = Run(kind, replicas, reading, is_random=is_random)
         policy = Policy(self.reruns, 3)
