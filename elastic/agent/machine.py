@@ -452,7 +452,8 @@ class AgentMachine:
         """Ask at once, since there is no time for that when the leader turns out to be gone."""
         if (plan := self._plans.newest()) is None:
             return []
-        return [self._send_to_ready(SnapshotRequested(plan.generation, is_urgent))]
+        request = SnapshotRequested(plan.generation, is_urgent, is_node_leaving=True)
+        return [self._send_to_ready(request)]
 
     def _ask_ranks_to_save(self) -> list[Effect]:
         """Ask for a checkpoint in the leader's place. The ranks' vote spreads the request."""

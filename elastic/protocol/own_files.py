@@ -13,7 +13,8 @@ class OwnFiles(msgspec.Struct, frozen=True, kw_only=True):
     why_no_snapshots: str = ""
     """Why the ranks take no snapshots until a save adds no file, or an empty string."""
     lacks_in_extra_saves: bool = False
-    """Whether a checkpoint that the script has not asked for would lack such a file."""
+    """Whether a checkpoint that the script has not asked for would lack a file that a rank was
+    seen to write."""
     reset_at: int = 0
     """The iteration after which the run has resumed without that state, or 0."""
 
@@ -29,5 +30,5 @@ class OwnFiles(msgspec.Struct, frozen=True, kw_only=True):
             return None
         return (
             f"the state in {', '.join(self.files)} was reset after iteration {self.reset_at}, "
-            "where the job resumed before any save had shown that state"
+            "where the job resumed from a snapshot or checkpoint without it"
         )

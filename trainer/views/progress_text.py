@@ -141,8 +141,9 @@ def own_files(own: OwnFiles) -> str | None:
         warnings.append(f"Unless the script has restored it, {own.what_was_reset}.")
     if own.lacks_in_extra_saves:
         warnings.append(
-            f"The job saves a checkpoint only when the script does, because any other would lack "
-            f"{' or '.join(own.files)}. Write such files in every call of save_checkpoint."
+            "The job saves a checkpoint only when the script does, or at a stop with "
+            f"--exit-signal-handler, because any other would lack {' or '.join(own.files)}. Write "
+            "such files in every call of save_checkpoint."
         )
     return f"WARNING: {' '.join(warnings)}" if warnings else None
 

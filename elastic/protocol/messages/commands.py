@@ -131,6 +131,8 @@ class SnapshotRequested(msgspec.Struct, frozen=True, tag="SnapshotRequested", ar
     is_urgent: bool = False
     """Whether the ranks may be killed at any moment. They then commit each step before the next,
     and the agents write the snapshots to disk meanwhile."""
+    is_node_leaving: bool = False
+    """Whether the ranks' own agent asks, because it has been told to stop."""
 
 
 class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):

@@ -22,6 +22,8 @@ IN_CI = {
         Start(at={5: "kill", 6: "cancel"}),
         Start(),
         flags="--fork 7 --save-interval 4 --train-iters 12",
+        intended="unseen_files",
+        says="was reset after iteration",
         **FORK,
     ),
     "cleanup code in a dry run and a recovery": scenario(
@@ -277,6 +279,12 @@ LAYOUTS = {
 }
 
 OWN_STATE = {
+    "a fork's loop saves a file through Python": scenario(
+        Start(at={5: "kill", 6: "cancel"}),
+        Start(),
+        flags="--fork 6 --save-interval 4 --train-iters 12",
+        **FORK,
+    ),
     "a fork's save has a child write a file": scenario(
         Start(at={6: "cancel"}),
         Start(),

@@ -65,6 +65,19 @@ def more_is_saved(it):
     return is_at_a_stop and it.kind in TRAINING and it.theirs is None
 
 
+def unseen_files(it):
+    """**That checkpoint may lack [a file](forks.md#your-own-files) that native code or a child
+    process writes** outside `save_checkpoint`. A warning names it."""
+    warned = [iteration for kind, iteration in it.all_ours if kind == "lacks own file"]
+    fork = re.search(r"--fork (\d+)", it.flags)
+    # Every third fork writes with Python.
+    if not (warned and fork and int(fork[1]) % 3 and {*warned} <= {*it.saved_at_stops.values()}):
+        return False
+    if it.kind == "own file":
+        return it.theirs is not None and it.theirs["iteration"] >= min(warned)
+    return it.kind == "lacks own file" or (it.kind == "own state" and it.name > min(warned))
+
+
 def fewer_gpus(it):
     """**A job [continues without a lost GPU](fewer-replicas.md)**, on the same samples. Rounding
     and dropout may then differ, its checkpoints have fewer files, and fewer ranks end it."""
@@ -198,6 +211,7 @@ def missing_switches(_):
 
 INTENDED = (
     more_is_saved,
+    unseen_files,
     fewer_gpus,
     curves_are_trimmed,
     sigterm_saves_first,

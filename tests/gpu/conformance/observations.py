@@ -43,6 +43,9 @@ def observe(exit_codes, job, records):
                 del seen["checkpoint", part]
         if (job / name).exists():
             seen["own file", name] = json.loads((job / name).read_text())
+        warning = rf"iteration (\d+) may lack .*{re.escape(name)}"
+        for iteration in re.findall(warning, "".join(map(output_of, records))):
+            seen["lacks own file", int(iteration)] = True
     return seen
 
 

@@ -1,6 +1,8 @@
 """To a script with its own initialization and state, a recovery is a resume."""
 
 import re
+import signal
+from functools import partial
 
 import pytest
 from typer.testing import CliRunner
@@ -9,7 +11,11 @@ from everstep.trainer.cli.main import app
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL
 from tests.megatron.support import PROGRAMS
+from tests.megatron.support.disturbances import signal_the_job
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
+from tests.megatron.support.nodes import GATED, Nodes, environment
+
+__all__ = ["environment"]
 
 SCRIPT = PROGRAMS / "pretrain_own_state.py"
 FLAGS = SMALL, TUNED, LOCAL_LAYERS, "--eval-iters 0 --train-iters 8"
@@ -171,3 +177,42 @@ def test_an_extra_checkpoint_that_turns_out_to_lack_a_file_is_set_aside(tmp_path
     job = run_job(tmp_path, *flags, gpus=1, script=script)
     assert job.entries("plan")[-1]["resume_step"] == 4
     assert job.run.summary["outcome"] == "completed"
+
+
+REGISTERS = "import everstep, torch; everstep.register_state('it', torch.nn.Identity())"
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    ("name", "beginning"),
+    [("SIGUSR1", ""), ("SIGTERM", REGISTERS)],
+    ids=["the running ranks save", "new ranks save"],
+)
+def test_the_exit_signal_handler_keeps_a_checkpoint_that_lacks_a_file(tmp_path, name, beginning):
+    script = tmp_path / "train.py"
+    script.write_text(beginning + SAVES_A_FILE_ONLY_REGULARLY.replace("% 4", "% 5"))
+    flags = *TINY, f"{SAVES} 5 --train-iters 12 --exit-signal-handler --exit-signal {name}"
+    run = partial(run_job, tmp_path, *flags, gpus=1, nodes=2, script=script)
+    job = run(patches=[partial(signal_the_job, 6, signal.Signals[name])])
+    saved = int((tmp_path / "saved/latest_checkpointed_iteration.txt").read_text())
+    assert saved >= 7 and job.run.summary["outcome"] == "saved", job.run.output
+    assert re.search(f"iteration {saved} may lack .*saved/average_5.pt", job.run.output)
+    assert bool(job.entries("plan")[-1].get("saves_first")) == bool(beginning)
+    plan = run().entries("plan")[-1]
+    assert (plan["state_source"], plan["resume_step"]) == ("checkpoint", saved)
+
+
+@pytest.mark.chaos
+def test_the_exit_signal_handler_saves_when_one_node_is_preempted(stock, environment, tmp_path):
+    script = tmp_path / "train.py"
+    source = SAVES_A_FILE_ONLY_REGULARLY.replace("% 4", "% 8").replace("saved/", "save/")
+    script.write_text(source.replace(str(FOCAL), GATED))
+    with Nodes(tmp_path, 3) as nodes:
+        nodes.hold_at(9)
+        nodes.start(0, 1, 2, script=script, flags="--save-interval 8 --exit-signal-handler")
+        nodes.train_until(9)
+        nodes.wait_for(lambda: nodes.has_ready(0, 1, 2))
+        nodes.running.pop(0).process.send_signal(signal.SIGTERM)
+        nodes.wait_for(lambda: nodes.job.entries("quiesce"))
+        nodes.finish(stock(*TINY, "--train-iters 16", ranks=1).losses)
+    assert 10 <= nodes.job.entries("plan")[-1]["resume_step"] < 16

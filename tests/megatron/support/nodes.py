@@ -21,6 +21,7 @@ from tests.megatron.support.jobs import TINY
 from tests.support.launcher import launch_forked
 
 FLAGS = (*TINY, "--train-iters 16")
+GATED = f"{ROOT}/tests/e2e/slurm/pretrain_gated.py"
 
 
 def lose_rendezvous_while(marker):
@@ -50,14 +51,15 @@ class Nodes(ExitStack):
         self._options = f"--nnodes {count}", *(f"--set {each}" for each in settings)
         self.enter_context(no_harm(folder, "run", "--save save"))
 
-    def start(self, *nodes):
+    def start(self, *nodes, script=GATED, flags=""):
         for node in nodes:
             line = words(
                 f"megatron --nproc-per-node 1 --node-rank {node} --master-addr 127.0.0.1",
                 *self._options,
-                f"--run-dir run {ROOT}/tests/e2e/slurm/pretrain_gated.py",
+                f"--run-dir run {script}",
                 *FLAGS,
                 "--save save --save-interval 100",
+                flags,
             )
             cut = partial(lose_rendezvous_while, self.folder / f"cut-{node}")
             patches = partial(os.chdir, self.folder), cut

@@ -17,6 +17,8 @@ forwarded: Final = threading.Event()
 """Set once the rank only lives on for the sake of the handler."""
 exits_in_order: Final = threading.Event()
 """Set if a stop leaves through the script's cleanup code: for --exit-signal-handler or Ctrl-C."""
+saves_at_stop: Final = threading.Event()
+"""Set for --exit-signal-handler, with which Megatron saves whatever the checkpoint may lack."""
 
 
 def ignore(number: int, frame: FrameType | None) -> None:

@@ -17,7 +17,14 @@ from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import Interruption, in_background
-from everstep.trainer.megatron_loop.state.own_files import Listing, Moment, SavedFiles, SaveTree
+from everstep.trainer.megatron_loop.state.own_files import (
+    Listing,
+    Moment,
+    SavedFiles,
+    SaveTree,
+    example_of,
+    kind_of,
+)
 from everstep.trainer.megatron_loop.state.own_files_record import OwnFilesRecord, SaveKind
 
 T = TypeVar("T")
@@ -62,6 +69,12 @@ def from_storage(work: Callable[[], T], interruption: Interruption) -> T | None:
     return None
 
 
+def _examples(patterns: Collection[str], folder: str) -> dict[str, str]:
+    """Return a file in `folder` for each of the patterns that has any."""
+    paths = {name: example_of(name, folder) for name in sorted(patterns)[:MAX_PATTERNS]}
+    return {name: path for name, path in paths.items() if path}
+
+
 class SaveVerdicts:
     """What the saves of a run have shown. No method raises OSError."""
 
@@ -76,6 +89,10 @@ class SaveVerdicts:
         """The listings of the latest save, unless storage has failed."""
         self._first_listing: Future[Listing] = Future()
         self._files: dict[str, Moment] = {}
+        self._seen: set[str] = set()
+        """Those of `_files` that a rank was seen to write."""
+        self._guessed: dict[str, str] = {}
+        """The patterns and paths of files as old as the loaded checkpoint, if nobody watched it."""
         self._has_recalled = False
         self._has_begun = False
 
@@ -84,13 +101,14 @@ class SaveVerdicts:
         if self._has_recalled:
             return
         plan = self._assignment.megatron
-        record: OwnFilesRecord | None = self.record
         if iteration and not plan.holders and not self.record.files:
-            record = from_storage(lambda: self._read(iteration), self._interruption)
-        if record is not None:
-            self._has_recalled = True
-            self.record = record.after_load(iteration, is_snapshot=plan.restore is not None)
-            self._before_save = self.record
+            found = from_storage(lambda: self._read(iteration), self._interruption)
+            if found is None:
+                return
+            self.record, self._guessed = found
+        self._has_recalled = True
+        self.record = self.record.after_load(iteration, is_snapshot=plan.restore is not None)
+        self._before_save = self.record
 
     def list_in_background(self, iteration: int) -> None:
         """List --save before the plan's first save, to learn which files change without one."""
@@ -122,43 +140,69 @@ class SaveVerdicts:
             self._listed = None
             files = {name: at for name, at in report.written if at is Moment.IN_CALL}
         self._files = files
+        self._seen = files.keys() & {name for name, _ in report.written}
 
     def judge(self, kind: SaveKind, *, is_whole: bool) -> None:
         """Record these files. A save that is not whole may have ended before it wrote them all."""
-        self.record = self.record.with_files(self._files, kind)
-        is_lacking = kind is SaveKind.EXTRA and self.record.is_lacking(self._files)
+        self.record = self.record.with_files(self._files, self._seen, kind)
+        is_lacking = kind is SaveKind.EXTRA and self.record.is_lacking(self._seen)
         if is_lacking and is_whole and self._listed is not None:
             self.record = replace(self.record, lack_in_extra=True)
         if self.record.files:
             self._store()
 
-    def conclude(self, iteration: int, kind: SaveKind, report: Report) -> None:
-        """Record what a whole save has proved, after the last look at it."""
+    def conclude(self, iteration: int, kind: SaveKind, report: Report, *, is_cut_off: bool) -> None:
+        """Record what a whole save has proved, after the last look at it.
+
+        If it `is_cut_off`, everstep has ended the loop, which might have written more.
+        """
         if self._listed is None:
             return
-        if self._files:
-            is_seen = any(name in self._files for name, _ in report.written)
-            record = self.record.after_files(self._files, is_writer_known=is_seen)
+        # What an earlier look has found may have been a temporary file.
+        record = self._before_save
+        if kind is SaveKind.EXTRA:
+            record = replace(record, lack_in_extra=self.record.lack_in_extra)
+        elif is_cut_off:
+            kind = SaveKind.OTHER
         else:
-            # What an earlier look has found may have been a temporary file.
-            record = self.record if self._before_save.are_expected else self._before_save
-            if all(map(self._listed.is_routine, record.files)):
+            self._guessed = {}
+        if kind is SaveKind.REGULAR:
+            if all(map(self._listed.is_routine, record.seen)):
                 record = replace(record, saves_to_forget=0)
+            record = record.aged()
+        record = record.with_files(self._files, self._seen, kind)
+        if kind is SaveKind.REGULAR and not record.files:
             is_plain = report.has_seen_keys and not report.is_unclear
-            record = record.without_files(iteration, kind, report.suspicion if is_plain else "")
+            record = OwnFilesRecord(cleared=report.suspicion if is_plain else "")
+        if (kind is SaveKind.EXTRA or is_cut_off) and not self._files:
+            record = replace(record, bare=iteration)
+        elif record.bare == iteration:
+            record = replace(record, bare=0)
         routine = tuple(sorted(self._listed.routine)[:MAX_PATTERNS])
         self.record = replace(record, watched=iteration, routine=routine)
         self._store()
+
+    def missing(self) -> list[str]:
+        """Return the paths of files that an earlier save had, and the present one has not."""
+        kinds = set(map(kind_of, self._files))
+        names = [name for name in self._before_save.files if kind_of(name) not in kinds]
+        found = from_storage(lambda: _examples(names, self._location), self._interruption) or {}
+        # An uploader may have deleted a file, and a resume needs its state all the same.
+        paths = [found.get(name, f"a file like {name}") for name in names]
+        paths += [path for name, path in self._guessed.items() if kind_of(name) not in kinds]
+        return sorted(set(paths))
 
     def verdict(self, report: Report, before: OwnFiles | None) -> OwnFiles:
         """Return what follows from the record, and from the ranks' latest report."""
         record = self.record
         files = tuple(f"{self._location}/{name}" for name in record.files[:3])
-        if files and before is not None:
+        if before is not None and {*map(kind_of, before.files)} == {*map(kind_of, files)}:
             # The first names stand for those of later saves, which would only fill the journal.
-            files = before.files or files
+            files = before.files
         why = audit.why_not_by_file(files[0]) if files else report.suspicion
-        if report.has_registered or why == record.cleared:
+        if why in ("", record.cleared):
+            why = audit.why_not_by_time(min(self._guessed.values())) if self._guessed else ""
+        if report.has_registered:
             why = ""
         is_trusted = self._assignment.config.megatron.is_trusted
         return OwnFiles(
@@ -168,18 +212,20 @@ class SaveVerdicts:
             reset_at=record.resumed_bare if files and why else 0,
         )
 
-    def _read(self, loaded: int) -> OwnFilesRecord:
-        """Return the stored record, with the files of a loaded checkpoint that nobody watched."""
+    def _read(self, loaded: int) -> tuple[OwnFilesRecord, dict[str, str]]:
+        """Return the stored record, and what to keep as `_guessed`."""
         record = self.record
         with suppress(FileNotFoundError, msgspec.DecodeError):
-            content = Path(self._location, RECORD).read_bytes()
-            record = msgspec.json.decode(content, type=OwnFilesRecord)
+            record = OwnFilesRecord.decode(Path(self._location, RECORD).read_bytes())
+        if not record.seen:
+            # Release 0.8 also stored its guesses, which may be of files in --load.
+            record = replace(record, files=tuple(_examples(record.files, self._location)))
         if self._assignment.megatron.restore is not None or loaded <= record.watched:
-            return record
+            return record, {}
         load = self._assignment.config.megatron.load.folder
-        tree = self._tree if self._assignment.plan.checkpoint or not load else self._tree_of(load)
-        files = tree.saved_with(loaded).difference(record.routine)
-        return record.with_files(dict.fromkeys(files, Moment.IN_CALL), SaveKind.OTHER)
+        folder = self._location if self._assignment.plan.checkpoint or not load else load
+        names = self._tree_of(folder).saved_with(loaded).difference(record.routine)
+        return record, _examples(names, folder)
 
     def _store(self) -> None:
         record = self.record

@@ -8,6 +8,7 @@ lists --save (`save_verdicts`), and a second vote gives all ranks its verdict.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -57,6 +58,7 @@ class _Save:
     is_cut_off: bool = False
     """Whether everstep has ended the loop before the end of this iteration."""
     is_over: bool = False
+    has_warned: bool = False
 
 
 class SaveWatch:
@@ -98,7 +100,7 @@ class SaveWatch:
         """Take the loaded iteration, and the values of its snapshot if it has come from one."""
         self._loaded = iteration
         stored = values.get(IN_SNAPSHOT, "{}")
-        self._judge.record = msgspec.json.decode(stored, type=OwnFilesRecord)
+        self._judge.record = OwnFilesRecord.decode(stored)
 
     def add_to(self, values: dict[str, Any]) -> None:
         """Put the record into a snapshot, since a recovery from memory must not need storage."""
@@ -107,7 +109,7 @@ class SaveWatch:
             values[IN_SNAPSHOT] = msgspec.json.encode(record).decode()
 
     def allows_extra_save(self) -> bool:
-        """Return whether a checkpoint that the script has not asked for would be whole."""
+        """Return whether an extra checkpoint would have all files that ranks were seen to save."""
         if self._is_on and self._save is None and not self._lacks_in_extra:
             self._look()
         return not self._lacks_in_extra
@@ -177,6 +179,20 @@ class SaveWatch:
         """Note that the loop's body will not get to write anything more in `iteration`."""
         if self._save is not None and self._save.iteration == iteration:
             self._save.is_cut_off = True
+
+    def warn_of_missing_files(self, iteration: int) -> None:
+        """Name, once, the files that the checkpoint of `iteration` may lack, if there is one."""
+        save = self._save
+        if save is None or save.iteration != iteration or save.has_warned or not save.is_whole:
+            return
+        save.has_warned = True
+        if self._assignment.rank == 0 and (missing := self._judge.missing()):
+            print(
+                f"everstep: WARNING: The checkpoint of iteration {iteration} may lack its own "
+                f"version of {', '.join(missing)}. If a resume needs such a file, write it in "
+                "every call of save_checkpoint.",
+                file=sys.stderr,
+            )
 
     def ballot(self) -> list[str]:
         """Ask for a look if the suspicion has changed, or a save's background work has ended."""
@@ -250,8 +266,7 @@ class SaveWatch:
         if save is not None and save.has_begun:
             verdicts.judge(save.kind, is_whole=save.is_whole)
             if is_last and save.is_whole:
-                kind = SaveKind.EXTRA if save.is_cut_off else save.kind
-                verdicts.conclude(save.iteration, kind, report)
+                verdicts.conclude(save.iteration, save.kind, report, is_cut_off=save.is_cut_off)
         return verdicts.verdict(report, self._verdict)
 
     def _adopt(self, state: OwnFiles) -> None:

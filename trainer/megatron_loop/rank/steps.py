@@ -50,6 +50,7 @@ from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
 )
 from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
+from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import Paused
 from everstep.trainer.megatron_loop.checkpoints.loading import (
@@ -163,9 +164,10 @@ class StepCoordinator:
         self._schedule = SnapshotSchedule(
             assignment, link, watch, votes, lambda: self._done, self._small_state, self._proof
         )
-        # The link's thread sets these two.
+        # The link's thread sets these three.
         self._save_request = assignment.save_request
         self._wants_pause = False
+        self._is_node_leaving = False
         self._saves = RankSaver(assignment, link, watch, votes, chosen_iteration(assignment))
         resources.callback(self._saves.close)
         self._saves.spike_since = lambda: self._reports.spike_since
@@ -218,6 +220,7 @@ class StepCoordinator:
         elif isinstance(message, SnapshotRequested):
             self._schedule.receive(message)
             self._vetoes.is_ending |= message.is_urgent
+            self._is_node_leaving |= message.is_urgent or message.is_node_leaving
         elif isinstance(message, Quiesce):
             self._wants_pause = True
 
@@ -488,6 +491,8 @@ class StepCoordinator:
         # Exit or pause. A finished save is reported even if training continues.
         if agreed & {PAUSE, EXIT}:
             self._files.loop_is_ended(step + 1)
+            if step in self._saves.unfinalized or step == self._saves.newest_non_persistent:
+                self._files.warn_of_missing_files(step + 1)
         if is_last or PAUSE in agreed:
             self._files.finish()
         if is_last or EXIT in agreed:
@@ -521,7 +526,7 @@ class StepCoordinator:
         is_urgent = self._schedule.take_if_due(vote)
         if is_urgent and not self._snapshots.are_on:
             is_unsaved = self._saves.newest < step and self._files.allows_extra_save()
-            if vote.result().flags & {SAVE, EXIT, PAUSE} and is_unsaved:
+            if vote.result().flags & {SAVE, EXIT, PAUSE} and (is_unsaved or self._must_save()):
                 # Only a checkpoint can keep this step, and there may be no time for another.
                 return self.step_ends(step, is_last)
         elif is_urgent or self._has_unreported_save(step):
@@ -536,7 +541,7 @@ class StepCoordinator:
     def _awaits_own_files(self, step: int) -> bool:
         """Return True once if the rest of the loop's body may still write files for its save."""
         is_saved = step in (self._saves.newest, self._saves.newest_non_persistent)
-        if self._has_awaited_files or not is_saved or self._files.allows_extra_save():
+        if self._has_awaited_files or not is_saved or self._may_save_extra():
             return False
         self._has_awaited_files = True
         return True
@@ -754,12 +759,24 @@ class StepCoordinator:
         finally:
             self._is_own_save = False
 
+    def _may_save_extra(self) -> bool:
+        return self._files.allows_extra_save() or self._must_save()
+
+    def _must_save(self) -> bool:
+        """Return whether Megatron's signal handler would save now. All ranks must call this."""
+        request = self._save_request
+        is_stopped = request is not None and request.last and request.outcome == "interrupted"
+        must_save = sigterm.saves_at_stop.is_set() and (is_stopped or self._is_node_leaving)
+        return SAVE in self.votes.cast("save at a stop", [SAVE] if must_save else []).result().flags
+
     def _save_extra(self) -> None:
-        """Save, unless the checkpoint would lack files that the script's own checkpoints have."""
-        if not self._files.allows_extra_save():
+        """Save and keep a checkpoint, as far as the script's own files allow that."""
+        if not self._may_save_extra():
             return
         self._save()
-        if not self._files.allows_extra_save():
+        if self._may_save_extra():
+            self._files.warn_of_missing_files(self._done + 1)
+        else:
             self._saves.take_back(self._done, "the script has not saved its own files with it")
 
     def _save_if_owed(self) -> None:

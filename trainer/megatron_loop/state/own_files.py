@@ -8,6 +8,7 @@ at the same moments. Each rank may have its own file, so files go by patterns su
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -61,6 +62,12 @@ def pattern_of(path: Path, save: Path, iteration: int) -> str:
 def kind_of(pattern: str) -> str:
     """Return a pattern as it is for any iteration."""
     return re.sub(r"\d+", "*", pattern)
+
+
+def example_of(pattern: str, folder: str) -> str | None:
+    """Return the path of a file that a pattern stands for, if `folder` still has any."""
+    matches = Path(folder).glob("*".join(map(glob.escape, re.split(r"\*+", pattern))))
+    return min(map(str, matches), default=None)
 
 
 def may_be_log(pattern: str) -> bool:

@@ -34,7 +34,7 @@ class OwnFilesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     are_expected: bool = False
     """Whether they are from a save of the script, so that an extra checkpoint needs them too."""
     lack_in_extra: bool = False
-    """Whether an extra checkpoint would lack some of them."""
+    """Whether an extra checkpoint would lack some of those in `seen`."""
     cleared: str = ""
     """The suspicion of a wrapper that a save without such files has disproved."""
     watched: int = 0
@@ -44,11 +44,22 @@ class OwnFilesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     resumed_bare: int = 0
     """The snapshot or bare checkpoint from which the run has resumed, and so reset their state."""
     saves_to_forget: int = 0
-    """The regular saves without `files` that it still takes, if they are certainly the script's."""
-    earlier_kinds: tuple[str, ...] = ()
-    """The kinds of files of the latest finished save that had any."""
+    """The regular saves without the files in `seen` that it still takes to forget them."""
     routine: tuple[str, ...] = ()
     """The patterns of the files that have changed between the last two saves."""
+    seen: tuple[str, ...] = ()
+    """Those of `files` that a rank was seen to write. The others may be another program's."""
+
+    @classmethod
+    def decode(cls, stored: bytes | str) -> OwnFilesRecord:
+        """Read a record of any release. Raises msgspec.DecodeError."""
+        record = msgspec.json.decode(stored, type=cls)
+        if record.seen:
+            return record
+        if record.saves_to_forget:
+            # Release 0.8 did not store the writer. The next regular save will show it.
+            return replace(record, seen=record.files, saves_to_forget=1)
+        return replace(record, lack_in_extra=False)
 
     def after_load(self, iteration: int, *, is_snapshot: bool) -> OwnFilesRecord:
         """Return the record of a job that has resumed at `iteration`."""
@@ -56,42 +67,35 @@ class OwnFilesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             return replace(self, resumed_bare=iteration)
         return replace(self, resumed_bare=0) if iteration < self.resumed_bare else self
 
-    def with_files(self, files: Mapping[str, Moment], kind: SaveKind) -> OwnFilesRecord:
-        """Return the record once a save has written `files`."""
+    def with_files(
+        self, files: Mapping[str, Moment], seen: Collection[str], kind: SaveKind
+    ) -> OwnFilesRecord:
+        """Return the record once a save has written `files`, and its ranks those in `seen`."""
         if not files:
             return self
-        is_beside = kind is not SaveKind.EXTRA and Moment.BESIDE_CALL in files.values()
+        is_scripts = kind is not SaveKind.EXTRA
+        is_beside = is_scripts and any(files[name] is Moment.BESIDE_CALL for name in seen)
         if self.are_expected and kind is not SaveKind.REGULAR:
-            return replace(self, lack_in_extra=self.lack_in_extra or is_beside)
+            of_ranks = self.seen or seen
+            names: Collection[str] = self.files
+        else:
+            of_ranks = seen or self.seen
+            names = files
         return replace(
             self,
-            files=tuple(sorted(files)),
-            are_expected=kind is not SaveKind.EXTRA,
+            files=(*sorted(of_ranks), *sorted({*names} - {*of_ranks})),
+            seen=tuple(sorted(of_ranks)),
+            are_expected=self.are_expected or is_scripts,
             lack_in_extra=self.lack_in_extra or is_beside,
+            saves_to_forget=SAVES_TO_FORGET if seen else self.saves_to_forget,
         )
 
-    def after_files(self, files: Collection[str], *, is_writer_known: bool) -> OwnFilesRecord:
-        """Return the record after a complete save that has added `files`.
+    def aged(self) -> OwnFilesRecord:
+        """Return the record without the files that count only if a regular save has them again."""
+        if self.saves_to_forget > 1:
+            return replace(self, files=self.seen, saves_to_forget=self.saves_to_forget - 1)
+        return OwnFilesRecord(cleared=self.cleared, resumed_bare=self.resumed_bare)
 
-        One that comes with a single save, from an unknown writer, may be another program's.
-        """
-        kinds = set(map(kind_of, files))
-        is_certain = is_writer_known or not kinds.isdisjoint(self.earlier_kinds)
-        saves = SAVES_TO_FORGET if is_certain else self.saves_to_forget
-        return replace(self, saves_to_forget=saves, earlier_kinds=tuple(sorted(kinds)))
-
-    def without_files(self, iteration: int, kind: SaveKind, suspicion: str) -> OwnFilesRecord:
-        """Return the record after a complete save that has added no file."""
-        if kind is SaveKind.REGULAR and self.saves_to_forget > 1:
-            return replace(self, saves_to_forget=self.saves_to_forget - 1)
-        if kind is SaveKind.REGULAR:
-            return OwnFilesRecord(cleared=suspicion, earlier_kinds=self.earlier_kinds)
-        if self.are_expected:
-            return self
-        if kind is SaveKind.EXTRA:
-            return replace(self, files=(), bare=iteration)
-        return replace(self, files=())
-
-    def is_lacking(self, files: Mapping[str, Moment]) -> bool:
-        """Return whether an extra checkpoint with `files` lacks some. Their names may differ."""
-        return self.are_expected and len({*map(kind_of, files)}) < len({*map(kind_of, self.files)})
+    def is_lacking(self, seen: Collection[str]) -> bool:
+        """Return whether the ranks have left files out of an extra save. Their names may differ."""
+        return self.are_expected and len({*map(kind_of, seen)}) < len({*map(kind_of, self.seen)})

@@ -111,6 +111,14 @@ class Loop:
             torch.save(self.entries, f"saved/{folder}/mp_rank_00/model_optim_rng.pt")
             inside(self.iteration)
 
+    def stop(self, inside=nothing):
+        if self.iteration % 5:
+            self.save(inside, is_extra=True)
+            self.watch.warn_of_missing_files(self.iteration)
+        self.watch.loop_is_ended(self.iteration)
+        self.watch.warn_of_missing_files(self.iteration)
+        self.watch.finish()
+
 
 @pytest.fixture(autouse=True)
 def megatron(tmp_path, monkeypatch):
@@ -142,7 +150,7 @@ def test_a_file_that_comes_with_a_save_is_state(moment, name, writer):
     found = loop.train(6, **{moment: writes(name, writer)})
     assert Path("saved", name.format(5)).absolute().match(found.files[0])
     assert found.lacks_in_snapshots and not found.reset_at
-    assert loop.watch.allows_extra_save() == (moment == "inside")
+    assert loop.watch.allows_extra_save() == (moment == "inside" or writer is with_a_program)
     assert loop.train(11, **{moment: writes(name, writer)}) == found
 
 
@@ -197,13 +205,90 @@ def test_scores_in_a_watched_checkpoint_cost_nothing_even_after_a_restart():
     assert Loop(5).train(6) == loop.train(11) == OwnFiles()
 
 
-def test_a_file_of_an_unknown_writer_costs_one_interval_unless_it_comes_again():
+def test_a_file_of_an_unknown_writer_counts_only_until_a_save_without_it():
     loop = Loop()
     stray = writes("export_{}.bin", with_a_program)
-    assert loop.train(6, after=stray).lacks_in_snapshots
-    assert loop.train(11) == OwnFiles()
-    loop.train(16, after=stray)
-    assert loop.train(21).lacks_in_snapshots
+    assert loop.train(16, after=stray).lacks_in_snapshots
+    assert loop.train(21) == OwnFiles()
+
+
+def test_a_stray_file_beside_the_scripts_own_holds_back_no_save_and_is_forgotten():
+    loop = Loop()
+    loop.train(7, writes("ema.pt"), after=writes("a_job.json", with_a_program))
+    loop.save(writes("ema.pt"), is_extra=True)
+    assert loop.watch.allows_extra_save()
+    assert loop.train(11, writes("ema.pt")).files == (str(Path("saved/ema.pt").absolute()),)
+
+
+def test_a_stray_file_does_not_stand_in_for_the_scripts_own():
+    loop = Loop()
+    stray = writes("job.json", with_a_program)
+    loop.train(6, writes("ema.pt"))
+    loop.train(12, stray)
+    loop.save(stray, is_extra=True)
+    assert not loop.watch.allows_extra_save()
+    loop.watch.close()
+
+
+@pytest.mark.parametrize("writer", [with_python, with_a_program])
+@pytest.mark.parametrize("stop", [7, 10])
+def test_a_stop_and_the_next_start_name_the_file_that_a_checkpoint_lacks(writer, stop, capsys):
+    loop = Loop()
+    loop.train(6, after=writes("ema[v2]/step{}_rank0.pt", writer))
+    loop.train(stop)
+    loop.stop()
+    assert capsys.readouterr().err.count("saved/ema[v2]/step5_rank0.pt") == 1
+    assert Loop(stop).train(stop + 1).reset_at == stop
+
+
+def test_a_stop_with_all_files_gives_no_warning(capsys):
+    loop = Loop()
+    loop.train(7, writes("ema_{}.pt"))
+    loop.stop(writes("ema_{}.pt"))
+    assert not capsys.readouterr().err
+    assert not Loop(7).train(8).reset_at
+
+
+def test_the_time_of_a_file_only_delays_snapshots_until_the_first_save(capsys):
+    Loop(stateless_saves=True).train(5, writes("tokenizer.json"))
+    Path("saved").rename("base")
+    for path in Path("base").rglob("*"):
+        os.utime(path, (0, 0))
+    loop = Loop(5, load={"folder": "base"})
+    found = loop.train(7)
+    assert found.why_no_snapshots.startswith("base/tokenizer.json") and not found.files
+    loop.stop()
+    assert loop.verdicts == [found] and loop.watch.allows_extra_save()
+    assert "base/tokenizer.json" in capsys.readouterr().err
+    assert Loop(7).train(8) == loop.train(11) == OwnFiles()
+
+
+RECORD_OF_0_8 = (
+    '{"files":["ema.pt"],"are_expected":true,"lack_in_extra":true,"watched":5,'
+    '"saves_to_forget":10,"earlier_kinds":["ema.pt"]}'
+)
+GUESS_OF_0_8 = '{"files":["tokenizer.json"],"are_expected":true,"lack_in_extra":true,"watched":7}'
+
+
+def store(record):
+    Path("saved/everstep").mkdir()
+    Path("saved/everstep/own_files.json").write_text(record)
+
+
+@pytest.mark.parametrize("writer", [with_python, with_a_program])
+@pytest.mark.parametrize("snapshot", [None, {"own files": RECORD_OF_0_8}])
+def test_a_record_of_release_0_8_holds_until_a_save_shows_the_writer(snapshot, writer):
+    store("{}" if snapshot else RECORD_OF_0_8)
+    loop = Loop(5, snapshot)
+    found = loop.train(6)
+    assert found.lacks_in_snapshots and found.lacks_in_extra_saves
+    found = loop.train(11, after=writes("ema.pt", writer))
+    assert found.lacks_in_extra_saves == (writer is with_python)
+
+
+def test_a_guess_that_release_0_8_has_stored_costs_nothing():
+    store(GUESS_OF_0_8)
+    assert Loop(5).train(6) == OwnFiles()
 
 
 def test_a_file_of_only_some_saves_is_forgotten_late_even_after_a_restart():
@@ -271,7 +356,7 @@ def test_a_child_that_writes_some_steps_later_is_noticed_when_it_ends():
     command = ["sh", "-c", "read it && echo $it > saved/ema.pt"]
     loop.train(7, lambda _: children.append(subprocess.Popen(command, stdin=subprocess.PIPE)))
     children[0].communicate(b"state\n")
-    assert loop.train(8).lacks_in_extra_saves
+    assert loop.train(8).lacks_in_snapshots
 
 
 def test_an_asynchronous_save_is_watched_until_it_is_written(megatron):
@@ -304,7 +389,7 @@ def test_files_beside_a_checkpoint_of_torchrun_are_judged_by_their_time(seconds_
     assert Loop(stateless_saves=True).train(6, writes("ema/state.json")) is None
     saved_at = Path("saved/iter_0000005/.metadata").stat().st_mtime
     os.utime("saved/ema/state.json", (0, saved_at + seconds_later))
-    assert Loop(5).train(6).lacks_in_snapshots == is_state
+    assert bool(Loop(5).train(6).why_no_snapshots) == is_state
 
 
 def test_a_job_that_had_loaded_a_snapshot_says_what_was_reset():

@@ -69,6 +69,14 @@ def why_not_by_file(file: str) -> str:
     return f"{file} was saved with a checkpoint, and may keep state of the script; {_REGISTER}"
 
 
+def why_not_by_time(file: str) -> str:
+    """Explain why snapshots wait for a save, although nobody has seen who wrote a file."""
+    return (
+        f"{file} is as old as the loaded checkpoint, and only the first save will show whether it "
+        f"keeps state of the script; {_REGISTER}"
+    )
+
+
 def why_not_by_loader(args: Namespace) -> str:
     """Judge a loader that has `save_state`, but whose position no snapshot can restore."""
     # Bridge saves such a loader without being asked.

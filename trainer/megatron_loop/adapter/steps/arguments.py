@@ -5,10 +5,12 @@ None of the flags that are switched off affects the numerics.
 
 from __future__ import annotations
 
+import signal
 from argparse import Namespace
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
+from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import sigterm
@@ -84,6 +86,7 @@ def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str
     """
     if getattr(args, "exit_signal_handler", False):
         sigterm.exits_in_order.set()
+        sigterm.saves_at_stop.set()
     return remove_conflicts(args, spell)
 
 
@@ -93,6 +96,13 @@ def remove_conflicts(args: Namespace, spell: Callable[[str], str] = _flag) -> li
     if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
         groups["everstep keeps its own snapshots in host memory"] = _LOCAL_CHECKPOINTS
     notes = []
+    chosen = getattr(args, "exit_signal", signal.SIGTERM)
+    is_handled = any(chosen in (it, it.name) for it in (signal.SIGINT, *MANAGERS_SIGNALS))
+    if getattr(args, "exit_signal_handler", False) and not is_handled:
+        notes.append(
+            f"{spell('exit_signal')}: The job does not save on this signal. Send SIGTERM, SIGINT, "
+            "SIGUSR1 or SIGUSR2 instead."
+        )
     for reason, flags in groups.items():
         if given := {name: off for name, off in flags.items() if getattr(args, name, None)}:
             vars(args).update(given)
