@@ -203,6 +203,14 @@ def test_the_exit_signal_handler_keeps_a_checkpoint_that_lacks_a_file(tmp_path, 
 
 
 @pytest.mark.chaos
+def test_the_exit_signal_handler_trains_no_further_than_a_regular_save(tmp_path):
+    flags = f"{SAVES} 2 --train-iters 8 --exit-signal-handler"
+    patches = [partial(signal_the_job, 3, signal.SIGTERM)]
+    job = run_edited(tmp_path, "== 2", "% 2 == 0", flags, gpus=1, patches=patches)
+    assert (job.run.summary["outcome"], len(job.run.steps)) == ("saved", 4), job.run.output
+
+
+@pytest.mark.chaos
 def test_the_exit_signal_handler_saves_when_one_node_is_preempted(stock, environment, tmp_path):
     script = tmp_path / "train.py"
     source = SAVES_A_FILE_ONLY_REGULARLY.replace("% 4", "% 8").replace("saved/", "save/")
