@@ -15,8 +15,8 @@ SEAWEEDFS := 4.18
 # .venv-vendor has exactly the lower bounds of pyproject.toml, and a click that is as old as its typer.
 VENDOR_PYTHON := 3.12
 VENDOR_TORCH := 2.7.1
-LOWER_BOUNDS = click==8.1.7 $(filter-out torch==%,$(shell \
-	sed -nE '/^(dependencies|metrics) =/,/^]/s/^ *"(.*)>=([^"]*)".*/\1==\2/p' pyproject.toml))
+LOWER_BOUNDS = click==8.1.7 $(shell \
+	sed -nE '/^(dependencies|metrics) =/,/^]/s/^ *"(.*)>=([^"]*)".*/\1==\2/p' pyproject.toml)
 
 # Add-ons are packages that must stay out of an environment, because Megatron imports them wherever
 # it finds them, or because the environment has another version. `make ENVIRONMENT/packages/NAME`

@@ -19,6 +19,7 @@ prometheus_client-0.21.1"""
 @pytest.mark.parametrize(
     "packages",
     [
+        "torch-2.6.0a0+df5bbc09d1.nv24.11 megatron_core-0.10.0 protobuf-4.24.4",
         "torch-2.7.0a0+7c8ec84dab.nv25.3 megatron_core-0.4.0rc0 protobuf-3.20.2",
         "torch-2.7.0.dev20250301+rocm6.3 megatron_core-0.0.0+fork protobuf-5.29.5",
     ],

@@ -1,6 +1,6 @@
 """Finds the versions of torch and megatron-core without importing them.
 
-pip accepts nearly any version of the two, so that it never replaces a vendor's build or a team's
+pip accepts any version of the two, so that it never replaces a vendor's build or a team's
 fork. What needs a newer one therefore checks for itself.
 """
 
@@ -15,7 +15,8 @@ from typing import Final
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 
-OWN_LOOP_NEEDS: Final = {"torch": "2.7", "megatron-core": "0.16"}
+OLDEST_TORCH: Final = "2.7"
+OWN_LOOP_NEEDS: Final = {"torch": OLDEST_TORCH, "megatron-core": "0.16"}
 PACKAGE_INFO: Final = "megatron/core/package_info.py"
 NEWEST_MEGATRON: Final = "0.21.0"
 """The newest megatron-core that everstep's tests run on."""
@@ -44,6 +45,17 @@ def is_older(package: str, than: str) -> bool:
     """Return whether `package` is known to predate a release, whose pre-releases count as it."""
     found = installed_version(package)
     return found is not None and _release(found) < _release(than)
+
+
+def outdated_torch() -> str | None:
+    """Return why no job can start, if torch is too old."""
+    if not is_older("torch", OLDEST_TORCH):
+        return None
+    return (
+        f"everstep needs torch {OLDEST_TORCH} or newer, and this environment has "
+        f"{installed_version('torch')}. Use a newer container, or upgrade torch together with "
+        "what was compiled against it, such as Transformer Engine and Apex."
+    )
 
 
 def check_own_loop_versions() -> None:

@@ -26,6 +26,7 @@ from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.script import Script
+from everstep.trainer.config.versions import installed_version
 from everstep.trainer.inspection.private_files import intercept
 from everstep.trainer.inspection.read_process import Died, ReadProcess, outcome_of
 from everstep.trainer.launch.megatron.command_form import variables_for_reading
@@ -248,9 +249,11 @@ def _flags(
     notes += facts.notes
     notes += delayed_scaling.checkpoint_warnings(args)
     if _lacks_saver(args):
+        # That package has a bound on torch, for which pip would replace an older one.
         notes.append(
             "WARNING: --async-save needs nvidia-resiliency-ext, which is missing or too old on "
-            "this machine. Install it on all nodes with: python -m pip install 'everstep[nvrx]'"
+            "this machine. Install it on all nodes with: python -m pip install 'everstep[nvrx]' "
+            f"torch=={installed_version('torch')}"
         )
     # A wrapper or an exec starts Python only once the rank is known, so nothing can be preloaded.
     imports = () if script.wrapper or execs else tuple(found.imports)

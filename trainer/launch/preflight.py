@@ -37,6 +37,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.versions import outdated_torch
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.process.accelerators import accelerator_of
 
@@ -104,6 +105,8 @@ def _packages(start: Start) -> Iterator[str]:
                 f"The workers need {module}, which is not installed. Install it with: "
                 f"python -m pip install {package}"
             )
+    if problem := outdated_torch():
+        yield problem
     wants_engine = start.config.model.transformer_impl == "transformer_engine"
     if wants_engine and not _is_installed("transformer_engine"):
         yield (

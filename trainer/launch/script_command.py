@@ -16,6 +16,7 @@ from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.config.short_job import ShortJob
+from everstep.trainer.config.versions import outdated_torch
 from everstep.trainer.launch.ahead import load_ahead
 from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.job_code import final_code, open_script
@@ -76,6 +77,9 @@ class Launch(Command):
 
         Raises ValueError.
         """
+        # Reading the script would fail with a less helpful error.
+        if problem := outdated_torch():
+            raise ValueError(problem)
         if not self.script.is_program:
             open_script(self.script)
         job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)

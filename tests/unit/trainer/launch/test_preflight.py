@@ -237,3 +237,17 @@ def test_a_kernel_without_pidfd_open_is_named(
     monkeypatch.setattr(os, "pidfd_open", unknown, raising=False)
     (problem,) = missing(job(tmp_path))
     assert "pidfd_open. Use Linux 5.3 or newer" in problem
+
+
+def test_a_torch_that_is_too_old_is_refused_before_the_script_is_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (info := tmp_path / "torch-2.6.0a0.dist-info").mkdir()
+    (info / "METADATA").write_text("Name: torch\nVersion: 2.6.0a0\n")
+    (tmp_path / "train.py").write_text("raise ImportError")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    words = "everstep needs torch 2.7 or newer, and this environment has 2.6.0a0"
+    result = CliRunner().invoke(app, ["megatron", "--nproc-per-node", "1", "train.py"])
+    assert result.exit_code == 2 and words in result.output
+    assert words in missing(node(tmp_path / "run"))[0]
