@@ -19,6 +19,8 @@ from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from everstep.elastic.run_files.lines import replace_file
+
 Rows = list[tuple[int, dict[str, Any]]]
 """Values that were logged to W&B, each with its step."""
 HEADER_LINES = 3
@@ -42,11 +44,21 @@ class Attempt(NamedTuple):
     first_generation: int = 0
     options: str = ""
     """The skips, seed and hyperparameters. With others, an iteration is no repetition."""
+    iteration: int = 0
+    """The iteration after which the plan resumes."""
 
     def includes(self, header: dict[str, Any]) -> bool:
         """Return whether the process that wrote this header was part of the attempt."""
         has_same_options = header.get("options", self.options) == self.options
         return bool(has_same_options and header.get("generation", 0) >= self.first_generation)
+
+
+class WandbRun(NamedTuple):
+    """The W&B run of an attempt. The ID of the job's first run is the `group` of all."""
+
+    id: str
+    group: str
+    first_step: int = 0
 
 
 class LoggedSteps:
@@ -62,8 +74,32 @@ class LoggedSteps:
         number = int(self._earlier[0].stem) + 1 if self._earlier else 0
         self._path = folder / f"{number:06}.jsonl"
 
-    def wandb_id(self) -> str:
-        """Return the job's W&B run ID. The first process that asks chooses the ID."""
+    def wandb_run(self, attempt: Attempt) -> WandbRun:
+        """Return the W&B run to log to. Going back takes a new one, as W&B replaces no step."""
+        first = self._first_wandb_id()
+        path = self._folder / "wandb-run.json"
+        if left := self._left_behind(attempt):
+            # If this process dies before it trains, the next one arrives at the same ID.
+            run = WandbRun(f"{first}-{int(left.stem) + 1}", first, attempt.iteration + 1)
+            replace_file(path, json.dumps(run._asdict()).encode())
+            return run
+        with suppress(FileNotFoundError, ValueError, TypeError):
+            return WandbRun(**json.loads(path.read_bytes()))
+        return WandbRun(first, first)
+
+    def _left_behind(self, attempt: Attempt) -> Path | None:
+        """Return the file of the last process that trained, if `attempt` has gone back from it."""
+        for path in self._earlier:
+            header = _header(path)
+            if "begins" not in header:
+                continue
+            iterations = (mark.iteration for _, mark in _marks_backwards(path))
+            if attempt.includes(header) or next(iterations, header["begins"]) <= attempt.iteration:
+                return None
+            return path
+        return None
+
+    def _first_wandb_id(self) -> str:
         path = self._folder / "wandb-run-id"
         with suppress(FileNotFoundError):
             if known := path.read_text().strip():

@@ -4,7 +4,7 @@ The last rank logs as in stock Megatron, and adds everstep's speed and memory me
 iteration's snapshot is committed, a background thread syncs the iteration's events to disk and
 records them in `logged_steps`. After a restart, the new last rank, on whichever node, truncates the
 event files to the iteration that it loaded, unless the run has gone back. It also resumes the W&B
-run and sends the missing steps.
+run and sends the missing steps. A run that has gone back gets a new W&B run instead.
 
 W&B cannot discard a step, so it keeps the first values of a step that is redone. If ranks
 recover in place, a step's values may be the garbage of an aborted collective (`soundness`). They
@@ -65,7 +65,7 @@ def attempt_of(assignment: RankContext) -> Attempt:
         except OSError:
             first = generation
     options = sorted(training_options(config.script.arguments).items())
-    return Attempt(generation, first, str(options))
+    return Attempt(generation, first, str(options), assignment.plan.resume_step)
 
 
 def _numbers_in(event_file: Path) -> list[int]:
@@ -99,6 +99,8 @@ class Loggers:
         self._run: Any = None
         self._first_missing = 0
         """The first step that the W&B run lacked when it was resumed."""
+        self._first_step = 0
+        """The step before which the history belongs to earlier W&B runs."""
         self._rows: Rows = []
         self._iteration: int | None = None
         self._unplotted: list[dict[str, Any]] = []
@@ -145,8 +147,12 @@ class Loggers:
                 return call()
             given = call.arguments
             with self._recording() as record:
-                if record and not given.get("id") and not os.environ.get("WANDB_RUN_ID"):
-                    given["id"] = record.wandb_id()
+                if record and not _is_chosen("id", given):
+                    ours = record.wandb_run(self._find_attempt())
+                    self._first_step = ours.first_step
+                    given["id"] = ours.id
+                    if not _is_chosen("group", given):
+                        given["group"] = ours.group
             given["resume"] = given.get("resume") or "allow"
             run = call()
             # W&B ignores steps in its shared mode.
@@ -185,8 +191,8 @@ class Loggers:
             record.roll_back(iteration, attempt, self._event_file and self._event_file.parent)
             if self._run is None:
                 return
-            # An offline run begins empty, so it gets the whole history.
-            for step, row in record.rows_from(self._first_missing):
+            # An offline run begins empty, so it gets its whole history.
+            for step, row in record.rows_from(max(self._first_missing, self._first_step)):
                 self._run.log(row, step=step)
             for path in offline_files:
                 # `wandb sync --sync-all` skips a run that has this file.
@@ -329,6 +335,14 @@ class Loggers:
                 "W&B may lack steps, or have them twice after a restart.",
                 file=sys.stderr,
             )
+
+
+def _is_chosen(name: str, arguments: dict[str, Any]) -> bool:
+    """Return whether the user has set the "id" or the "group" for this call of `wandb.init`."""
+    setting = f"run_{name}"
+    settings = arguments.get("settings") or {}
+    value = settings.get(setting) if isinstance(settings, dict) else getattr(settings, setting, "")
+    return bool(arguments.get(name) or value or os.environ.get(f"WANDB_{setting.upper()}"))
 
 
 def _plain(value: Any) -> Any:

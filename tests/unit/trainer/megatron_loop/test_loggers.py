@@ -26,13 +26,15 @@ class Service:
 
     def __init__(self) -> None:
         self.runs: dict[str, dict[int, dict[str, Any]]] = {}
+        self.groups: set[str | None] = set()
 
     def client(self) -> Any:
         """The module `wandb` of one process. It uploads only when it is told to."""
         wandb = SimpleNamespace()
 
-        def init(id: str | None = None, resume: str | None = None) -> Any:
+        def init(id: str | None = None, resume: str | None = None, group: str | None = None) -> Any:
             assert id and resume == "allow"
+            self.groups.add(group)
             stored = self.runs.setdefault(id, {})
             rows: dict[int, dict[str, Any]] = {}
             first = max(stored, default=-1) + 1
@@ -107,10 +109,10 @@ def test_each_iteration_is_there_once_after_recoveries_from_any_state(tmp_path: 
     assert run == {n: {"loss": loss, "lr": 0.5} for n, loss in expected}
 
 
-def planned(save: Path, generation: int, *arguments: str, **fields: Any) -> Attempt:
+def planned(save: Path, generation: int, *arguments: str, at: int = 0, **fields: Any) -> Attempt:
     """The attempt of a plan, which by default loads from disk and abandons nothing."""
     assignment: Any = SimpleNamespace(
-        plan=SimpleNamespace(generation=generation),
+        plan=SimpleNamespace(generation=generation, resume_step=at),
         megatron=SimpleNamespace(**{"abandoned": 0, "holders": (), "rollbacks": ()} | fields),
         config=SimpleNamespace(
             checkpoint=SimpleNamespace(is_on=True, location=str(save)),
@@ -139,6 +141,50 @@ def test_going_back_keeps_the_earlier_curves_through_later_recoveries(
     assert {path: path.read_bytes() for path in earlier} == earlier
     points = curve((tmp_path / curves).parent, "loss vs samples")
     assert [point for point in points if point[1] > 1] == [(3000, 3.0), (4000, 4.0)]
+
+
+def losses_by_run(service: Service) -> list[dict[int, float]]:
+    return [{n: row["loss"] for n, row in run.items()} for run in service.runs.values()]
+
+
+@pytest.mark.parametrize("how", ["in the plan", "while stopped", "other seed"])
+def test_going_back_starts_one_wandb_run_that_later_starts_continue(
+    tmp_path: Path, how: str
+) -> None:
+    service = Service()
+    train(tmp_path, service, 0, 4, 1.0, planned(tmp_path, 1)).upload(4)
+    flags = ["--seed=2"] if how == "other seed" else []
+    abandoned = 5 if how == "in the plan" else 0
+    if how == "while stopped":
+        roll_back(str(tmp_path), Range(2, 5), (), 2)
+    back = [planned(tmp_path, n, *flags, at=2, abandoned=abandoned) for n in (2, 3, 4)]
+    # One start fails while it loads, and one in its first iteration.
+    Loggers(tmp_path / "record", None, lambda: back[0]).follow_wandb(wandb := service.client())
+    wandb.init()
+    train(tmp_path, service, 2, 2, 0.0, back[1])
+    train(tmp_path, service, 2, 4, 2.0, back[2])
+    train(tmp_path, service, 3, 5, 3.0, planned(tmp_path, 5, *flags, at=3, holders=(0,)))
+    train(tmp_path, service, 4, 5, 4.0, planned(tmp_path, 6, *flags, at=4)).upload(5)
+    train(tmp_path, service, 2, 3, 5.0, planned(tmp_path, 7, *flags, at=2, abandoned=6)).upload(3)
+    assert losses_by_run(service) == [{1: 1, 2: 1, 3: 1, 4: 1}, {3: 2, 4: 3, 5: 4}, {3: 5}]
+    assert service.groups == {next(iter(service.runs))}
+
+
+def test_a_skipped_batch_and_new_flags_keep_the_wandb_run(tmp_path: Path) -> None:
+    service = Service()
+    skip = SimpleNamespace(generation=1, only_skips=True)
+    train(tmp_path, service, 0, 2, 1.0, planned(tmp_path, 1))
+    roll_back(str(tmp_path), Range(1, 3), (), 2)
+    train(tmp_path, service, 1, 3, 2.0, planned(tmp_path, 2, at=1, abandoned=3, rollbacks=[skip]))
+    train(tmp_path, service, 2, 3, 3.0, planned(tmp_path, 3, at=2))
+    train(tmp_path, service, 3, 4, 4.0, planned(tmp_path, 4, "--lr=1", at=3, abandoned=4)).upload(4)
+    assert losses_by_run(service) == [{1: 1, 2: 2, 3: 3, 4: 4}]
+
+
+def test_the_users_wandb_group_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_RUN_GROUP", "ablations")
+    train(tmp_path, service := Service(), 0, 1, 1.0)
+    assert service.groups == {None}
 
 
 def test_an_offline_wandb_run_replaces_only_those_of_its_own_attempt(tmp_path: Path) -> None:
