@@ -7,7 +7,7 @@ the output omits:
 - a line that another rank has just printed too,
 - a Python warning that was shown before, because each standby process repeats the import warnings,
 - after a restart, Megatron's arguments and any other startup output that was already shown,
-- the stacks that precede a kill, which thousands of ranks may print at once,
+- tracebacks and the stacks that precede a kill, which thousands of ranks may print at once,
 - what a rank prints while it leaves a plan, such as the false errors of aborted collectives.
 """
 

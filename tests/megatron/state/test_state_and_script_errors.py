@@ -1,5 +1,6 @@
 """State that changes in the forward pass, weights that are not finite, and a script's own bugs."""
 
+import re
 from functools import partial
 
 import pytest
@@ -53,6 +54,9 @@ def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeyp
     job = run_job(tmp_path, SMALL, TUNED, "--save saved --save-interval 100", **OPTIONS)
     assert (job.run.summary["outcome"], job.run.exit_code) == ("halted", ExitCode.HALTED)
     assert job.run.output.count("in look_up_the_label") == 1, job.run.output
+    # Megatron's timer also prints an error of the forward pass, but without the outer frames.
+    logs = "".join(log.read_text() for log in job.run.directory.glob("logs/node*.log"))
+    assert re.search(r"in pretrain\n(  .*\n)+.*in look_up_the_label", logs)
     assert not job.entries("failure") and not job.entries("quarantined")
     assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
     assert [line["step"] for line in job.run.steps] == [0, 1, 2]

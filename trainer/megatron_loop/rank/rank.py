@@ -27,7 +27,9 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
 from setproctitle import setproctitle
 
 from everstep.elastic.protocol.messages import (
+    CheckpointRefused,
     ConnectionLost,
+    GuestsRefused,
     HandlesSigterm,
     Left,
     Quiesce,
@@ -247,6 +249,8 @@ class Rank:
             if isinstance(report, ConnectionLost) and report.cause is ErrorCause.NCCL:
                 # The job's messages point to this log, and NCCL itself prints nothing by default.
                 print(f"everstep: NCCL has failed: {report.detail}", flush=True)
+            if isinstance(report, ScriptRaised | CheckpointRefused | GuestsRefused):
+                python_exit.log_traceback(error)
             if isinstance(report, ScriptRaised) and error_reports.is_scripts(error, assignment):
                 python_exit.after_error(error, partial(self._link.send, report))
             else:

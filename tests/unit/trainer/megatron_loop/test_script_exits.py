@@ -6,6 +6,7 @@ from textwrap import dedent
 
 import pytest
 
+from everstep.elastic.run_files.script_output import Repeats
 from everstep.trainer.megatron_loop.adapter.in_place import cleanup
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners
 from everstep.trainer.megatron_loop.base.errors import Interrupted
@@ -126,3 +127,23 @@ def test_dropped_finalizers_and_exit_handlers_never_run(tmp_path):
     """
     assert not output_of(tmp_path, FOLLOW, script)
     assert [*tmp_path.iterdir()]
+
+
+def test_traceback_and_words_of_an_exception_hook_are_logged_once_and_not_shown():
+    script = """
+        import sys
+        def hook(*error):
+            sys.__excepthook__(*error)
+            print("paged the team", file=sys.stderr)
+        sys.excepthook = hook
+        try:
+            {}["expert"]
+        except KeyError as error:
+            python_exit.log_traceback(error)
+            python_exit.after_error(error, lambda: print("reported"))
+    """
+    command = [sys.executable, "-c", FOLLOW + dedent(script)]
+    log = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True).splitlines()
+    assert log.count("KeyError: 'expert'") == log.count("paged the team") == 1
+    repeats = Repeats()
+    assert [line for line in log if repeats.shown("log", line, 0.0)] == ["reported"]

@@ -11,6 +11,7 @@ import gc
 import inspect
 import io
 import os
+import re
 import sys
 import threading
 import traceback
@@ -21,7 +22,10 @@ from contextlib import redirect_stderr, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
 
+from everstep.elastic.run_files.output import STDERR
+from everstep.elastic.run_files.script_output import write_lines
 from everstep.elastic.worker.restarts import HANDLER_SECONDS
+from everstep.health.probes.process import STACKS_BEGIN, STACKS_END
 from everstep.trainer.megatron_loop.adapter.in_place import runs
 from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
 from everstep.trainer.megatron_loop.adapter.in_place.owners import package_of
@@ -31,6 +35,8 @@ _LOGGERS: Final = frozenset({"wandb", "tensorboard", "tensorboardX", "mlflow", "
 """The packages whose exit handlers only deliver what has been logged."""
 _ARCHIVES: Final = frozenset({"gzip", "bz2", "lzma", "zipfile", "shelve"})
 """Python's modules whose files are complete only once they are closed."""
+_RANK_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
+"""What the exception hook of torch.distributed adds to each line."""
 
 _own_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
 _users_handlers: list[tuple[Callable[..., object], Callable[[], object]]] = []
@@ -120,10 +126,31 @@ def after_error(error: BaseException, report: Callable[[], None]) -> None:
     reporter.join()
 
 
+def log_traceback(error: BaseException) -> None:
+    """Print a traceback to the rank's log. The job's output gets one for all ranks instead."""
+    _print_to_log("".join(traceback.format_exception(error)))
+
+
 def _call_exception_hook(error: BaseException) -> None:
-    # The controller prints the traceback, once for all ranks.
-    with redirect_stderr(io.StringIO()):
+    with redirect_stderr(io.StringIO()) as printed:
         sys.excepthook(type(error), error, error.__traceback__)
+    # The log has the traceback already, in case that the hook hangs or exits.
+    logged = set("".join(traceback.format_exception(error)).splitlines())
+    lines = _RANK_PREFIX.sub("", printed.getvalue()).splitlines()
+    if news := [line for line in lines if line and line not in logged]:
+        _print_to_log("".join(f"{line}\n" for line in news))
+
+
+def _print_to_log(text: str) -> None:
+    # The script may have closed its streams, or have put anything in their place.
+    with suppress(Exception):
+        sys.stdout.flush()
+    write_lines(STDERR, f"\n{STACKS_BEGIN}the error that has ended the script:\n")
+    try:
+        print(text, end="", file=sys.stderr, flush=True)
+    except Exception:
+        write_lines(STDERR, text)
+    write_lines(STDERR, f"{STACKS_END}\n")
 
 
 def join_threads() -> None:
