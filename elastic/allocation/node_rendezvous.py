@@ -278,7 +278,7 @@ def _answers(folder: StartFolder, membership: NodeMembership, asker: Allocation)
     # Where the answer is known, nobody waits for hosts that may be down.
     if asker.is_requeue_of(membership.allocation) or folder.read_or_raise(End) is not None:
         return False
-    return membership.address is not None and membership.address.runs()
+    return membership.address is not None and membership.address.holds(str(folder.path))
 
 
 def names_in(directory: Path) -> list[str]:

@@ -52,8 +52,9 @@ class Owner:
     folder: str
     name: str
     who: str
-    address: str = ""
-    """One line that says where to ask whether the job runs (`elastic.store.job_address`)."""
+    address: Callable[[str], str] | None = None
+    """Given the file's path, returns one line that says where to ask whether the job runs
+    (`elastic.store.job_address`)."""
 
     @property
     def path(self) -> str:
@@ -65,12 +66,12 @@ class Owner:
         with suppress(Exception):  # Each fsspec backend raises its own exceptions.
             # A mount that cannot change a file in place gets a new one.
             with raising_only_outages(), Path(self.path).open("r+b", buffering=0) as file:
-                _overwrite(file.fileno(), self._content(state))
+                _overwrite(file.fileno(), self._content(state, self._address_line()))
                 return True
             files, path = open_location(self.path)
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
             try:
-                files.pipe_file(path, self._content(state))
+                files.pipe_file(path, self._content(state, self._address_line()))
             except OSError:
                 # The next job would wait for the owner of an empty file.
                 if not files.size(path):
@@ -79,8 +80,11 @@ class Owner:
             return True
         return False
 
-    def _content(self, state: str) -> bytes:
-        return f"{state} {uuid4().hex} {self.who}\n{self.address}".encode()
+    def _address_line(self) -> str:
+        return self.address(self.path) if self.address else ""
+
+    def _content(self, state: str, address: str) -> bytes:
+        return f"{state} {uuid4().hex} {self.who}\n{address}".encode()
 
     def remove(self) -> None:
         """Remove the owner file."""
@@ -96,18 +100,22 @@ class Owner:
         )
 
     def claim(
-        self, notify: Callable[[str], None], runs_at: Callable[[str], bool] = lambda _: False
+        self, notify: Callable[[str], None], runs_at: Callable[[str, str], bool] = lambda *_: False
     ) -> None:
         """Wait until no other job owns the directory, and take it.
 
         Raises FolderTaken if another job is alive, as its file shows or as `runs_at` says of its
-        address. This job's owner file is not removed then.
+        address and its file's path. This job's owner file is not removed then.
         """
+
+        def runs(name: str) -> bool:
+            return runs_at(_address(before[name]), join(self.folder, name + SUFFIX))
+
         self.write()
         before = self._others(if_unreadable={})
         # A dead job's hosts may take seconds not to answer, so they are asked during the wait.
         asking = ThreadPoolExecutor(thread_name_prefix="owner")
-        answers = {name: asking.submit(runs_at, _address(text)) for name, text in before.items()}
+        answers = {name: asking.submit(runs, name) for name in before}
         asking.shutdown(wait=False)
         if before:
             seconds = STALE * RENEW_SECONDS
@@ -129,7 +137,7 @@ class Owner:
             self.write()
         for name, text in before.items():
             # The job may have ended since its first answer.
-            if answers[name].result() and runs_at(_address(text)):
+            if answers[name].result() and runs(name):
                 raise self._taken_by(text)
             Owner(self.folder, name, "").remove()
         self.write(HOLDS)
@@ -153,8 +161,9 @@ class Owner:
                 self.write(HOLDS)
                 # Each open would cost the file server. A URL fails here, and is written above.
                 with suppress(OSError), Path(self.path).open("r+b", buffering=0) as file:
+                    address = self._address_line()
                     while not over.wait(RENEW_SECONDS):
-                        _overwrite(file.fileno(), self._content(HOLDS))
+                        _overwrite(file.fileno(), self._content(HOLDS, address))
                         if not os.path.samestat(os.fstat(file.fileno()), Path(self.path).stat()):
                             break
 

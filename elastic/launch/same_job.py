@@ -102,7 +102,7 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
         name, first = (await _first(store, key, f"{mine.name} {host}")).split(" ", 1)
         if is_first and name != mine.name:
             await in_thread(mine.remove)
-        address = run.address.marked(key, f"{name} {first}").line() if run.address else ""
+        address = run.address.marked(key, f"{name} {first}").line if run.address else None
         owners.append(replace(mine, name=name, address=address))
         if await in_thread(owners[-1].is_missing):
             raise OtherJob(

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, Self
 from uuid import uuid4
 
 import psutil
@@ -70,8 +70,41 @@ def has_hard_links(folder: Path) -> bool:
 
 def is_on_overlay(folder: Path) -> bool:
     """Return whether a directory, which need not exist, is in a container's own file system."""
+    return "overlay" in _kind_of(folder)
+
+
+class Place(NamedTuple):
+    """Tells a file or directory from its copies, on any node and under any mount point.
+
+    Device numbers differ between the clients of a file server, and a copy may keep all times.
+    """
+
+    path: str
+    inode: int = 0
+    """0 for a URL, and for a file that could not be found."""
+
+    @classmethod
+    def of(cls, path: str) -> Self:
+        """Return the place of a path or URL. Raises OSError in an outage."""
+        path = path.removeprefix("file://")
+        with raising_only_outages():
+            return cls(os.path.realpath(path), Path(path).stat().st_ino)
+        return cls(path)
+
+    def is_copy_of(self, original: Place) -> bool:
+        """Return whether this node's file is known to be another one than `original`."""
+        if "://" in self.path and "://" in original.path:
+            return self.path != original.path
+        if not self.inode or not original.inode or self.inode == original.inode:
+            return False
+        # The clients of these file systems may each make up their own inode numbers.
+        may_differ = _kind_of(Path(self.path)).startswith(("fuse", "cifs", "smb", "9p", "virtiofs"))
+        return self.path != original.path or not may_differ
+
+
+def _kind_of(folder: Path) -> str:
     path = Path(os.path.realpath(folder))
     with suppress(OSError):
         kinds = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
-        return "overlay" in next((kinds[it] for it in (path, *path.parents) if it in kinds), "")
-    return False
+        return next((kinds[it] for it in (path, *path.parents) if it in kinds), "")
+    return ""

@@ -1,7 +1,8 @@
 """Asks a job's etcd whether the job runs, on behalf of a process that is no part of it.
 
 A heartbeat in a file also stops when the storage hangs. So the file has this address too, and
-whoever finds the heartbeat stale asks here before taking anything over.
+whoever finds the heartbeat stale asks here before taking anything over. A copy of that file has
+the address as well, so an address counts only in the place for which it was written.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Self
 import msgspec
 
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.linux.file_systems import outage_in
+from everstep.elastic.linux.file_systems import Place, outage_in
 from everstep.elastic.protocol.keys import AGENTS, job_prefix, leader_key
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 
@@ -45,6 +46,8 @@ class JobAddress(msgspec.Struct, frozen=True):
     """Whether this etcd ends with the launch, and has a certificate that no other one has."""
     mark: tuple[str, str] = ("", "")
     """A key and its value, which tell this launch from later ones in the user's own etcd."""
+    place: Place | None = None
+    """The file or directory that the launch holds. everstep 0.8.0 did not record it."""
 
     @classmethod
     def of(cls, job: str, store: StoreConfig, lease_seconds: float) -> Self:
@@ -56,9 +59,19 @@ class JobAddress(msgspec.Struct, frozen=True):
         """Return the address of the launch during which `key` has this value."""
         return msgspec.structs.replace(self, mark=(key, value))
 
-    def line(self) -> str:
-        """Return the address as `runs_at` takes it."""
-        return msgspec.json.encode(self).decode()
+    def placed(self, path: str) -> Self:
+        """Return the address that counts for `path`, and for no copy of it. Raises OSError."""
+        return msgspec.structs.replace(self, place=Place.of(path))
+
+    def line(self, path: str) -> str:
+        """Return the address for the file `path`, as `runs_at` takes it. Raises OSError."""
+        return msgspec.json.encode(self.placed(path)).decode()
+
+    def holds(self, path: str) -> bool:
+        """Return whether the launch is alive, and `path` is no mere copy. Raises OSError."""
+        if self.place is not None and Place.of(path).is_copy_of(self.place):
+            return False
+        return self.runs()
 
     def live_nodes(self) -> set[int] | None:
         """Return the nodes whose agents hold a lease, or None unless the launch answers.
@@ -106,10 +119,10 @@ class JobAddress(msgspec.Struct, frozen=True):
             return nodes if is_held and await store.get(key) == value.encode() else None
 
 
-def runs_at(line: str) -> bool:
-    """Return whether `line` is the address of a launch that is alive. Raises OSError."""
+def runs_at(line: str, path: str) -> bool:
+    """Return whether `line` is the address of a live launch that holds `path`. Raises OSError."""
     with suppress(msgspec.DecodeError):
-        return msgspec.json.decode(line, type=JobAddress).runs()
+        return msgspec.json.decode(line, type=JobAddress).holds(path)
     return False
 
 

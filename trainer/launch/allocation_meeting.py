@@ -358,7 +358,7 @@ class Rendezvous:
             members = etcd_members(folder, membership)
             members.make_certificate()
             store = members.access()
-        address = JobAddress.of(run.job, store, run.lease_seconds)
+        address = JobAddress.of(run.job, store, run.lease_seconds).placed(str(folder.path))
         address = address.marked(start_key(run.job), folder.start_mark(membership))
         return replace(membership, address=replace(address, is_private=not config.store.endpoints))
 

@@ -1,9 +1,12 @@
 """A job whose heartbeats in files are stale keeps what it has while its etcd knows it."""
 
 import asyncio
+import json
 import os
+import shutil
 import socket
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -14,6 +17,8 @@ from everstep.elastic.allocation.node_rendezvous import current_start
 from everstep.elastic.checkpoint import owner
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.linux import file_systems
+from everstep.elastic.linux.file_systems import Place
 from everstep.elastic.protocol.keys import agent_key, start_key
 from everstep.elastic.store import job_address
 from everstep.elastic.store.job_address import JobAddress, runs_at
@@ -60,13 +65,48 @@ def test_silent_launch_is_joined_unless_slurm_has_requeued_it(address, tmp_path)
 
 def test_silent_job_keeps_its_save_until_etcd_has_lost_it(address, tmp_path, monkeypatch):
     monkeypatch.setattr(owner, "RENEW_SECONDS", 0.01)
-    Owner(str(tmp_path), "first", "job a", address.line()).write(owner.HOLDS)
+    Owner(str(tmp_path), "first", "job a", address.line).write(owner.HOLDS)
     second = Owner(str(tmp_path), "second", "job b")
     with pytest.raises(FolderTaken, match="in use by job a, and"):
         second.claim(print, runs_at)
     change(address, lambda store: store.delete(agent_key("job", 3)))
     second.claim(print, runs_at)
     assert not (tmp_path / "first.owner").exists()
+
+
+@pytest.mark.parametrize("asked", ["original", "other mount", "copy", "copy at the same path"])
+def test_running_job_holds_its_folder_under_any_path_but_no_copy(
+    address, tmp_path, monkeypatch, asked
+):
+    monkeypatch.setattr(owner, "RENEW_SECONDS", 0.01)
+    save = tmp_path / "save"
+    launch = current_start(save, NODE)
+    launch.path.mkdir(parents=True)
+    launch.decide(NodeMembership(NODE.name, 0, (), address=address.placed(str(launch.path))))
+    os.utime(launch.path / "roll.json", (0, 0))
+    Owner(str(save), "first", "job a", address.line).claim(print)
+    if asked == "other mount":
+        save = save.rename(tmp_path / "mounted")
+    elif asked == "copy":
+        save = shutil.copytree(save, tmp_path / "cooldown")
+    elif asked == "copy at the same path":
+        shutil.copytree(save.rename(tmp_path / "elsewhere"), save)
+    assert current_start(save, NODE).path.name == ("2" if "copy" in asked else "1")
+    with nullcontext() if "copy" in asked else pytest.raises(FolderTaken):
+        Owner(str(save), "second", "job b").claim(print, runs_at)
+
+
+def test_address_of_0_8_0_counts_in_any_folder(address, tmp_path):
+    stored = {"job": "job", "store": address.store, "lease_seconds": 0.0, "mark": address.mark}
+    assert runs_at(json.dumps(stored), str(tmp_path))
+
+
+def test_paths_decide_in_a_bucket(monkeypatch):
+    monkeypatch.setattr(file_systems, "_kind_of", lambda _: "fuse.gcsfuse")
+    assert not Place("/bucket/a", 7).is_copy_of(Place("/bucket/a", 8))
+    assert Place("/bucket/b", 7).is_copy_of(Place("/bucket/a", 8))
+    assert not Place.of("s3://bucket/a").is_copy_of(Place.of("s3://bucket/a"))
+    assert Place.of("s3://bucket/b").is_copy_of(Place.of("s3://bucket/a"))
 
 
 def test_nobody_waits_for_an_etcd_that_has_exited():
@@ -83,7 +123,7 @@ def test_password_goes_only_to_the_askers_own_etcd(monkeypatch):
     own = StoreConfig(endpoints=("127.0.0.1:1",), user="me", password="hunter2")
     job_address.trust(own)
     address = JobAddress.of("job", own, 1.0)
-    assert "hunter2" not in address.line() and address._settings().password == own.password
+    assert "hunter2" not in address.line("file") and address._settings().password == own.password
     other = StoreConfig(endpoints=("127.0.0.1:2",), user="them", password_env="TOKEN")
     asked = JobAddress("job", other.model_dump_json(), 1.0)._settings()
     assert (asked.user, asked.password, asked.password_env) == (None, None, None)
