@@ -249,7 +249,7 @@ def calls_per_poll(folder: Path, nodes: int, launches: int) -> int:
     for launch in range(launches):
         logs = WorkerLogs(folder, (0,))
         for gpu in range(GPUS_PER_NODE):
-            os.close(open_worker_log(folder / f"node0-{gpu}.{launch}.log"))
+            open_worker_log(folder / f"node0-{gpu}.{launch}.log").close()
             for node in range(1, nodes):
                 (folder / f"node{node}-{gpu}.{launch}.log").touch()
         flush_logs()

@@ -37,7 +37,7 @@ from typing import Any, NoReturn
 
 from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
-from everstep.elastic.run_files.output import survive_lost_output
+from everstep.elastic.run_files.output import print_to, survive_lost_output
 
 MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 """The signals with which cluster managers ask a job to end, often sent to all of its processes."""
@@ -137,9 +137,7 @@ def move_output(output: int) -> None:
     """Print to `output` from now on, and add what this process has printed to memory so far."""
     # An import may have put a pipe there, whose read would never end.
     earlier = path_of(1).read_bytes() if path_of(1).is_file() else b""
-    os.dup2(output, 1)
-    os.dup2(output, 2)
-    os.close(output)
+    print_to(output)
     with suppress(OSError):
         os.write(1, earlier)
 
@@ -199,9 +197,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
 def serve(connection: Connection) -> int:
     """Take a log and a function from the agent, and return its exit code. Raises EOFError."""
     output = receive_output(connection)
-    os.dup2(output, 1)
-    os.dup2(output, 2)
-    os.close(output)
+    print_to(output)
     survive_lost_output()
     return _run(connection)
 

@@ -28,7 +28,7 @@ from everstep.elastic.agent.storage_probe import StorageProbe
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux import stacks
-from everstep.elastic.linux.spool import path_of
+from everstep.elastic.linux.spool import PipedSpool, await_spooled
 from everstep.elastic.linux.starting import KILL_SECONDS
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.messages import (
@@ -85,6 +85,8 @@ class WorkerSpec:
     """The host:port of the rendezvous store of the worker's own agent."""
     debug_log: str = ""
     """The address of the node's debug log, if that is on."""
+    spool: Path = Path("/proc/self/fd/2")
+    """Where the worker can read back the end of its output."""
 
 
 WorkerMain: TypeAlias = Callable[[Connection, WorkerSpec], None]
@@ -151,7 +153,7 @@ class _Process:
     member: Member
     connection: Connection
     log: Path
-    spool: int
+    spool: PipedSpool
     readable: select.poll
     child: Child | None = None
     early: list[bytes] = field(default_factory=list)
@@ -163,7 +165,7 @@ class _Process:
         if self.dumping is not None:
             self.dumping.cancel()
         self.connection.close()
-        os.close(self.spool)
+        self.spool.close()
 
     @property
     def has_room(self) -> bool:
@@ -251,6 +253,8 @@ class NodeProcesses:
         device = member.device
         spec = self._spec
         log = spec.logs / member.log_name
+        connection = self._spawner.fork(device)
+        spool = open_worker_log(log)
         worker = WorkerSpec(
             member=member,
             host=spec.host,
@@ -264,9 +268,8 @@ class NodeProcesses:
             thorough=thorough,
             token=spec.token,
             debug_log=spec.debug_log,
+            spool=spool.path,
         )
-        connection = self._spawner.fork(device)
-        spool = open_worker_log(log)
         self._liveness.started(device, member.incarnation, time.monotonic())
         # Connection.poll creates a selector on every call, which costs half as much as a message.
         readable = select.poll()
@@ -314,7 +317,7 @@ class NodeProcesses:
 
         with self._errors.contained("Dumping a hung worker's stacks"), suppress(TimeoutError):
             if process.child is not None:
-                dumped = in_thread(dump, process.child.pid, os.dup(process.spool))
+                dumped = in_thread(dump, process.child.pid, os.dup(process.spool.pipe))
                 await asyncio.wait_for(dumped, 2 * stacks.MAX_SECONDS)
         if process.child is not None:
             process.child.kill()
@@ -356,7 +359,7 @@ class NodeProcesses:
         loop.remove_reader(connection.fileno())
         try:
             process.child = self._spawner.begin(
-                connection, self._spec.worker_main, process.spool, worker
+                connection, self._spec.worker_main, process.spool.pipe, worker
             )
         except (EOFError, OSError):
             process.close()
@@ -404,7 +407,8 @@ class NodeProcesses:
         self._liveness.ended(member.device, member.incarnation)
         exited = ProcessExited(*member, status, "")
         with self._errors.contained("Reading a dead worker's log"):
-            exited = read_exit(*member, status, path_of(process.spool))
+            await_spooled(process.spool.pipe)
+            exited = read_exit(*member, status, process.spool.path)
         ended_at = self._spec.clock.now()
 
         def deliver(reading: asyncio.Task[str]) -> None:

@@ -42,6 +42,7 @@ MESSAGE_BYTES = 1 << 16
 FINISH = b"finish"
 """The message that ends all spools, even those that a process still has open."""
 DROPPED = "everstep: WARNING: Dropped"
+PIPE_BYTES = 1 << 20
 PUNCH_HOLE = 0x03
 """The mode of fallocate that frees a part of a file, and keeps its size."""
 
@@ -58,6 +59,34 @@ def free(spool: int, end: int) -> None:
         ctypes.CDLL(None).fallocate(spool, PUNCH_HOLE, ctypes.c_int64(0), ctypes.c_int64(end))
 
 
+def drain(pipe: int, spool: int) -> bool:
+    """Wait for output in a pipe, and append it to a spool. Return False once no writer is left."""
+    end = os.fstat(spool).st_size
+    with suppress(OSError):
+        # This leaves the output in the pipe until the spool has it, so a kill loses none.
+        return os.splice(pipe, spool, PIPE_BYTES, offset_dst=end) > 0
+    # The writers must not wait, even if the spool takes nothing.
+    part = os.read(pipe, PIPE_BYTES)
+    with suppress(OSError):
+        os.pwrite(spool, part, end)
+    return bool(part)
+
+
+def events_of(pipe: int) -> int:
+    """Return what `poll` says of a pipe right now: POLLIN for output, POLLHUP without writers."""
+    poll = select.poll()
+    poll.register(pipe, select.POLLIN)
+    return dict(poll.poll(0)).get(pipe, 0)
+
+
+def _abandon(pipe: int) -> None:
+    """Close a pipe. A process that outlives the job, such as an upload, must not get SIGPIPE."""
+    if not events_of(pipe) & select.POLLHUP:
+        with suppress(OSError):
+            os.posix_spawnp("cat", ["cat"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, pipe, 0)])
+    os.close(pipe)
+
+
 class _Stream:
     """A standard stream that the parent was started with, which other processes may share."""
 
@@ -69,6 +98,7 @@ class _Stream:
             # The message stays in the socket, for the next copier.
             rights = holder.recvmsg(1, socket.CMSG_LEN(4), socket.MSG_PEEK)[1]
         self._descriptor = int.from_bytes(rights[0][2], sys.byteorder)
+        os.set_inheritable(self._descriptor, False)
 
     def write(self, data: bytes) -> int:
         with suppress(BlockingIOError):
@@ -130,11 +160,14 @@ class _File:
 class _Copy:
     """The copying of one spool, which begins once `after` is set."""
 
-    def __init__(self, spool: int, log: _File | _Stream, after: threading.Event | None) -> None:
+    def __init__(
+        self, spool: int, log: _File | _Stream, after: threading.Event | None, pipe: int | None
+    ) -> None:
         self.has_begun = threading.Event()
         self.has_ended = threading.Event()
         self.gives_up = threading.Event()
         self._spool = spool
+        self._pipe = pipe
         self._log = log
         self._after = after
         self._thread: threading.Thread | None = None
@@ -157,8 +190,10 @@ class _Copy:
                 self._thread = thread
         elif not self._thread.is_alive():
             os.close(self._spool)
+            if self._pipe is not None:
+                _abandon(self._pipe)
             return True
-        if must_end or not has_writers(self._spool):
+        if must_end or not (has_writers(self._spool) or self._drain_for_parent()):
             self.has_ended.set()
         since = self._writing_since
         is_stalled = since is not None and time.monotonic() - since > STALL_SECONDS
@@ -169,6 +204,12 @@ class _Copy:
             if self.has_ended.is_set() or size != self._position:
                 self._has_work.set()
         return False
+
+    def _drain_for_parent(self) -> bool:
+        """Empty the pipe of a parent that has died, and return whether more output may come."""
+        if self._pipe is None:
+            return False
+        return not events_of(self._pipe) or drain(self._pipe, self._spool)
 
     def _skip_to(self, position: int) -> None:
         if position > self._position:
@@ -203,7 +244,7 @@ class _Copy:
             known = len(self._last_read)
             is_same = os.pread(self._spool, known, self._position - known) == self._last_read
             if not is_same or os.fstat(self._spool).st_size < self._position:
-                # A shell's `> /dev/stderr` empties the spool.
+                # A shell's `> /dev/stderr` empties a spool that has no pipe.
                 self._position = self._freed = 0
                 self._last_read = b""
             part = os.pread(self._spool, self._log.part_bytes, self._position)
@@ -272,10 +313,13 @@ def main() -> None:
                 listening = []
                 must_end = message == FINISH
             else:
-                number, path, listed_in, rotate_at = json.loads(message)
+                for descriptor in descriptors:
+                    os.set_inheritable(descriptor, False)
+                number, path, listed_in, rotate_at, has_pipe = json.loads(message)
+                pipe = descriptors[1] if has_pipe else None
                 log = _File(Path(path), listed_in, rotate_at) if path else _Stream(descriptors[1])
                 series = Path(path).name.partition(".")[0] or str(number)
-                copies[number] = _Copy(descriptors[0], log, newest.get(series))
+                copies[number] = _Copy(descriptors[0], log, newest.get(series), pipe)
                 newest[series] = copies[number].has_begun
         for number, copy in list(copies.items()):
             if copy.look(must_end=must_end):

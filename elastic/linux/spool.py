@@ -6,6 +6,9 @@ fills up or raises SIGPIPE, and its end can be read back to find out why a proce
 One child of the process that opened them copies the spools to their logs
 (`elastic.linux.log_copier`). A thread would not do. It would lose the last lines of a process
 that is killed, and each new child would wait for NFS as it closes the logs that it has inherited.
+
+A worker prints to a pipe, which a thread of its agent empties into the spool. The user's code may
+open /dev/stderr by name, which would empty a file, and then write to it at a position of its own.
 """
 
 from __future__ import annotations
@@ -15,9 +18,12 @@ import fcntl
 import itertools
 import json
 import os
+import select
 import socket
+import stat
 import subprocess
 import sys
+import termios
 import threading
 import time
 from array import array
@@ -32,18 +38,75 @@ from everstep.elastic.linux.system_calls import memfd_create
 PATIENCE_SECONDS = 10.0
 """How long `flush_logs` waits for logs that take no output."""
 RESTART_SECONDS = 1.0
+DRAIN_SECONDS = 1.0
 LAST_BYTES = 64 << 10
 NAME_PREFIX = "logs/"
 
 
-def open_spool(log: Path, listed_in: Path | None = None, *, rotate_at: int = 0) -> int:
+def open_spool(log: Path, *, rotate_at: int = 0) -> int:
     """Return a descriptor whose output is appended to `log`, until all its copies are closed.
 
-    The log's name and its size so far are added to the file `listed_in`. A log that has reached
-    `rotate_at` bytes replaces the file with the further suffix ".1". Raises OSError.
+    A log that has reached `rotate_at` bytes replaces the file with the further suffix ".1". Raises
+    OSError.
     """
-    listed = str(listed_in.absolute()) if listed_in else ""
-    return _copier.add(str(log.absolute()), listed, rotate_at=rotate_at)
+    return _copier.add(str(log.absolute()), "", rotate_at=rotate_at)
+
+
+class PipedSpool:
+    """A spool for `log` that gets what is written to the descriptor `pipe`. Raises OSError.
+
+    The log's name and its size so far are added to the file `listed_in`.
+    """
+
+    def __init__(self, log: Path, listed_in: Path) -> None:
+        reading, self.pipe = os.pipe()
+        with suppress(OSError):  # A user's pipes have a quota.
+            fcntl.fcntl(reading, fcntl.F_SETPIPE_SZ, log_copier.PIPE_BYTES)
+        writer = _copier.add(str(log.absolute()), str(listed_in.absolute()), pipe=os.dup(reading))
+        self._reader = os.open(path_of(writer), os.O_RDONLY)
+        self.path = Path(f"/proc/{os.getpid()}/fd/{self._reader}")
+        """Where the node's processes can read the spool, after `await_spooled`."""
+        thread = threading.Thread(target=_drain, args=(reading, writer), name="spool", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            # The node is at its limit of processes, so the output goes straight to the spool.
+            os.close(reading)
+            os.close(self.pipe)
+            self.pipe = writer
+
+    def close(self) -> None:
+        """Close this process's descriptors. The log gets the output of any other writers."""
+        os.close(self.pipe)
+        os.close(self._reader)
+
+
+def _drain(pipe: int, spool: int) -> None:
+    fcntl.fcntl(spool, fcntl.F_SETFL, 0)  # splice refuses O_APPEND.
+    while log_copier.drain(pipe, spool):
+        pass
+    os.close(pipe)
+    os.close(spool)
+
+
+def await_spooled(pipe: int) -> None:
+    """Wait a moment, until all that was written to the pipe of a `PipedSpool` is in the spool."""
+    deadline = time.monotonic() + DRAIN_SECONDS
+    while _has_output(pipe) and time.monotonic() < deadline:
+        time.sleep(0.001)
+
+
+def _has_output(pipe: int) -> bool:
+    is_pipe = stat.S_ISFIFO(os.fstat(pipe).st_mode)
+    return is_pipe and any(fcntl.ioctl(pipe, termios.FIONREAD, bytes(4)))
+
+
+def own_output_size(spool: Path) -> int:
+    """Return how much a worker and its children have printed to its `spool`."""
+    with suppress(OSError):
+        await_spooled(2)
+        return spool.stat().st_size
+    return 0
 
 
 def path_of(spool: int) -> Path:
@@ -65,9 +128,9 @@ def last_line(log: Path) -> str:
     return lines[-1] if lines else "it printed nothing"
 
 
-def name_of(descriptor: int) -> str:
-    """Return the log that a descriptor writes to. A spool's is relative to the run directory."""
-    return str(path_of(descriptor).readlink()).removeprefix("/memfd:").removesuffix(" (deleted)")
+def name_of(link: Path) -> str:
+    """Return the log behind a descriptor in /proc. A spool's is relative to the run directory."""
+    return str(link.readlink()).removeprefix("/memfd:").removesuffix(" (deleted)")
 
 
 def spool_own_output() -> None:
@@ -78,7 +141,8 @@ def spool_own_output() -> None:
     """
     are_same = os.path.sameopenfile(1, 2)
     for numbers in [(1, 2)] if are_same else [(1,), (2,)]:
-        if os.isatty(numbers[0]) or name_of(numbers[0]).startswith((NAME_PREFIX, os.devnull)):
+        name = name_of(path_of(numbers[0]))
+        if os.isatty(numbers[0]) or name.startswith((NAME_PREFIX, os.devnull)):
             continue
         spool = _copier.add("", "", _parked(numbers[0]))
         for number in numbers if _copier.is_running() else ():
@@ -128,6 +192,7 @@ class _Spool:
     order: bytes
     reader: int
     parked: tuple[int, ...]
+    pipe: int | None
     stalled_at: int | None = None
     """The position at which a flush has given up, and at which no other one waits again."""
 
@@ -139,17 +204,23 @@ class _Spool:
     def size(self) -> int:
         return os.fstat(self.reader).st_size
 
+    @property
+    def descriptors(self) -> list[int]:
+        return [it for it in (self.reader, *self.parked, self.pipe) if it is not None]
+
     def is_flushed(self, size: int) -> bool:
         # The log of a spool that has ended must also be closed, which sends NFS's cached writes.
+        if self.pipe is not None and log_copier.events_of(self.pipe) & select.POLLHUP:
+            return False
         return self.copied >= min(size, self.size) and log_copier.has_writers(self.reader)
 
     def close(self) -> None:
-        for descriptor in self.reader, *self.parked:
+        for descriptor in self.descriptors:
             os.close(descriptor)
 
     def send(self, control: socket.socket) -> None:
         # socket.send_fds ignores its flags.
-        rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", (self.reader, *self.parked))
+        rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", self.descriptors)
         control.sendmsg([self.order], [rights], socket.MSG_DONTWAIT)
 
 
@@ -167,7 +238,9 @@ class _Copier:
         self._has_tried = threading.Event()
         self._is_finishing = False
 
-    def add(self, log: str, listed_in: str, *parked: int, rotate_at: int = 0) -> int:
+    def add(
+        self, log: str, listed_in: str, *parked: int, rotate_at: int = 0, pipe: int | None = None
+    ) -> int:
         writer = memfd_create(NAME_PREFIX + Path(log).name)
         try:
             fcntl.fcntl(writer, fcntl.F_SETFL, os.O_APPEND)
@@ -178,8 +251,8 @@ class _Copier:
             raise
         with self._lock:
             number = next(self._numbers)
-            order = json.dumps([number, log, listed_in, rotate_at]).encode()
-            self._spools[number] = _Spool(order, reader, parked)
+            order = json.dumps([number, log, listed_in, rotate_at, pipe is not None]).encode()
+            self._spools[number] = _Spool(order, reader, parked, pipe)
             self._unsent.append(self._spools[number])
             self._send()
         return writer
@@ -191,6 +264,9 @@ class _Copier:
     def flush(self, patience: float) -> bool:
         with self._lock:
             self._send()
+            for spool in self._spools.values():
+                if spool.pipe is not None:
+                    await_spooled(spool.pipe)
             sizes = {number: spool.size for number, spool in self._spools.items()}
         before: list[int] = []
         deadline = 0.0

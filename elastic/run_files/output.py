@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import os
 import select
+import stat
 import sys
 import traceback
 from contextlib import suppress
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
 from everstep.elastic.linux.log_copier import open_to_append
-from everstep.elastic.linux.spool import open_spool
+from everstep.elastic.linux.spool import PipedSpool, open_spool
 from everstep.elastic.run_files.redaction import redacted
 
 if TYPE_CHECKING:
@@ -35,6 +36,10 @@ class _Output(io.FileIO):
 
     The stream tries again with the next line, because a full disk may have space again.
     """
+
+    def seekable(self) -> bool:
+        """Return False, because a pipe may later take the place of a file."""
+        return False
 
     def write(self, data: ReadableBuffer, /) -> int:
         """Write to the stream, and return the number of bytes written or dropped."""
@@ -58,6 +63,27 @@ def survive_lost_output() -> None:
     os.close(lowest)
     sys.stdout = _text(STDOUT, sys.stdout)
     sys.stderr = _text(STDERR, sys.stderr)
+    vars(sys).update(__stdout__=sys.stdout, __stderr__=sys.stderr)
+
+
+def copies_of(descriptor: int) -> set[int]:
+    """Return all of this process's descriptors for the same file."""
+    file = os.fstat(descriptor)
+    copies = set()
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            if os.path.samestat(link.stat(), file):
+                copies.add(int(link.name))
+    return copies
+
+
+def print_to(output: int) -> None:
+    """Make `output` the standard output and error, and close that descriptor."""
+    # An import may have opened the earlier one by name, as for TORCH_LOGS_OUT=/dev/stderr.
+    copies = copies_of(STDOUT) if stat.S_ISREG(os.fstat(STDOUT).st_mode) else ()
+    for number in {STDOUT, STDERR, *copies} - {output}:
+        os.dup2(output, number, inheritable=number <= STDERR)
+    os.close(output)
 
 
 def open_log(path: Path) -> int:
@@ -72,9 +98,9 @@ def open_log(path: Path) -> int:
         return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
 
-def open_worker_log(path: Path) -> int:
-    """Do what `open_spool` does, and add the log to its node's list."""
-    return open_spool(path, worker_list(path.parent, path.name.partition("-")[0]))
+def open_worker_log(path: Path) -> PipedSpool:
+    """Open the spool of a worker's log, and add the log to its node's list."""
+    return PipedSpool(path, worker_list(path.parent, path.name.partition("-")[0]))
 
 
 def worker_list(logs: Path, node: str) -> Path:

@@ -21,6 +21,7 @@ from setproctitle import setproctitle
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
 from everstep.elastic.faults.schema import FaultPhase
+from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.system_calls import PR_SET_PDEATHSIG, adopt_orphans, call
 from everstep.elastic.protocol.messages import (
     AgentMessage,
@@ -44,7 +45,6 @@ from everstep.trainer.megatron_loop.watch.faults import RankFaults
 from everstep.trainer.megatron_loop.worker.command_exits import (
     Cause,
     cause_of,
-    end_of_output,
     output_since,
     status_behind_shell,
 )
@@ -110,7 +110,7 @@ class _Command:
         assert script is not None
         setproctitle(assignment.title)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS), flush=True)
-        self._output_begins = end_of_output()
+        self._output_begins = own_output_size(assignment.spec.spool)
         # Slurm signals all processes of a job, and the command may then exit before its end.
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "_got_sigterm", True))
         os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
@@ -178,7 +178,7 @@ class _Command:
             return None
         if self._status == 0 or self._got_sigterm:
             return ScriptEnded(*self._sender, -1, is_early=self._got_sigterm)
-        output = output_since(self._output_begins)
+        output = output_since(self._assignment.spec.spool, self._output_begins)
         cause, said = cause_of(self._status, output)
         if cause is Cause.DEVICE:
             raise RuntimeError(said)

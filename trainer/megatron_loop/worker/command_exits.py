@@ -7,7 +7,6 @@ errors therefore count against the GPU, even if the death of an NVLink neighbor 
 from __future__ import annotations
 
 import linecache
-import os
 import re
 import signal
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
-from everstep.elastic.run_files.output import STDERR
+from everstep.elastic.linux.spool import own_output_size
 from everstep.health.classify import CRASH_SIGNALS
 from everstep.health.error_causes import OF_BACKEND, OF_DEVICE, OF_PEER_MEMORY, cause_in
 from everstep.health.formatting import gist
@@ -43,15 +42,10 @@ class Cause(Enum):
     SIGNAL = auto()
 
 
-def end_of_output() -> int:
-    """Return the present size of the worker's spool, to which its ranks write."""
-    return os.fstat(STDERR).st_size
-
-
-def output_since(position: int) -> list[str]:
-    """Return the last lines that the log has got after `end_of_output` returned `position`."""
-    with suppress(OSError), Path(f"/proc/self/fd/{STDERR}").open("rb") as log:
-        log.seek(max(position, log.seek(0, os.SEEK_END) - READ_BYTES))
+def output_since(spool: Path, position: int) -> list[str]:
+    """Return the last lines of the worker's spool since `own_output_size` returned `position`."""
+    with suppress(OSError), spool.open("rb") as log:
+        log.seek(max(position, own_output_size(spool) - READ_BYTES))
         return log.read().decode(errors="replace").splitlines()[-READ_LINES:]
     return []
 

@@ -15,7 +15,6 @@ import faulthandler
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -31,7 +30,7 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.linux.system_calls import end_with, memfd_create
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.elastic.run_files.output import STDOUT, survive_lost_output
+from everstep.elastic.run_files.output import STDOUT, copies_of, survive_lost_output
 from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
@@ -85,9 +84,9 @@ class Standby:
         coming = reader.submit(receive, worker)
         reader.shutdown(wait=False)
         early_log = os.dup(STDOUT)
-        writers = _copies_of(early_log)
+        writers = copies_of(early_log)
         # An import that keeps or redirects the output must do so with the real log.
-        is_fit = self._preload() and _copies_of(early_log) == writers
+        is_fit = self._preload() and copies_of(early_log) == writers
         output, job, spec, changes = introduction.result()
         os.dup2(early_log, STDOUT)
         os.close(early_log)
@@ -226,17 +225,6 @@ def _receive_job(worker: Connection) -> tuple[int, str, WorkerSpec, Changes]:
     allow_stack_dumps(output)
     job, spec, changes = receive(worker)
     return output, job, spec, changes
-
-
-def _copies_of(descriptor: int) -> set[str]:
-    """Return all of this process's descriptors for the same file."""
-    file = os.fstat(descriptor)
-    copies = set()
-    for link in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):
-            if os.path.samestat(link.stat(), file):
-                copies.add(link.name)
-    return copies
 
 
 def _imported_files() -> set[str]:

@@ -33,6 +33,7 @@ from setproctitle import setproctitle
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, without_fired
+from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.linux.threads import Threads
@@ -84,7 +85,6 @@ from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
 from everstep.trainer.megatron_loop.worker import early
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.worker.command_exits import (
-    end_of_output,
     fatal_network_error,
     output_since,
     status_behind_shell,
@@ -317,7 +317,8 @@ class Supervisor:
 
     def _network_error(self, status: int) -> str:
         """Return the network error behind a crash, or "". That may read torch's source."""
-        finding = Threads().submit(fatal_network_error, status, output_since(self._output_begins))
+        output = output_since(self._spec.spool, self._output_begins)
+        finding = Threads().submit(fatal_network_error, status, output)
         while wait([finding], WAIT_SECONDS).not_done:
             self._beat()
         return str(finding.result())
@@ -376,7 +377,7 @@ class Supervisor:
 
     def _assign(self) -> None:
         """Give the assignment to the resting process, or else to the standby."""
-        self._output_begins = end_of_output()
+        self._output_begins = own_output_size(self._spec.spool)
         self._is_rank_beating = False
         health = self._spec.health
         self._stand_in = StandIn(health.heartbeat_seconds, health.heartbeat_timeout_seconds)
@@ -455,7 +456,9 @@ class Supervisor:
         """Report the signs that a command without hooks hangs, which the controller weighs."""
         if not (self._watch and self._rank and self._is_running and self._watch.is_due(now)):
             return
-        signs = self._watch.look(now, end_of_output(), stopped_processes(self._rank.pid))
+        signs = self._watch.look(
+            now, own_output_size(self._spec.spool), stopped_processes(self._rank.pid)
+        )
         if signs is not None:
             report = CommandWatched(self._assignment.plan.generation, self._spec.member, *signs)
             has_limit = self._spec.health.silence_timeout_seconds is not None

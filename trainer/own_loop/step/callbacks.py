@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import asdict
@@ -39,6 +40,7 @@ class Callbacks:
     worker: Worker
     data: DataThread
     reports: AnomalyReports
+    spool: Path
     errors: int = 0
     _newest: dict[str, Any] = field(default_factory=dict)
     _printed: list[str] = field(default_factory=list)
@@ -81,6 +83,8 @@ class Callbacks:
         # The callback may use the data set, or the random generators that are seeded for it.
         self.data.await_idle()
         with self.worker.in_user_code(Activity.CALLBACK):
-            printed, failure = call(self.on_step, dict(self._newest), self.timeout_seconds)
+            printed, failure = call(
+                self.on_step, dict(self._newest), self.timeout_seconds, self.spool
+            )
         self._printed += [printed] if printed else []
         return failure

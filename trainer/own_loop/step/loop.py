@@ -64,7 +64,7 @@ class StepLoop:
         self._faults = StepFaults(faults, worker, spec.clock, lambda: self.training.current)
         self._reports = AnomalyReports(config, worker, spec.clock, lambda: self.training.current)
         self._callbacks = callbacks = Callbacks(
-            task.on_step, health.callback_timeout_seconds, worker, thread, self._reports
+            task.on_step, health.callback_timeout_seconds, worker, thread, self._reports, spec.spool
         )
         self.training = training = Training(
             config,

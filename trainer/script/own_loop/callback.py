@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import threading
@@ -11,8 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from everstep.elastic.linux.spool import name_of
-from everstep.elastic.run_files.output import STDOUT
+from everstep.elastic.linux.spool import name_of, own_output_size
 from everstep.health.formatting import duration
 from everstep.trainer.script.tracebacks import USER_ERRORS, UserError, is_device_error
 
@@ -38,9 +36,10 @@ def call(
     on_step: Callable[[Mapping[str, Any]], object],
     metrics: Mapping[str, Any],
     timeout_seconds: float,
+    log: Path,
 ) -> Outcome:
     """Call `on_step` in the main thread. Only GPU errors and out-of-memory errors propagate."""
-    start, failure = _log_size(), None
+    start, failure = _log_size(log), None
     try:
         with _deadline(timeout_seconds):
             on_step(metrics)
@@ -48,7 +47,7 @@ def call(
         if is_device_error(error):
             raise
         failure = UserError("the callback", error)
-    return Outcome(_logged_since(start), failure)
+    return Outcome(_logged_since(log, start), failure)
 
 
 @contextmanager
@@ -74,7 +73,7 @@ def _deadline(seconds: float) -> Iterator[None]:
         timer.cancel()
 
 
-def _log_size() -> int:
+def _log_size(log: Path) -> int:
     """Return the size of the log file that receives the worker's stdout and stderr.
 
     Reading that file also captures loggers, native code and child processes, which replacing
@@ -82,11 +81,11 @@ def _log_size() -> int:
     """
     sys.stdout.flush()
     sys.stderr.flush()
-    return os.fstat(STDOUT).st_size
+    return own_output_size(log)
 
 
-def _logged_since(start: int) -> str:
-    size, log = _log_size() - start, Path(f"/proc/self/fd/{STDOUT}")
+def _logged_since(log: Path, start: int) -> str:
+    size = _log_size(log) - start
     if size <= 0:
         return ""
     try:
@@ -97,4 +96,4 @@ def _logged_since(start: int) -> str:
         return ""
     text = text.lstrip("\0")  # A spool keeps only the end of a long output.
     cut = size - MAX_PRINTED_BYTES
-    return f"{text}\n({cut} more bytes are in {name_of(STDOUT)})" if cut > 0 else text
+    return f"{text}\n({cut} more bytes are in {name_of(log)})" if cut > 0 else text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -38,7 +39,7 @@ def shown(repeats: Repeats, log: str, *lines: str, now: float = 0.0) -> list[str
 
 
 def started(log: Path) -> Path:
-    os.close(open_worker_log(log))
+    open_worker_log(log).close()
     assert flush_logs()
     return log
 
@@ -110,7 +111,8 @@ def test_a_nodes_last_line_arrives_before_the_block_ends(tmp_path: Path) -> None
     with (
         (tmp_path / "output").open("wb") as output,
         shown_node(config, tmp_path, 0, output.fileno(), print),
-        os.fdopen(open_worker_log(tmp_path / "node0-0.1.log"), "w") as worker,
+        closing(open_worker_log(tmp_path / "node0-0.1.log")) as spool,
+        os.fdopen(os.dup(spool.pipe), "w") as worker,
     ):
         worker.write("the last line\n")
     assert (tmp_path / "output").read_text() == "the last line\n"

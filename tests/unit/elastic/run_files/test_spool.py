@@ -5,7 +5,7 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import psutil
 import pytest
@@ -18,7 +18,7 @@ from everstep.elastic.linux.spool import (
     open_spool,
     path_of,
 )
-from everstep.elastic.run_files.output import log_error
+from everstep.elastic.run_files.output import log_error, open_worker_log
 from tests.e2e.torchrun.jobs import until
 
 PROLOGUE = """
@@ -138,3 +138,63 @@ def test_the_newest_logs_of_exited_processes_wait_for_room(tmp_path):
         log.unlink()
     until(lambda: all(last_line(log) == "kept" for log in logs[1:]))
     assert not logs[0].exists()
+
+
+@pytest.mark.parametrize("name", ["/dev/stderr", "/dev/stdout", "/dev/fd/2", "/proc/self/fd/1"])
+def test_a_worker_that_opens_its_output_by_name_loses_no_line(tmp_path, name):
+    script = f"""echo 1; exec 3> {name}; echo 2 >&3; echo 3; echo 4 > {name}
+    echo 5 | tee {name}; echo 6 >&3"""
+    with closing(open_worker_log(tmp_path / "log")) as spool:
+        subprocess.run(script, shell=True, stdout=spool.pipe, stderr=spool.pipe, check=True)
+        assert flush_logs()
+        assert (tmp_path / "log").read_text().split() == [*"1234556"]
+
+
+def test_streams_from_before_a_worker_got_its_log_follow_it(tmp_path):
+    code = """if True:
+    import os, sys
+    from everstep.elastic.run_files.output import print_to, survive_lost_output
+    survive_lost_output()
+    of_library = open("/dev/stdout", "w")
+    print_to(os.dup(2))
+    print(1, file=of_library, flush=True)
+    sys.__stdout__.reconfigure(encoding="utf-8")
+    print(2)
+    """
+    with (tmp_path / "early").open("w") as early:
+        ended = subprocess.run([sys.executable, "-c", code], stdout=early, stderr=subprocess.PIPE)
+    assert ended.stderr == b"1\n2\n"
+
+
+WORKER = """
+import pathlib, subprocess
+from everstep.elastic.run_files.output import open_worker_log
+worker = open_worker_log(pathlib.Path("log"))
+"""
+
+
+def test_a_worker_waits_neither_for_its_log_nor_for_the_copier(tmp_path):
+    os.mkfifo(tmp_path / "log")
+    code = """if True:
+    os.kill(spool._copier.pid, 19)
+    subprocess.run("seq 1000000", shell=True, stdout=worker.pipe)
+    spool.await_spooled(worker.pipe)
+    os.kill(spool._copier.pid, 9)
+    os._exit(spool.last_line(worker.path) != "1000000")
+    """
+    with spooled(WORKER + code, cwd=tmp_path) as process:
+        assert process.wait(60) == 0
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_child_that_outlives_the_agent_can_still_print(tmp_path, is_killed):
+    upload = "read go; seq 1000000 && touch uploaded"
+    code = f"subprocess.Popen({upload!r}, shell=True, stdout=worker.pipe)\n"
+    with spooled(WORKER + code + is_killed * "os.kill(os.getpid(), 9)", cwd=tmp_path) as process:
+        process.wait(60)
+        if not is_killed:
+            assert process.stdout.read() == b""
+        process.stdin.close()
+        until((tmp_path / "uploaded").exists)
+    if is_killed:
+        until(lambda: last_line(tmp_path / "log") == "1000000")
