@@ -6,6 +6,8 @@ GPU is at fault, its process is killed, which is then handled as an ordinary fai
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
@@ -95,4 +97,5 @@ def anomaly_entry(anomaly: Anomaly) -> AnomalyEntry:
         began_at=anomaly.began_at,
         diagnosed_at=anomaly.at,
         reason=anomaly.reason,
+        passed_control=UNSET if anomaly.passed_control is None else anomaly.passed_control,
     )

@@ -64,6 +64,14 @@ class Remedy(StrEnum):
     """End the job."""
 
 
+class KnownStep(NamedTuple):
+    """The normal result of an uncommitted step, which a rerun can repeat as its control."""
+
+    step: int
+    loss: float
+    grad_norm: float
+
+
 class WrongRun(NamedTuple):
     """What the ranks on Megatron's loop saw in a run of a step that had a NaN or a spike."""
 

@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import astuple
 
+from everstep.elastic.protocol.anomalies import KnownStep
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recomputed
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
@@ -160,6 +161,10 @@ class MegatronPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     watch_until: float = 0.0
     """The time until which every step gets a snapshot and local gradient norms, so that the next
     transient error can be proved and traced."""
+    known_step: KnownStep | None = None
+    """The result that the plan's first step has had before, if it is the control of a rerun."""
+    is_repeatable: bool | None = None
+    """Whether the run has passed its latest control or a recovery check since, if it had either."""
 
     def schedule_for(self, change: int) -> tuple[int, Recomputed]:
         """Return the group and the recomputation for a step of `change` more microbatches."""
@@ -178,7 +183,7 @@ class MegatronPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         known = self.__struct_fields__.index("check")
         # Both copies have the same bytes, so older workers may ignore which one to read.
         ignored = self.__struct_fields__.index("reads_other_copies")
-        later = values[ignored + 1 :]
+        later = tuple(value for value in values[ignored + 1 :] if value is not None)
         values = values[:ignored]
         if any(later):
             values += later

@@ -60,7 +60,8 @@ class Backoff(NamedTuple):
                 max(self.grad_norm, grad_norm),
                 self.covers_not_finite or math.inf in rise,
             )
-        left = self.seconds - step_seconds
+        # A spike that has vanished raises no bar, but its time must be made up for all the same.
+        left = self.seconds + owed - step_seconds
         return self._replace(seconds=left) if left > 0 else Backoff()
 
 

@@ -59,6 +59,7 @@ class Reading(NamedTuple):
     unexplained_rise: float = 0.0
     """The factor that decides on a rerun: that of a large rise, unless the backoff covers it."""
     begins_spike: bool = False
+    """Whether it is news. A large rise is not, if the detector is used to such rises."""
 
     def __str__(self) -> str:
         step, loss, norm = self.point
@@ -90,7 +91,8 @@ class LossCurve:
         self._loss_level = _Level()
         self._norm_level = _Level()
         self._first = 0
-        self._was_spike = False
+        self._window = settings.window
+        self._last_spike = -math.inf
 
     def add(self, step: int, loss: float, grad_norm: float) -> Reading:
         """Judge the next step. One without a finite norm, as in a float16 overflow, is ignored."""
@@ -102,7 +104,8 @@ class LossCurve:
         bounds = self._detector.bounds
         reading = self._judge(point, bounds) if bounds else Reading(point)
         self._detector.observe(point.loss, grad_norm, reading.in_a_row)
-        self._was_spike = reading.kind is not None
+        if reading.kind:
+            self._last_spike = step
         if reading.rise.loss < LARGE_RISE:
             self._loss_level.add(point.loss)
         if reading.rise.grad_norm < LARGE_RISE:
@@ -167,7 +170,7 @@ class LossCurve:
             self._first,
             rise=rise,
             unexplained_rise=self.backoff.unexplained(rise),
-            begins_spike=in_a_row == 1 or not self._was_spike,
+            begins_spike=in_a_row == 1 or step - self._last_spike > self._window,
         )
 
     def _is_borderline(self, point: Point, bounds: Bounds) -> bool:

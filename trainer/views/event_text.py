@@ -360,6 +360,8 @@ def _of_anomalies(entry: JournalEntry, loop: str) -> str | None:
     match entry:
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES and loop == "megatron":
             return f"WARNING: Spike: {spike_of(entry, loop)}"
+        case AnomalyEntry(action=Remedy.CONTINUE, passed_control=False):
+            return f"WARNING: {spike_of(entry, loop)}"
         case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
             # Other anomalies are shown as the reason for a failure or for the job's end.
             is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)

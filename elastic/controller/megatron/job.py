@@ -18,7 +18,7 @@ This loop adds the following to the phases that every `Job` has:
 - **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`).
 - **One table** decides what follows a failed plan (`policy`), such as a ban or a pause (`retries`).
 - **Storage that hangs** suspends all deadlines, and may cost a node (`hung_storage`).
-- **A wrong result** leads to a rerun or a halt (`wrong_results`).
+- **A wrong result** leads to a rerun or a halt (`wrong_results`, `rerun_controls`).
 - **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
 - **The command may change** while the job runs (`command_updates`).
 - **The script ends the job** (`ending`).
@@ -52,6 +52,7 @@ from everstep.elastic.controller.megatron.policy.table import DAY
 from everstep.elastic.controller.megatron.ranks_kept import RanksKept
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.replacements import Replacements
+from everstep.elastic.controller.megatron.rerun_controls import RerunControls
 from everstep.elastic.controller.megatron.retries import Retries
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.saves import MegatronSaves
@@ -110,7 +111,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.recovery_checks import RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 
@@ -174,6 +175,7 @@ class MegatronJob(Job):
         self._retries = Retries(self, policy, self._states)
         self._rollbacks = Rollbacks(self, self._states, self._end)
         self._flaky = FlakyGpus(self, policy)
+        self._controls = RerunControls(self)
         self._results = WrongResults(
             self, policy, self._states, self._end, self._rollbacks, self._flaky
         )
@@ -297,6 +299,8 @@ class MegatronJob(Job):
         if verdict.stops_ranks and self._restart_for is None:
             self._stop_for(f"the recovery {verdict.kind.phrase} did not pass its check", now)
         entries = self._checks.record(checked)
+        if verdict.outcome is CheckOutcome.VERIFIED:
+            self._controls.is_repeatable = True
         self.policy.collect(now)
         return entries
 
@@ -390,9 +394,14 @@ class MegatronJob(Job):
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly, self.loop)}: {anomaly.reason}")
             return []
-        if result := self.anomalies.record(anomaly):
-            result += self._results.count(anomaly, now)
-        if not result or anomaly.generation != max(self.plans):
+        result = self.anomalies.record(anomaly)
+        if not result:
+            return []
+        is_current = anomaly.generation == max(self.plans)
+        if is_current:
+            self._controls.record(anomaly)
+        result += self._results.count(anomaly, now, is_repeatable=self._controls.is_repeatable)
+        if not is_current:
             return result
         cause = f"{describe(anomaly, self.loop)}: {anomaly.reason}"
         if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK, Remedy.HALT):
@@ -419,6 +428,7 @@ class MegatronJob(Job):
         self._pauses.recall(journaled)
         self._states.recall(journaled)
         self._flaky.recall(journaled, now)
+        self._controls.recall(journaled)
         result = self._rollbacks.recall(journaled)
         if not self.plans:
             return result
@@ -710,14 +720,21 @@ class MegatronJob(Job):
     def _with_check(
         self, plan: Plan, state: RestorePoint, situation: PlannerInput, now: float
     ) -> Plan:
-        """Make the first recovery of a kind repeat a step, if need be from an earlier snapshot."""
+        """Make a rerun or a new kind of recovery repeat a step, if need be from an older state."""
         self._checks.follow_command(self.updates.applied)
-        is_suspect = self._results.awaits_rerun or self._states.rollback
-        if self.ending or self._next_trial or is_suspect:
+        if self._controls.is_repeatable is False:
+            self._checks.forget_verified()
+        if self.ending or self._next_trial or self._states.rollback:
             check = self._checks.without_repeat(plan, is_trial=self._next_trial is not None)
-            return self._checks.annotate_plan(plan, check)
-        has_warm_spare = self._in_place.has_warm_spare(plan)
-        check, loaded = self._states.to_check(plan, state, has_warm_spare=has_warm_spare)
+            loaded = state
+        elif self._results.awaits_rerun:
+            check = self._checks.without_repeat(plan)
+            loaded = self._controls.state_to_load(
+                state, self._states.loadable(), self.committed, now
+            )
+        else:
+            has_warm_spare = self._in_place.has_warm_spare(plan)
+            check, loaded = self._states.to_check(plan, state, has_warm_spare=has_warm_spare)
         if loaded != state:
             earlier = plan_restart(self.shape, situation, self._states.restart_from(loaded))
             assert isinstance(earlier, Plan), "the layout does not depend on the state"
@@ -735,6 +752,7 @@ class MegatronJob(Job):
         plan = self.policy.annotate_plan(plan)
         plan = self._flaky.annotate_plan(plan, now)
         self._results.carry_over(plan)
+        plan = self._controls.annotate_plan(plan, is_rerun=self._results.awaits_rerun)
         result = self.policy.store()
         measured = self._calibration.annotate_plan(plan)
         measured = self._memory.annotate_plan(measured)

@@ -120,6 +120,11 @@ class RecoveryChecks:
             self._checked_changes = set()
             self._verdicts = {k: it for k, it in self._verdicts.items() if self.why_not(k)}
 
+    def forget_verified(self) -> None:
+        """Check the verified kinds again, because a step has since failed to repeat."""
+        verdicts = self._verdicts.values()
+        self._verdicts = {it.kind: it for it in verdicts if it.outcome is not CheckOutcome.VERIFIED}
+
     def choose(
         self,
         plan: Plan,

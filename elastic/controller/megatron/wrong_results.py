@@ -114,10 +114,12 @@ class WrongResults:
         )
         suspects = {member.device for member in anomaly.suspects if anomaly.is_open}
         if last is None or last.step != anomaly.step:
-            # The same GPUs rerun a step if a kept process may have caused its error. They also take
-            # the snapshot just before it, because others might reach it with other weights.
-            is_unsure = self._policy.evidence.is_in_place or anomaly.is_between_snapshots
-            return rerun if is_unsure else self._without(suspects, rerun, plan, now)
+            # The same GPUs come first, since a recovery alone may end the error. They also take the
+            # snapshot just before the step, because others might reach it with other weights.
+            # If it is the control of another rerun, they have just run it from there.
+            is_known = any(it.step == anomaly.step for it in anomaly.known_steps)
+            is_sure = is_known and not self._policy.evidence.is_in_place
+            return self._without(suspects, rerun, plan, now) if is_sure else rerun
         again = dataclasses.replace(
             last, failures=last.failures + 1, has_moved=False, is_control=False
         )
@@ -216,7 +218,7 @@ class WrongResults:
         self._give_up_rerun()
         self._policy.evidence.add(Error(ErrorKind.RESULT, cause, anomaly.at, step=anomaly.step))
 
-    def count(self, anomaly: Anomaly, now: float) -> list[Effect]:
+    def count(self, anomaly: Anomaly, now: float, *, is_repeatable: bool | None) -> list[Effect]:
         """Count the error that `anomaly` shows to be gone, if any, against its possible sources."""
         self._flaky.record(anomaly_entry(anomaly))
         plan = self._job.plans.get(anomaly.generation)
@@ -232,7 +234,7 @@ class WrongResults:
             return []
         if is_redone and anomaly.step < rerun.step:
             # The error on the way takes the place of this one, which nobody will look at again.
-            return count(rerun.seen, is_exact=False)
+            return count(rerun.seen, is_exact=False) if is_repeatable else []
         if anomaly.diagnosis not in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT):
             return []
         if rerun.has_moved:

@@ -344,9 +344,13 @@ def _in_new_processes(
 
 
 def _in_place_tolerance(check: Check, seen: CheckEvidence) -> Tolerance:
+    return tolerance_for(seen.precision, has_other_layout=check.has_other_layout)
+
+
+def tolerance_for(precision: str, *, has_other_layout: bool) -> Tolerance:
     """In the same layout, a forward pass rounds much as before, so a small loss term shows."""
-    tolerance = TOLERANCES[seen.precision]
-    if check.has_other_layout or seen.precision == "float32":
+    tolerance = TOLERANCES[precision]
+    if has_other_layout or precision == "float32":
         return tolerance
     return tolerance._replace(loss=LOSS_IN_PLACE * tolerance.loss)
 

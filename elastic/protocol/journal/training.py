@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping
 
+from msgspec import UNSET, UnsetType
+
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.ntp.layout.ranges import Range
 
@@ -35,6 +37,8 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     """The time of the diagnosis."""
     reason: str
     """A description of the anomaly and its diagnosis."""
+    passed_control: bool | UnsetType = UNSET
+    """Whether the rerun reproduced an iteration whose result was known, if it repeated one."""
 
 
 class ErrorCountedEntry(JournalEntry, frozen=True, kw_only=True, tag="error_counted"):

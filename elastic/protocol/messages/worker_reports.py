@@ -8,7 +8,7 @@ from enum import StrEnum
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.requests import Relaunch
 from everstep.elastic.protocol.own_files import OwnFiles
@@ -558,9 +558,13 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     has_stopped: bool = False
     """On Megatron's loop, whether the ranks are waiting to be killed, whatever the remedy is."""
     is_between_snapshots: bool = False
-    """Whether a rerun on Megatron's loop must first repeat earlier steps."""
+    """An unused field that keeps its position in the encoding."""
     seen: WrongRun | None = None
     """On Megatron's loop, the run that led to this report, unless its result was normal."""
+    known_steps: tuple[KnownStep, ...] = ()
+    """The steps with which the next rerun may begin, as its control."""
+    passed_control: bool | None = None
+    """Whether this plan has reproduced the result of its own control, if it had one."""
 
     @property
     def id(self) -> str:

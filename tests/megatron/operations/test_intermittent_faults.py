@@ -32,7 +32,7 @@ def diagnoses(job):
 
 def test_rare_huge_gradients_are_traced_without_megatrons_checks(stock, tmp_path):
     flags = *FLAGS, NO_RERUNS, NO_CHECK, "--train-iters 19"
-    faults = [huge_gradients(10, 1, probability=0.4, seed=2303)]
+    faults = [huge_gradients(10, 1, probability=0.4, seed=10229)]
     job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, settings=SHORT_WARM_UP)
 
     check_removed(job, "node0/1")

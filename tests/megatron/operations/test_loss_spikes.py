@@ -102,8 +102,10 @@ def test_spikes_from_a_gpu_leave_no_trace_in_the_training(stock, tmp_path):
         (10, "undecided", "redo", None),
         (10, "transient", "continue", "node0/0"),
         (12, "undecided", "redo", None),
-        (12, "undecided", "redo", "node0/1"),
-        (12, "persistent", "fence", "node0/1"),
+        # By now the GPU also fails the step before, which is the rerun's control.
+        (11, "undecided", "redo", None),
+        (11, "undecided", "redo", "node0/1"),
+        (11, "persistent", "fence", "node0/1"),
     ], job.run.output
     check_same_bits(job, stock(*FLAGS, ranks=2))
 

@@ -15,7 +15,9 @@ def test_a_transient_error_is_redone_and_a_wrong_gpu_is_fenced(stock, tmp_path):
     assert anomalies(job) == [
         (2, "transient", "redo", "node0/0"),
         (4, "undecided", "redo", "node0/1"),
-        (4, "persistent", "fence", "node0/1"),
+        # By now the GPU also fails the step before, which is the rerun's control.
+        (3, "undecided", "redo", "node0/1"),
+        (3, "persistent", "fence", "node0/1"),
     ]
     assert [(each["device"], each["kind"]) for each in job.entries("failure")] == [
         ("node0/1", "sdc")
@@ -31,10 +33,11 @@ def test_without_other_gpus_the_job_saves_and_asks_for_them(tmp_path):
 
     assert [each[:3] for each in anomalies(job)] == [
         (3, "undecided", "redo"),
-        (3, "undecided", "halt"),
+        (2, "undecided", "redo"),
+        (2, "undecided", "halt"),
     ]
     assert job.run.summary["outcome"] == "resume_to_disambiguate", job.run.output
-    assert saved_iteration(job) == 3
+    assert saved_iteration(job) == 2
     assert not job.entries("failure")
 
 
@@ -52,7 +55,10 @@ def spoil_the_data():
 def test_an_error_that_other_gpus_repeat_ends_the_job_and_blames_none(tmp_path):
     job = run_job(tmp_path, *FLAGS, SAVES, gpus=3, spares=1, patches=[spoil_the_data])
 
-    assert anomalies(job) == [(3, "undecided", "redo", "node0/1"), (3, "correct", "halt", None)]
+    assert anomalies(job) == [
+        *[(3, "undecided", "redo", "node0/1")] * 2,
+        (3, "correct", "halt", None),
+    ]
     assert job.run.summary["outcome"] == "failed_on_result_validation", job.run.output
     assert saved_iteration(job) == 3
     assert not job.entries("failure")

@@ -249,7 +249,7 @@ def test_gpu_check_saves_asynchronously_after_the_loss_of_a_gpu(tmp_path):
 def test_a_rerun_keeps_an_asynchronous_save_and_its_backoff_survives_a_requeue(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setenv("SPIKES", "12:1e3 16:1e3")
+    monkeypatch.setenv("SPIKES", "12:1e5 16:1e5")
     saves = "--load saved --async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
     saves += " --save-interval 10"
     flags = *spikes.FLAGS, SAVES, saves, "--num-layers 1 --train-iters 18 --exit-interval 14"

@@ -17,6 +17,9 @@ from everstep.ntp.layout.groups import Coordinate
 LOSS = 2.0
 LARGEST_NORM = 1.8e19
 """A larger norm is infinite, because float32 cannot hold its square."""
+CHANCE_OF_SPIKE = {"layout": 0.5, "seeded": 0.5, "unseeded": 0.01}
+"""How likely a spike is to come again with another hidden state. Where no two starts are alike,
+three spikes in a row cannot be told from a GPU that is always wrong."""
 
 
 def quiet_result(rng):
@@ -81,11 +84,20 @@ class Numbers:
         self._plan = plan
         self._groups = groups
         self._places = [place for place, _ in plan.placement]
+        self._first_draws = world.first_draws
+        self._draw = {
+            "": 0,
+            "layout": hash(plan.batch_split),
+            "seeded": hash((plan.resume_step, plan.batch_split)),
+            "unseeded": plan.generation,
+        }[self._job.hidden_state]
 
     def of_data(self, step, weights):
         """Return the right result of a step, whose weights the generation `weights` has made."""
-        rng = Random(self._clock.seed << 32 | step)
+        rng = Random(self._draw << 64 | self._clock.seed << 32 | step)
         loss, norm = quiet_result(rng)
+        # No kernel is deterministic.
+        norm *= 1 + 1e-9 * self._plan.generation
         losses = {replica: loss * rng.uniform(0.97, 1.03) for replica in self._plan.rows}
         # A replica's gradient has more noise than the mean of all.
         own = {replica: norm * rng.uniform(0.8, 1.2) * len(losses) ** 0.5 for replica in losses}
@@ -96,6 +108,10 @@ class Numbers:
         return run
 
     def _strength(self, spike, step, weights):
+        if self._first_draws.setdefault(step, self._draw) != self._draw:
+            chance = CHANCE_OF_SPIKE[self._job.hidden_state]
+            if Random(hash((self._clock.seed, step, self._draw))).random() > chance:
+                return 0.0
         masks = self._plan.batch_split if self._job.has_dropout else ()
         rng = Random(hash((self._clock.seed, step, weights, masks)))
         noise = self._clock.rng.lognormvariate(0, self._job.kernel_noise)

@@ -25,7 +25,7 @@ from sdc_scenarios import SCRIPTS, WARM_UP
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
@@ -33,7 +33,7 @@ from everstep.trainer.megatron_loop.reruns import evidence, reruns
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Sender, Sign
 from everstep.trainer.numerics.backoff import Rise
 from everstep.trainer.numerics.culprit import FirstWrong
-from everstep.trainer.numerics.loss_curve import LossCurve
+from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
 from everstep.trainer.numerics.rank_result import RankResult
 
 SETTLING_STEPS = 16
@@ -83,6 +83,7 @@ def stand_ins(world):
     """Replace the parts of `Reruns` that need Megatron or a GPU."""
     with (
         patch.object(hooks, "attach", lambda *_: None),
+        patch.object(repeatability, "precision", lambda: "float32"),
         patch.object(reruns, "RerunMachine", lambda *_: None),
         patch.object(reruns, "Culprits", lambda assignment, *_: _Culprits(world, assignment)),
         patch.object(evidence, "LocalResults", lambda asked, *_, **__: _Local(world, asked)),
@@ -123,6 +124,8 @@ class Ranks:
         rerun = self.plan.pending_rerun
         if rerun and rerun.step >= step:
             most = min(most, rerun.step - step)
+        if self.plan.megatron.known_step and step == self.plan.resume_step:
+            most = 0
         ahead = [part for part in self.plan.left_out if part.stop > step]
         if self.plan.skips(step):
             self.state = self.state._replace(step=ahead[0].stop)
@@ -131,7 +134,9 @@ class Ranks:
         count = min(most, sound, *(part.start - step for part in ahead))
         if count:
             since_snapshot = (step + count - self.plan.resume_step) % self._job.snapshot_interval
-            self._pass(count - since_snapshot if count > since_snapshot else count)
+            # The snapshot before the newest one must exist too, for a rerun's control.
+            later = since_snapshot or self._job.snapshot_interval
+            self._pass(count - later if count > later else count)
         else:
             self._run(step)
         if self._needs_snapshot(self.state.step - 1):
@@ -239,13 +244,19 @@ class Ranks:
     def newest_reading(self):
         return self._reading
 
-    def lacks_snapshot(self, step):
-        return self._world.newest.step <= step
+    takes_snapshots = True
+
+    def uncommitted(self):
+        for state in self._world.returnable_states():
+            if state.step not in self._job.spikes and not self.plan.skips(state.step):
+                run = self._numbers.of_data(state.step, state.weights)
+                yield Reading(Point(state.step, run.loss, run.grad_norm))
 
     def commit_pending(self):
-        """A simulated snapshot is complete at once."""
+        self._world.commit()
 
-    complete_snapshots = commit_pending
+    def complete_snapshots(self):
+        """A simulated snapshot is complete at once."""
 
     def await_end(self):
         raise Abandoned

@@ -91,6 +91,9 @@ class Scenario:
     leader_changes: float
     """The chance of a new leader at each point of a recovery."""
     policy: str | None = None
+    hidden_state: str = ""
+    """What makes the samples or the noise of a step differ after a recovery: a generator that is
+    "seeded" or "unseeded" at each start, or one that is restored but depends on the "layout"."""
     steps: int = 0
     seconds: float = math.inf
     fault: Fault | None = None

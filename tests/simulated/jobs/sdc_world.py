@@ -2,8 +2,8 @@
 
 The controller, its failure policy and the planner run with the defaults of `everstep megatron`.
 Unlike the other worlds, this one has no network, agents or workers, and passes uneventful steps at
-once, so that a job can last for months. It has no guests and no other failures, no rank vetoes a
-rerun, and a rerun always gets the same samples.
+once, so that a job can last for months. It has no guests and no other failures, and no rank
+vetoes a rerun.
 """
 
 from __future__ import annotations
@@ -123,6 +123,8 @@ class _World:
         self.bad_hosts = ()
         self.journal = Journaled()
         self.checksums = {}
+        self.first_draws = {}
+        """For each spike, the hidden state with which the job has first met it."""
         self.gpu = FaultyGpu(job.fault, self.clock.rng)
         self.oracle = oracle(self)
         self.newest = State(0, 0, quiet_curve())
@@ -300,7 +302,7 @@ class _World:
             if is_rerunning or clock.now >= tick_at:
                 if is_rerunning or not self._has_committed:
                     self._changed_at = clock.now
-                self._commit()
+                self.commit()
                 self._finish_warm_ups()
                 self._stage.handle(Tick())
                 self._obey()
@@ -312,7 +314,7 @@ class _World:
             elif rerun is None or ranks.state.step > rerun.step:
                 self.oracle.trains_undisturbed()
         self.snapshot(ranks.state)
-        self._commit()
+        self.commit()
         return not self._quiesce or last == self.job.steps
 
     def _next_tick(self):
@@ -333,14 +335,21 @@ class _World:
         plan = self.ranks.plan
         self.newest = state
         self._snapshots[SnapshotId(plan.generation, state.step - 1)] = plan, state
-        if len(self._snapshots) > (5 if self.job.policy == "rollback" else 1):
+        if len(self._snapshots) > (5 if self.job.policy == "rollback" else 2):
             del self._snapshots[next(iter(self._snapshots))]
 
-    def _commit(self):
-        if self._reported is self.newest:
+    def returnable_states(self):
+        """Return the states that a plan can load. A snapshot is committed one step late."""
+        count = 2 if self.newest.step == self.ranks.state.step else 1
+        states = [state for _, state in self._snapshots.values()][-count:]
+        return [state for state in states if state.step >= self._reported.step] or [self.newest]
+
+    def commit(self, state=None):
+        state = state or self.newest
+        if self._reported is state:
             return
-        self._reported = self.newest
-        plan, now, step = self.ranks.plan, self.clock.now, self.newest.step - 1
+        self._reported = state
+        plan, now, step = self.ranks.plan, self.clock.now, state.step - 1
         seconds = self.ranks.step_seconds
         times = {"started_at": now - seconds, "compute_seconds": seconds}
         self._stage.report_all(
@@ -360,7 +369,7 @@ class _World:
         verdict = anomaly.diagnosis, anomaly.remedy, [str(it.device) for it in anomaly.suspects]
         self.clock.log("step %d is %s, so %s %s: %s", anomaly.step, *verdict, anomaly.reason)
         self.oracle.figures[f"{anomaly.diagnosis}, so {anomaly.remedy}"] += 1
-        self._commit()
+        self.commit(self.returnable_states()[0])
         self._stage.report(anomaly.member.device.node, anomaly)
         self._may_change_leader()
         # A fence may arrive before the step's snapshot is complete.
@@ -385,8 +394,10 @@ class _Shown:
         return text + ", under close watch" * bool(plan.megatron.watch_until)
 
 
-def faulty_world(seed):
-    return _World(seed, with_faulty_gpu(seed), FaultyOracle)
+def faulty_world(seed, **fault):
+    job = with_faulty_gpu(seed)
+    job.fault = job.fault._replace(**fault)
+    return _World(seed, job, FaultyOracle)
 
 
 def healthy_world(seed):

@@ -10,6 +10,8 @@ from collections import Counter
 import pytest
 from sdc_world import faulty_world, healthy_world
 
+from everstep.elastic.protocol.journal.training import ErrorCountedEntry
+
 CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
 SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "16")))
 
@@ -68,3 +70,27 @@ def test_spiky_data_costs_no_gpu_and_little_time_for_all_seeds():
         assert figures["long runs"]
         diagnoses = "correct", "transient", "undecided"
         assert all(figures[f"{it}, so continue"] for it in diagnoses), figures
+
+
+HIDDEN_STATES = "seeded", "unseeded", "layout"
+
+
+def test_spikes_that_vanish_with_hidden_state_cost_no_gpu():
+    figures = Counter()
+    for seed in SEEDS:
+        world = healthy_world(seed)
+        world.job.hidden_state = HIDDEN_STATES[seed % 3]
+        world.job.policy = world.job.policy or "continue"
+        world.job.steps = min(world.job.steps, sorted(world.job.spikes)[:12][-1])
+        figures += world.run()
+        assert world.job.hidden_state == "layout" or not world.journal.of(ErrorCountedEntry), seed
+    assert figures["undecided, so continue"] or CHOSEN
+
+
+def test_a_gpu_that_is_always_wrong_is_removed_although_no_control_passes():
+    for seed in SEEDS:
+        world = faulty_world(seed, rate=1.0)
+        world.job.hidden_state = HIDDEN_STATES[seed % 2]
+        world.run()
+        assert world.journal.of(ErrorCountedEntry), seed
+        assert not str(world.oracle.miss).startswith("the faulty GPU"), world.oracle.miss

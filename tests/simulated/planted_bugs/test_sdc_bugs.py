@@ -8,6 +8,7 @@ from sdc_scenarios import DAY, LONG_RUN
 from sdc_world import faulty_world, healthy_world
 
 from everstep.elastic.controller.megatron.flaky_gpus import FlakyGpus
+from everstep.trainer.megatron_loop.reruns.control import Control
 from everstep.trainer.numerics import backoff
 
 
@@ -43,6 +44,16 @@ def test_blaming_a_gpu_for_a_spike_that_vanishes_with_other_weights_is_found():
 
     bug = patch.object(FlakyGpus, "count", count_as_exact)
     assert_found(bug, "healthy GPUs are removed", healthy_world, suits)
+
+
+def test_a_control_that_always_passes_is_found():
+    def with_hidden_state(seed):
+        world = healthy_world(seed)
+        world.job.hidden_state = "seeded"
+        return world
+
+    bug = patch.object(Control, "is_repeatable", True)
+    assert_found(bug, "healthy GPUs are removed", with_hidden_state, lambda job: job.policy)
 
 
 def test_reruns_without_a_backoff_are_found():

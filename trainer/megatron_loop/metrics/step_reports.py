@@ -81,6 +81,11 @@ class StepReports:
         return self._committed_at is not None
 
     @property
+    def uncommitted(self) -> list[Reading]:
+        """The results that votes have brought, of steps that are not yet reported."""
+        return [reading for _, reading in self._received.values()]
+
+    @property
     def uncommitted_seconds(self) -> float:
         """The time of the steps that a recovery may have to repeat."""
         return sum(done.result().compute_seconds for done in self._waiting.values())

@@ -405,7 +405,7 @@ class StepCoordinator:
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._schedule.cost.add_step(done.compute_seconds)
         self._start_seconds = self._start_seconds or done.at - self._created_at
-        are_on = self._takes_snapshots
+        are_on = self.takes_snapshots
         self._check.step_computed(
             step, self._reports.result_of, self._state, takes_snapshots=are_on
         )
@@ -575,9 +575,10 @@ class StepCoordinator:
         is_saved = self._saves.newest_non_persistent == step and not self._loop.is_saving
         return is_saved and self._schedule.is_spaced_by_choice
 
-    def lacks_snapshot(self, step: int) -> bool:
-        """Return whether the job takes snapshots, but has none as new as `step`."""
-        return self._takes_snapshots and self._schedule.newest < step
+    def uncommitted(self) -> list[Reading]:
+        """Return the accepted steps that a recovery may still repeat."""
+        saved = max(self._saves.newest, self._saves.newest_non_persistent)
+        return [it for it in self._reports.uncommitted if it.point.step > saved]
 
     def commit_now(self) -> None:
         """Wait until all ranks have a snapshot of the newest step. All ranks must call this."""
@@ -690,21 +691,22 @@ class StepCoordinator:
     # Suspect steps.
 
     @property
-    def _takes_snapshots(self) -> bool:
+    def takes_snapshots(self) -> bool:
+        """Whether the ranks take snapshots at present."""
         return self._snapshots is not None and self._snapshots.are_on
 
     @property
     def _may_rerun_spike(self) -> bool:
         """Whether the running step could yet turn out to be a spike that is rerun."""
         is_in_step = self._start_seconds > 0 and not self._has_loop_ended
-        return self._judges_losses and self._takes_snapshots and is_in_step and self._may_be_warm
+        return self._judges_losses and self.takes_snapshots and is_in_step and self._may_be_warm
 
     @property
     def _may_be_warm(self) -> bool:
         return self._done >= min(self._assignment.config.spike.window, FIRST_VALUES)
 
     def _objection_to(self, reading: Reading) -> RerunVerdict | None:
-        return self._reruns.objection_to(reading, can_repeat=self._takes_snapshots)
+        return self._reruns.objection_to(reading, can_repeat=self.takes_snapshots)
 
     def _veto(self, reading: Reading) -> str:
         """Return this rank's reason against a rerun that the user has not asked for, or ""."""
@@ -718,7 +720,8 @@ class StepCoordinator:
         start_seconds = max(self._start_seconds, self._assignment.megatron.start_seconds)
         restart_seconds = start_seconds + self._reports.uncommitted_seconds
         why = self._vetoes.why_not_now(self._loop.seconds_left, restart_seconds)
-        return why or self._vetoes.why_inexact(self._state)
+        is_repeatable = self._check.has_passed or self._reruns.is_repeatable(reading.point.step)
+        return why or self._vetoes.why_inexact(self._state, is_repeatable)
 
     def _vetoed(self, reading: Reading, why: str) -> None:
         self._raise_held_error()

@@ -1,8 +1,12 @@
 """Decides what a run of a suspect step proves. This module is pure.
 
 A suspect step runs again on the same GPUs, and then without those that may have caused its result.
-Megatron makes the first of these reruns for its own checks. All others start from a snapshot. The
+These reruns start from a snapshot, and follow the one that Megatron makes for its own checks. The
 data is to blame only once no single GPU can explain all runs, and then the user's `Policy` decides.
+
+A result that is gone in its rerun counts against a GPU only if the job has passed a `control`. But
+a GPU that is always wrong fails that too, so three wrong runs in a row need none. The last of them
+starts from the same snapshot as the run on other GPUs, so a recovery has reset both alike.
 
 In each of the two tables, the first row that applies gives the verdict.
 
@@ -22,6 +26,7 @@ from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, 
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
+from everstep.trainer.megatron_loop.reruns.control import Control
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
 from everstep.trainer.numerics.backoff import HUGE_RISE, LARGE_RISE
 from everstep.trainer.numerics.loss_curve import Reading
@@ -68,8 +73,8 @@ class Run(NamedTuple):
     finding: Finding = Finding.PASSED
     rejecting: tuple[Member, ...] = ()
     """The workers on which these checks failed."""
-    is_random: bool = False
-    """Whether the model draws other random numbers in another layout."""
+    control: Control = Control()
+    takes_snapshots: bool = True
     knows_history: bool = True
     """Whether Megatron's spike checks still have the values of earlier steps to compare with."""
     may_vary: bool = False
@@ -129,8 +134,11 @@ class _Case:
     @property
     def is_exact(self) -> bool:
         """Whether both runs had the same weights, samples and random numbers."""
-        has_same_masks = self.rerun.has_same_layout or not self.run.is_random
-        return self.rerun.has_same_weights and has_same_masks and not self.run.may_vary
+        if not self.rerun.has_same_layout:
+            return False
+        if self.run.control.leaves_same_state(self.rerun.step):
+            return True
+        return self.rerun.has_same_weights and not self.run.may_vary
 
     @property
     def _tolerance(self) -> float:
@@ -174,9 +182,27 @@ class _Case:
         return reading is not None and not math.isfinite(reading.point.grad_norm)
 
     @property
-    def needs_control(self) -> bool:
+    def doubts_layout(self) -> bool:
         """Whether other random numbers explain a better result as well as other GPUs do."""
-        return self.run.is_random and self.rerun.lacks_control
+        return self.rerun.lacks_control and not self.run.control.has_passed
+
+    @property
+    def is_layout_likelier(self) -> bool:
+        """Whether it takes several faulty GPUs to explain what other random numbers explain too."""
+        is_alike = self.rerun.has_same_layout or self.run.control.has_passed
+        return self.rerun.seen.sources == () and not is_alike
+
+    @property
+    def needs_third_run(self) -> bool:
+        """Whether the next recovery alone might end an error that has now come twice."""
+        control = self.run.control
+        if self.has_tried_to_move or (control.is_repeatable and not self.run.may_vary):
+            return False
+        # These two follow a wrong run that `failures` does not count.
+        if self.rerun.is_counted or control.is_at(self.rerun.step):
+            return False
+        # Without snapshots, this run and the next begin at the same checkpoint anyway.
+        return self.rerun.failures == 1 and self.run.takes_snapshots
 
     @property
     def has_tried_to_move(self) -> bool:
@@ -212,7 +238,7 @@ class _Row(NamedTuple):
     suspects: Callable[[_Case], tuple[Member, ...]] = lambda _: ()
 
 
-_OTHER_MASKS: Final = "fewer replicas have other dropout masks, so the suspects try these too"
+_OTHER_MASKS: Final = "fewer replicas may draw other random numbers, so the suspects try these too"
 
 _IF_NORMAL: Final = (
     _Row(
@@ -239,7 +265,13 @@ _IF_NORMAL: Final = (
         Remedy.CONTINUE,
         "the rerun was nearly a spike too, so rounding may explain the difference",
     ),
-    _Row(lambda case: case.needs_control, Diagnosis.UNDECIDED, Remedy.REDO, _OTHER_MASKS),
+    _Row(lambda case: case.doubts_layout, Diagnosis.UNDECIDED, Remedy.REDO, _OTHER_MASKS),
+    _Row(
+        lambda case: case.rerun.has_moved and case.is_layout_likelier,
+        Diagnosis.UNDECIDED,
+        Remedy.CONTINUE,
+        "it was wrong in several replicas, and fewer replicas may have drawn other random numbers",
+    ),
     _Row(
         lambda case: case.rerun.has_moved and not case.rerun.untested,
         Diagnosis.PERSISTENT,
@@ -253,6 +285,12 @@ _IF_NORMAL: Final = (
         Remedy.CONTINUE,
         "the result was wrong twice on the same GPUs, and correct without some of them",
         _Case.absent,
+    ),
+    _Row(
+        lambda case: not case.run.control.is_repeatable,
+        Diagnosis.UNDECIDED,
+        Remedy.CONTINUE,
+        "the rerun was normal, but no GPU is blamed, because it has reproduced no known iteration",
     ),
     _Row(
         lambda case: case.is_exact,
@@ -277,7 +315,7 @@ _IF_WRONG: Final = (
         f"{MAX_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
     ),
     _Row(
-        lambda case: case.needs_control and case.has_improved,
+        lambda case: case.doubts_layout and case.has_improved,
         Diagnosis.UNDECIDED,
         Remedy.REDO,
         _OTHER_MASKS,
@@ -294,6 +332,12 @@ _IF_WRONG: Final = (
         Diagnosis.CORRECT,
         Remedy.HALT,
         "other GPUs have confirmed it, so check the data and the learning rate",
+    ),
+    _Row(
+        lambda case: case.needs_third_run and case.sources(),
+        Diagnosis.UNDECIDED,
+        Remedy.REDO,
+        "the rerun was wrong too, but may have had other samples, so the step is repeated",
     ),
     _Row(
         lambda case: not case.has_tried_to_move and case.sources(),
@@ -365,7 +409,7 @@ def _after_megatrons_rerun(run: Run) -> RerunVerdict | None:
         reason = "the in-place rerun gave a different result, so the step is redone"
         return RerunVerdict(Diagnosis.TRANSIENT, Remedy.REDO, run.rejecting, reason)
     if run.finding is Finding.REPEATED:
-        reason = "the in-place rerun gave the same result, so the step is rerun on other GPUs"
+        reason = "the in-place rerun gave the same result, so the step is repeated after a recovery"
         return RerunVerdict(Diagnosis.UNDECIDED, Remedy.REDO, run.rejecting, reason)
     return None
 

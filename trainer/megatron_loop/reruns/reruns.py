@@ -1,25 +1,28 @@
 """Carries out the `diagnosis` of a NaN or a spike, and reports it to the controller.
 
 To rerun a step, the ranks report the anomaly and wait. The controller replaces any suspect GPUs if
-it has others, and resumes from the last snapshot before the step. The ranks then learn from
+it has others, and resumes from a snapshot before the step. The ranks then learn from
 `Plan.pending_rerun` that the step is a rerun.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Final, NoReturn, Protocol
 
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
+from everstep.elastic.planning.megatron.verdicts import tolerance_for
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.messages import Anomaly, StepDone
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.layout.ranges import Range, subtract
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.megatron_loop.reruns.control import Control
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits
 from everstep.trainer.megatron_loop.reruns.decision import decide
 from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, RerunVerdict, Run
@@ -49,8 +52,12 @@ class Progress(Protocol):
     def newest_reading(self) -> Reading | None:
         """Wait for the loss of the newest step that is done."""
 
-    def lacks_snapshot(self, step: int) -> bool:
-        """Return whether the job takes snapshots, but has none as new as `step`."""
+    @property
+    def takes_snapshots(self) -> bool:
+        """Whether the ranks take snapshots at present."""
+
+    def uncommitted(self) -> list[Reading]:
+        """Return the accepted steps that a recovery may still repeat."""
 
     def commit_pending(self) -> None:
         """Wait until all ranks have completed their pending in-memory snapshots."""
@@ -80,7 +87,9 @@ class Reruns:
         plan = assignment.plan
         self._has_snapshot = assignment.megatron.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
-        repeated = plan.pending_rerun.step if plan.pending_rerun else None
+        rerun = plan.pending_rerun
+        repeated = rerun.step if rerun and (rerun.tests_gpus or rerun.is_counted) else None
+        self._control = Control(assignment.megatron.is_repeatable, assignment.megatron.known_step)
         self._culprits = Culprits(assignment, watch, steps.votes)
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config
@@ -99,22 +108,15 @@ class Reruns:
         pending_rerun = self._assignment.plan.pending_rerun
         return pending_rerun if pending_rerun and pending_rerun.step == step else None
 
-    def _repeated_run(self, step: int, reading: Reading) -> Run:
-        """Gather what is known about a repeated step. All ranks must call this."""
-        own = []
-        if self._culprits.recorder.is_random:
-            own.append("random")
-        if self.why_inexact():
-            own.append("varies")
+    def _as_rerun(self, run: Run, step: int) -> Run:
+        """Add how far a run can be compared with the earlier ones. All ranks must call this."""
         # Each rank knows only its own layers and loader.
-        flags = self._steps.votes.cast(f"random {step}", own).result().flags
-        return Run(
-            reading.kind,
-            self.evidence.of(step),
-            reading,
-            is_random="random" in flags,
+        reasons = self._steps.votes.cast(f"random {step}", [self.why_inexact()]).result().flags
+        return run._replace(
+            control=self._control.for_wrong_run(step) if run.kind else self._control,
+            takes_snapshots=self._steps.takes_snapshots,
             knows_history=self._has_snapshot,
-            may_vary="varies" in flags,
+            may_vary=any(reasons),
         )
 
     def _narrowed(self, found: RerunVerdict, kind: AnomalyKind) -> RerunVerdict:
@@ -127,6 +129,46 @@ class Reruns:
             return found
         reason = "; ".join(filter(None, (found.reason, evidence)))
         return found._replace(suspects=suspects, reason=reason)
+
+    # The control.
+
+    def _is_past_rerun(self, step: int) -> bool:
+        rerun = self._assignment.plan.pending_rerun
+        return rerun is None or step > rerun.step
+
+    def is_repeatable(self, step: int) -> bool | None:
+        """Return whether a rerun of `step` would leave the job as it is, or None if unknown."""
+        # On the way to a rerun, the script has just been started again anyway.
+        return self._control.is_repeatable if self._is_past_rerun(step) else True
+
+    def _known_steps(self, step: int) -> tuple[KnownStep, ...]:
+        """Return the steps that can be the control when `step` is rerun."""
+        plan = self._assignment.plan
+        if self._control.known and self._control.is_at(step):
+            return (self._control.known,) if self._has_same_layout else ()
+        return tuple(
+            KnownStep(*reading.point)
+            for reading in self._steps.uncommitted()
+            if reading.kind is None and math.isfinite(reading.point.grad_norm)
+            # A plan's first step would pass in any case, since every start resets the same state.
+            if plan.resume_step < reading.point.step < step
+            # Going back behind a finished diagnosis would begin it anew.
+            if self._is_past_rerun(reading.point.step)
+        )
+
+    @property
+    def _has_same_layout(self) -> bool:
+        rerun = self._assignment.plan.pending_rerun
+        return rerun is not None and rerun.has_same_layout
+
+    def _judge_control(self) -> None:
+        reading = self._steps.newest_reading()
+        assert reading is not None
+        # A guest's random state is in no snapshot.
+        is_same = self._has_same_layout and not self._assignment.plan.guests
+        tolerance = tolerance_for(repeatability.precision(), has_other_layout=not is_same)
+        result = KnownStep(*reading.point)
+        self._control = self._control.after(result, tolerance, has_same_layout=is_same)
 
     # The loss curve.
 
@@ -141,16 +183,18 @@ class Reruns:
         is_on_the_way = plan.pending_rerun is not None and step < plan.pending_rerun.step
         if is_on_the_way and not (self._has_snapshot or reading.unexplained_rise):
             return None
-        is_suspect = step in self._tolerated
+        is_suspect = step in self._tolerated or self._control.is_at(step)
         return self.policy.at_first_sight(reading, can_repeat=can_repeat, is_suspect=is_suspect)
 
     def step_logged(self, step: int) -> None:
         """Judge a step if it is a rerun. If it must be abandoned, this never returns."""
+        if self._control.is_at(step):
+            self._judge_control()
         if not self._judges_losses or (pending_rerun := self._pending_at(step)) is None:
             return
         reading = self._steps.newest_reading()
         assert reading is not None
-        run = self._repeated_run(step, reading)
+        run = self._as_rerun(Run(reading.kind, self.evidence.of(step), reading), step)
         if found := decide(run, step, pending_rerun, self.policy):
             kind = reading.kind or pending_rerun.kind
             self._conclude(self._narrowed(found, kind), reading._replace(kind=kind), run)
@@ -197,9 +241,13 @@ class Reruns:
             self._tolerated.add(step)
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
-            self._steps.commit_pending()
             if (before := self._steps.newest_reading()) and before.kind:
                 sound_before = before.first
+            if finding is Finding.REPEATED and pending_rerun is None:
+                # The previous step stays uncommitted, to be the rerun's control.
+                self._steps.complete_snapshots()
+            else:
+                self._steps.commit_pending()
         # Even a step that has passed needs the vote, which proves that no abort has spoiled it.
         kind, ranks = self._agree(checked)
         if pending_rerun is not None and finding is Finding.PASSED:
@@ -209,8 +257,9 @@ class Reruns:
             self._replicas(),
             finding=finding,
             rejecting=tuple(ranks.values()),
-            knows_history=self._has_snapshot,
         )
+        if pending_rerun is not None:
+            run = self._as_rerun(run, step)
         found = decide(run, step, pending_rerun, self.policy)
         if found is not None:
             found = self._narrowed(found, kind)
@@ -273,14 +322,20 @@ class Reruns:
     ) -> None:
         spec = self._assignment.spec
         generation = self._assignment.plan.generation
+        control = self._control.for_wrong_run(step) if seen else self._control
+        if self._is_past_rerun(step):
+            control = Control()
+        if control.failure:
+            found = found._replace(reason=f"{found.reason}; {control.failure}")
         anomaly = Anomaly(
             *(generation, spec.member, step, number, kind, *found),
             began_at=self._steps.step_began,
             at=spec.clock.now(),
             sound_before=sound_before,
             has_stopped=found.stops_ranks,
-            is_between_snapshots=self._steps.lacks_snapshot(step - 1),
             seen=seen,
+            known_steps=self._known_steps(step) if found.remedy is Remedy.REDO else (),
+            passed_control=control.has_passed,
         )
         self._link.send(anomaly)
 

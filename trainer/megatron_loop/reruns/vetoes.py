@@ -38,10 +38,18 @@ class Vetoes:
             return "the script is saving a checkpoint that no flag asks for"
         return ""
 
-    def why_inexact(self, state: TrainingState) -> str:
-        """Return how a rerun could change the job's samples or random numbers, or ""."""
+    def why_inexact(self, state: TrainingState, is_repeatable: bool | None = None) -> str:
+        """Return how a rerun could change the job's samples or random numbers, or "".
+
+        `is_repeatable` is the outcome of the latest control or recovery check, if there was one.
+        """
+        if is_repeatable is False:
+            return "an earlier rerun did not reproduce a known iteration"
         if not state.loaders.can_restore:
             return "the position of the external data loader cannot be restored"
+        # The state of a streaming loader often lacks its shuffle buffer.
+        if state.loaders.are_used and not is_repeatable:
+            return "no recovery has shown yet that the external data loader repeats its samples"
         if self._why_random is None:
             why = repeatability.why_start_is_random(state.model)
             self._why_random = why or self._data.why_samples_vary()

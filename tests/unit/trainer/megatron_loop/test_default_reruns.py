@@ -131,8 +131,8 @@ def test_a_rerun_is_clearly_normal_only_if_it_halves_the_earlier_result(earlier,
     assert job.policy.in_rerun(reading, seen).is_borderline == is_borderline
 
 
-def test_a_rerun_that_finds_a_fault_does_not_back_off():
-    assert Backoff().after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0) == Backoff()
+def test_a_rerun_that_finds_a_fault_hides_no_later_one():
+    assert Backoff().after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0).unexplained(Rise(1.0, 5.0))
 
 
 def test_a_policy_reruns_small_spikes_and_does_not_back_off():

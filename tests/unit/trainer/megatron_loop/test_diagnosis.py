@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.planning.megatron.verdicts import TOLERANCES
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -16,6 +17,7 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load, load_settings
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
 from everstep.trainer.megatron_loop.metrics.loss_history import read_points
+from everstep.trainer.megatron_loop.reruns.control import Control
 from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict, Run, diagnose
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
@@ -29,6 +31,7 @@ B = (Member(DeviceId(0, 1), 1),)
 MOVED = PendingRerun(50, AnomalyKind.NAN, A, has_moved=True)
 STAYED = replace(MOVED, has_moved=False)
 AFTER_TRANSIENT = replace(STAYED, suspects=(), is_counted=True)
+PASSED = Control(passed_before=True)
 
 
 def policy(choice, skips=0, **kwargs):
@@ -84,7 +87,7 @@ def test_a_replica_is_suspect_only_if_it_alone_explains_the_result(kind, first, 
     replicas = [ReplicaResult(A, *first), ReplicaResult(B, *second)]
     reading = SPIKE._replace(kind=AnomalyKind(kind))
     rerun = PendingRerun(50, reading.kind, (), has_moved=False)
-    assert diagnose(Run(reading.kind, replicas, reading), rerun)[:3] == expected
+    assert diagnose(Run(reading.kind, replicas, reading, control=PASSED), rerun)[:3] == expected
 
 
 @pytest.mark.parametrize(
@@ -122,7 +125,7 @@ def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, ex
 )
 def test_what_a_finding_of_megatrons_checks_means(finding, rerun, expected):
     kind = AnomalyKind.NAN if finding in (Finding.TRANSIENT, Finding.REPEATED) else None
-    found = diagnose(Run(kind, [ReplicaResult(B, 0, 0)], None, finding, B), rerun)
+    found = diagnose(Run(kind, [ReplicaResult(B, 0, 0)], None, finding, B, PASSED), rerun)
     assert (found and found[:3]) == expected
 
 
@@ -135,7 +138,46 @@ def test_one_replicas_odd_loss_does_not_hide_the_gradients_of_another(kind, loss
 
 
 def test_a_rerun_that_may_have_had_other_samples_names_no_suspects():
-    assert diagnose(Run(None, [], may_vary=True), STAYED)[:3] == ("transient", "continue", ())
+    run = Run(None, [], control=PASSED, may_vary=True)
+    assert diagnose(run, STAYED)[:3] == ("transient", "continue", ())
+
+
+def test_a_nan_in_all_replicas_that_vanishes_on_a_few_spares_fences_nobody():
+    rerun = replace(MOVED, suspects=A + B, seen=WrongRun(sources=()), has_same_layout=False)
+    assert diagnose(Run(None, [], control=PASSED), rerun)[:3] == ("undecided", "continue", ())
+
+
+def control_with(loss, before=None, has_same_layout=True):
+    control = Control(before, KnownStep(49, 3.0, 1.0))
+    return control.after(
+        KnownStep(49, loss, 1.0), TOLERANCES["tf32"], has_same_layout=has_same_layout
+    )
+
+
+@pytest.mark.parametrize(
+    ("control", "expected"),
+    [
+        pytest.param(control_with(3.0), ("transient", A), id="same bits"),
+        pytest.param(control_with(3.0001, before=False), ("transient", ()), id="other rounding"),
+        pytest.param(control_with(3.1, before=True), ("undecided", ()), id="other result"),
+        pytest.param(control_with(math.nan), ("undecided", ()), id="NaN"),
+        pytest.param(Control(), ("undecided", ()), id="none"),
+    ],
+)
+def test_a_vanished_spike_counts_only_after_a_control(control, expected):
+    found = diagnose(Run(None, [], control=control), replace(STAYED, has_same_weights=False))
+    assert (found.diagnosis, found.suspects) == expected
+
+
+def test_another_result_in_another_layout_casts_no_doubt_on_the_script():
+    assert control_with(3.1, before=True, has_same_layout=False).is_repeatable
+
+
+@pytest.mark.parametrize("doubt", [{}, {"control": PASSED, "may_vary": True}])
+def test_a_job_that_may_not_repeat_its_samples_tries_other_gpus_after_three_wrong_runs(doubt):
+    run = Run(SPIKE.kind, [ReplicaResult(A, 9.0, 1.0)], SPIKE, **doubt)
+    reruns = (PendingRerun(50, SPIKE.kind, (), False, failures=count) for count in (1, 2))
+    assert [diagnose(run, rerun).suspects for rerun in reruns] == [(), A]
 
 
 def test_a_spike_that_cannot_be_seen_again_fences_nobody():

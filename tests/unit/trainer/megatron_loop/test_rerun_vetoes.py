@@ -128,12 +128,16 @@ def test_a_random_collator_is_found_without_moving_the_data_sets_open_file(tmp_p
     ("iterable", "is_external", "is_vetoed"),
     [(iter([]), False, False), (iter([]), True, True), (Mock(), True, False)],
 )
-def test_an_external_loader_needs_a_state(monkeypatch, iterable, is_external, is_vetoed):
+def test_an_external_loader_needs_a_state_and_a_passed_check(
+    monkeypatch, iterable, is_external, is_vetoed
+):
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
     loaders = ExternalLoaders()
     loaders.track([SimpleNamespace(iterable=iterable)], is_external=is_external)
-    assert bool(Vetoes(gpus=1, replicas=1).why_inexact(Mock(loaders=loaders))) == is_vetoed
+    vetoes = Vetoes(gpus=1, replicas=1)
+    reasons = [vetoes.why_inexact(Mock(loaders=loaders), passed) for passed in (True, None, False)]
+    assert [*map(bool, reasons)] == [is_vetoed, is_external, True]
 
 
 def test_the_backoff_is_restored_from_a_snapshot_or_from_the_steps_file(tmp_path):

@@ -58,8 +58,8 @@ class Judge(Protocol):
 class RerunMachine:
     """The hooks into Megatron's rerun state machine.
 
-    `is_recovery` says that the job has run before. `repeated` is a step that is being rerun to
-    check its result.
+    `is_recovery` says that the job has run before. `repeated` is a step whose rerun must be free
+    of the GPU errors that Megatron injects.
     """
 
     def __init__(self, judge: Judge, is_recovery: bool, repeated: int | None) -> None:

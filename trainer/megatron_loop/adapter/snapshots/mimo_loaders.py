@@ -94,6 +94,11 @@ class ReplicaLoaders:
         return any(own.lacks_savable_position for own in self._tracked.values())
 
     @property
+    def are_used(self) -> bool:
+        """Whether the training samples come from an external loader."""
+        return any(loaders.are_used for loaders in self._tracked.values())
+
+    @property
     def can_restore(self) -> bool:
         """Whether training would continue with the right samples after a recovery."""
         return all(own.can_restore for own in self._tracked.values())

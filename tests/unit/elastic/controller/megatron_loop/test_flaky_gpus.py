@@ -11,6 +11,7 @@ from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.training import ErrorCountedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.health.events import DeviceId
+from everstep.trainer.megatron_loop.reruns.control import Control
 from everstep.trainer.megatron_loop.reruns.decision import decide
 from everstep.trainer.megatron_loop.reruns.diagnosis import Run
 from everstep.trainer.megatron_loop.reruns.policy import Policy
@@ -48,7 +49,7 @@ class Job(MegatronStage):
     def banned(self):
         return [name for ban in self.sent(FailureRecord)[-1].bans for name in ban.devices]
 
-    def compute(self, step, faulty=None, of_data=1.0, is_random=False):
+    def compute(self, step, faulty=None, of_data=1.0):
         """Run a step whose first replica gets the norm `of_data`, and return the verdict."""
         rows = [tuple(member for _, member in row) for row in self.plan.rows.values()]
         norms = {it: HUGE if faulty in (m.device for m in it) else 1.0 for it in rows}
@@ -57,7 +58,7 @@ class Job(MegatronStage):
         kind = AnomalyKind.GRAD_NORM if norm > 5 else None
         reading = Reading(Point(step, 3.0, norm), kind, rise=Rise(1.0, norm), unexplained_rise=HUGE)
         replicas = [ReplicaResult(it, 3.0, norms[it] * self._has_norms) for it in rows]
-        run = Run(kind, replicas, reading, is_random=is_random)
+        run = Run(kind, replicas, reading, control=Control(passed_before=True))
         policy = Policy(self.reruns, 3)
         rerun = self.plan.pending_rerun
         if rerun and rerun.step == step:
@@ -157,17 +158,17 @@ def test_a_spike_of_the_data_is_kept_only_from_a_run_on_all_gpus(successors):
     assert not job.banned and not job.entries("error_counted")
 
 
-def test_with_dropout_a_replica_must_also_fail_in_the_smaller_layout():
+def test_a_replica_must_also_fail_in_the_smaller_layout():
     job = Job()
-    runs = job.diagnose(20, faulty=FAULTY, is_random=True)
+    runs = job.diagnose(20, faulty=FAULTY)
     assert [gpus for gpus, *_ in runs] == [6, 6, 4, 4, 4]
     assert {it.member.device.node for it in job.sent(Fence)} == {FAULTY.node}
 
 
-def test_a_spike_that_depends_on_dropout_masks_blames_nobody():
+def test_a_spike_that_depends_on_the_layouts_random_numbers_blames_nobody():
     job = Job()
     job.commit(19)
-    found = [job.compute(20, of_data=norm, is_random=True) for norm in (99.0, 99.0, 1.0, 1.0)]
+    found = [job.compute(20, of_data=norm) for norm in (99.0, 99.0, 1.0, 1.0)]
     assert found[-1][:3] == ("transient", "continue", ())
     assert not job.banned and not job.sent(Fence)
 
@@ -177,7 +178,7 @@ def test_suspects_that_take_turns_try_the_layout_in_which_the_spike_vanished():
     job.commit(19)
     for replicas, norm in (4, 99.0), (4, 99.0), (2, 99.0), (3, 1.0), (3, 1.0):
         assert len(job.plan.rows) == replicas
-        job.compute(20, of_data=norm, is_random=True)
+        job.compute(20, of_data=norm)
     assert not job.banned and not job.sent(Fence)
 
 

@@ -208,6 +208,9 @@ def test_a_doubted_step_is_repeated_without_guests_which_return_afterwards(start
     found = AnomalyKind.NAN, Diagnosis.UNDECIDED, Remedy.REDO, (first,), "the loss was nan"
     stage.report(first.device.node, Anomaly(2, first, 5, 0, *found, 0.0, 0.0))
     stage.answer()
+    stage.run()
+    stage.report(first.device.node, Anomaly(3, first, 5, 0, *found, 0.0, 0.0))
+    stage.answer()
     assert not stage.plan.guests and first not in stage.plan.members
     stage.run()
     stage.commit(5)

@@ -547,6 +547,10 @@ def test_a_step_rerun_pending_runs_on_other_devices_until_it_is_settled(start):
     stage.commit(4)
     anomaly(stage, 6, Diagnosis.UNDECIDED, Remedy.REDO, (stage.ready[GPU],))
     stage.answer()
+    assert not stage.plan.pending_rerun.has_moved
+    stage.run()
+    anomaly(stage, 6, Diagnosis.UNDECIDED, Remedy.REDO, (stage.ready[GPU],))
+    stage.answer()
     for step in (5, 6):
         assert (stage.plan.pending_rerun.step, stage.plan.pending_rerun.has_moved) == (6, True)
         stage.run()

@@ -64,10 +64,11 @@ def ask(stage, step, *skips):
 
 def test_a_skip_ends_the_rerun_and_readmits_the_suspects(start):
     stage = start()
-    spike(stage, Remedy.REDO, suspects=(stage.ranks[2],))
-    stage.answer()
-    assert len(stage.ranks) == 4
-    stage.run()
+    for ranks in 6, 4:
+        spike(stage, Remedy.REDO, suspects=(stage.ranks[2],))
+        stage.answer()
+        assert len(stage.ranks) == ranks
+        stage.run()
     spike(stage, Remedy.SKIP)
     assert loaded(stage) == (21, Range(21, 22))
     assert (stage.plan.pending_rerun, len(stage.ranks)) == (None, 6)
