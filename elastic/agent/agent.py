@@ -552,7 +552,12 @@ class _Life:
                 if isinstance(effect.message, SnapshotRequested) and effect.message.is_urgent:
                     self._snapshots.notice_period.begin(effect.message.generation)
             case events.Spawn():
-                self._processes.spawn(effect.member, effect.faults, thorough=effect.thorough)
+                self._processes.spawn(
+                    effect.member,
+                    effect.faults,
+                    thorough=effect.thorough,
+                    skips_burn_in=effect.skips_burn_in,
+                )
             case events.Inject(device, fault):
                 self._hardware.inject(device, fault)
             case events.Identify(device, accelerator):

@@ -6,6 +6,8 @@ This module is pure, like `elastic.agent.machine`, which passes it the events th
   harm. A worker that failed by itself leaves a healthy device, which gets a new worker at once,
   long before a plan needs it. A device that computes wrong results gets no new worker until the
   agent registers again.
+- **A failed burn-in** may be the test's fault, so its worker counts as starting until the
+  controller has compared the job's GPUs (`elastic.controller.burn_in`).
 - **A GPU that is not ready**, as before its fabric manager runs, is tried again with growing
   pauses. The controller hears nothing of these retries until one succeeds, so they delay no
   recovery and prolong no quarantine.
@@ -28,12 +30,14 @@ from everstep.elastic.agent.events import Effect, InjectedFault
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
     AgentRecord,
+    BurnInVerdict,
     DeviceNotice,
     Failed,
     FaultFired,
     FaultFiredNotice,
     NodeNotice,
     NodeProgress,
+    Ready,
     SignsDropped,
     StepDone,
     StepTrained,
@@ -67,6 +71,8 @@ class WorkerEntry:
     ready: bool = False
     fault: FaultFired | None = None
     killed_for: Signal | None = None
+    failed_burn_in: Ready | None = None
+    """The worker's report, while it waits for the controller's verdict."""
 
 
 @dataclass(slots=True)
@@ -146,6 +152,7 @@ class NodeDevices:
         first = (life - 1) * INCARNATIONS_PER_LIFE
         self.by_id = {id: DeviceEntry(first, is_due=id not in hardware.failed) for id in devices}
         self._may_fire = frozenset(self._faults)
+        self.burn_in: BurnInVerdict | None = None
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -161,6 +168,17 @@ class NodeDevices:
     def is_starting(self) -> bool:
         """Whether a new worker process is starting on any GPU of this node."""
         return any(device.is_starting for device in self.by_id.values())
+
+    @property
+    def failed_burn_ins(self) -> tuple[Ready, ...]:
+        """The reports of the workers that wait for the controller's verdict."""
+        return tuple(it.failed_burn_in for it in self._workers() if it.failed_burn_in)
+
+    @property
+    def is_testing(self) -> bool:
+        """Whether a starting worker has yet to finish its burn-in."""
+        starting = (device.worker for device in self.by_id.values() if device.is_starting)
+        return any(worker is None or worker.failed_burn_in is None for worker in starting)
 
     @property
     def outage(self) -> Outage | None:
@@ -202,11 +220,18 @@ class NodeDevices:
         self.by_id[member.device].worker = None
         return self._spawn(member.device)
 
+    def hold_back(self, report: Ready) -> None:
+        """Have a worker that has failed its burn-in wait for the controller's verdict."""
+        worker = self.worker(report.member)
+        if worker is not None and worker.killed_for is None:
+            worker.failed_burn_in = report
+
     def mark_ready(self, member: Member) -> None:
         """Record that a worker has started, so its device needs no further thorough burn-in."""
         device = self.by_id[member.device]
         assert device.worker is not None
         device.worker.ready = True
+        device.worker.failed_burn_in = None
         device.failed_spawns = 0
         device.is_on_trial = False
         device.held_by = None
@@ -218,6 +243,7 @@ class NodeDevices:
         if worker is None:
             return []
         worker.killed_for = signal
+        worker.failed_burn_in = None
         is_hung = not isinstance(signal, Fenced) or signal.kind is FaultKind.HANG
         return [events.Kill(member, is_hung)]
 
@@ -293,7 +319,8 @@ class NodeDevices:
             return []
         device.incarnations += 1
         device.worker = WorkerEntry(Member(id, device.incarnations))
-        return [events.Spawn(device.worker.member, self._may_fire, device.is_on_trial)]
+        skips = self.burn_in is not None and not self.burn_in.is_trusted
+        return [events.Spawn(device.worker.member, self._may_fire, device.is_on_trial, skips)]
 
     def worker(self, member: Member) -> WorkerEntry | None:
         """Return the agent's state for a worker process, or None if the process has ended."""

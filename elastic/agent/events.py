@@ -276,6 +276,7 @@ class Spawn:
     member: Member
     faults: frozenset[int]
     thorough: bool = False
+    skips_burn_in: bool = False
 
 
 @dataclass(frozen=True, slots=True)

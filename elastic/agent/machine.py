@@ -51,6 +51,7 @@ from everstep.elastic.protocol.messages import (
     AgentMessage,
     AgentRecord,
     Anomaly,
+    BurnInVerdict,
     CheckpointRefused,
     CommandWatched,
     ComponentFault,
@@ -266,6 +267,7 @@ class AgentMachine:
             tuple(self._gpus.items()),
             self._absent,
             bool(self.hardware.broken),
+            () if self.devices.is_testing else self.devices.failed_burn_ins,
         )
 
     @property
@@ -334,6 +336,9 @@ class AgentMachine:
                 return self._pass_plans_on()
             case Fence():
                 return self._fence(event)
+            case BurnInVerdict():
+                self.devices.burn_in = event
+                return [it for held in self.devices.failed_burn_ins for it in self._admit(held)]
             case FaultFiredNotice():
                 self.devices.exclude_fault(event)
                 # Workers that are still starting were also given this fault.
@@ -424,6 +429,8 @@ class AgentMachine:
                     self._announced = max(self._announced, generation)
                 case FaultFiredNotice():
                     self.devices.exclude_fault(message)
+                case BurnInVerdict():
+                    self.devices.burn_in = message
                 case NewFault():
                     # It was for an earlier life, and so are its copies.
                     self.orders.admit(message)
@@ -595,17 +602,8 @@ class AgentMachine:
         is_alive = self.devices.worker(member) is not None
         assert is_alive, f"{member} ended, and wrote {type(message).__name__}"
         match message:
-            case Ready(accelerator=accelerator, defect=defect):
-                if accelerator:
-                    self._gpus[member.device] = accelerator
-                if defect:
-                    signal = Fenced(*member, FaultKind.SDC, defect, Scope.DEVICE)
-                    # The journal needs the GPU's UUID before its failure.
-                    return [events.Write(self.record), *self.devices.kill(member, signal)]
-                self._fabrics[member.device] = message.fabric
-                self.devices.mark_ready(member)
-                known = [events.Identify(member.device, accelerator)] if accelerator else []
-                return [*known, events.Write(self.record), *self._send_newest_plan(member)]
+            case Ready():
+                return self._admit(message)
             case Quiesced():
                 return self._answered(message)
             case FaultFired():
@@ -635,6 +633,25 @@ class AgentMachine:
             case WorkerHeartbeat():
                 return []
         assert_never(message)
+
+    def _admit(self, report: Ready) -> list[Effect]:
+        """Let a new worker join the job, unless its burn-in stands in the way."""
+        member = report.member
+        verdict = self.devices.burn_in
+        if report.accelerator:
+            self._gpus[member.device] = report.accelerator
+        if report.defect and verdict is None:
+            self.devices.hold_back(report)
+            return [events.Write(self.record)]
+        if report.defect and verdict is not None and verdict.is_trusted:
+            scope = Scope.DEVICE if report.defect_kind is FaultKind.SDC else Scope.PROCESS
+            signal = Fenced(*member, report.defect_kind, report.defect, scope)
+            # The journal needs the GPU's UUID before its failure.
+            return [events.Write(self.record), *self.devices.kill(member, signal)]
+        self._fabrics[member.device] = report.fabric
+        self.devices.mark_ready(member)
+        known = [events.Identify(member.device, report.accelerator)] if report.accelerator else []
+        return [*known, events.Write(self.record), *self._send_newest_plan(member)]
 
     def _send_newest_plan(self, member: Member) -> list[Effect]:
         # The latest plan does not include this worker, but the next plan is a change to it.

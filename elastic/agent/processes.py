@@ -87,6 +87,8 @@ class WorkerSpec:
     """The address of the node's debug log, if that is on."""
     spool: Path = Path("/proc/self/fd/2")
     """Where the worker can read back the end of its output."""
+    skips_burn_in: bool = False
+    """Whether the job does without the burn-in, because every GPU has failed it."""
 
 
 WorkerMain: TypeAlias = Callable[[Connection, WorkerSpec], None]
@@ -248,7 +250,9 @@ class NodeProcesses:
                 self._deliver(events.WorkerHangs(signal, self._liveness.hang_of(signal)))
             self._deliver(events.StallChecked(self._liveness.stalled()))
 
-    def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
+    def spawn(
+        self, member: Member, faults: Collection[int], *, thorough: bool, skips_burn_in: bool
+    ) -> None:
         """Request the process of the worker `member`, in which the injected `faults` may fire."""
         device = member.device
         spec = self._spec
@@ -266,6 +270,7 @@ class NodeProcesses:
             payload=spec.payload,
             error_file=error_file(log),
             thorough=thorough,
+            skips_burn_in=skips_burn_in,
             token=spec.token,
             debug_log=spec.debug_log,
             spool=spool.path,

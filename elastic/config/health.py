@@ -183,8 +183,9 @@ class HealthConfig(Settings):
     `quick` takes a second or two, and `long` takes a minute. `auto` means `quick` on GPUs and `off`
     on CPUs.
 
-    Unless the value is `off`, a GPU that has failed before must pass the long tests. A GPU that
-    fails the tests gets no worker until its agent restarts."""
+    Unless the value is `off`, a GPU that has failed before must pass the long tests. A GPU with a
+    wrong result gets no worker until its agent restarts. If all of several GPUs fail the tests, the
+    job warns and trains anyway."""
 
     @property
     def pause_timeout_seconds(self) -> float:

@@ -20,6 +20,7 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller import journal_entries
+from everstep.elastic.controller.burn_in import BurnInJudge
 from everstep.elastic.controller.checkpointing import record_save, refuse_checkpoint, save_if_due
 from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.ending import end
@@ -131,6 +132,7 @@ class Controller:
         inputs = JobInputs(shape, devices, limits, checkpoints, reruns, *progress)
         self._job = create_job(inputs, staging, now)
         self._draining = Draining(self._job)
+        self._burn_in = BurnInJudge(self._job, recorded.burn_in)
         self._profiles = Profiles(limits.progress_initial_seconds)
 
     @property
@@ -180,6 +182,7 @@ class Controller:
             effects += self._job.after_event(now, is_tick=isinstance(event, Tick))
         if self.phase not in OVER:
             effects += self._draining.dismiss()
+            effects += self._burn_in.judge()
         return effects
 
     # Handlers. The first line of each is its summary in docs/protocol.md.
@@ -192,6 +195,7 @@ class Controller:
         """Continue as the new leader from the job's state in the store."""
         if request := event.recorded.stop_requested:
             self._job.phases.record_request(request)
+        self._burn_in.record(event.recorded.nodes)
         result = take_over(self._job, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
@@ -202,6 +206,7 @@ class Controller:
         if event.life > (job.members.life(event.node) or 0):
             job.quiescence.forget_memory(event.node)
         ended = job.members.add_record(event)
+        self._burn_in.record([event])
         for device in filter(job.members.is_ready, event.devices):
             job.quarantine.record_return(device, now)
         # The previous agent was lost at an unknown time.
@@ -389,6 +394,9 @@ class Controller:
         if result or not job.quiescence.is_late(now):
             return result
         if not job.plans:
+            if verdict := self._burn_in.judge(may_wait=False):
+                job.quiescence.extend(now, limits.quiesce_timeout_seconds)
+                return verdict
             return job.start_without_late_workers(now)
         if job.quiescence.has_fenced and not job.quiescence.agents_asked:
             return job.stop_ranks(

@@ -45,6 +45,7 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, 
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
+    BurnInVerdict,
     ComponentFault,
     ConnectionLost,
     DrainRequested,
@@ -122,6 +123,7 @@ class JobSnapshot:
     rollback_requests: tuple[RollbackRequested, ...] = ()
     record: FailureRecord = field(default_factory=FailureRecord)
     time_limit: TimeLimitNear | None = None
+    burn_in: BurnInVerdict | None = None
 
     @property
     def generation(self) -> int:
@@ -186,6 +188,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         finalizes={finalize.tier: finalize for finalize in every(Finalize)},
         record=next(iter(every(FailureRecord)), FailureRecord()),
         time_limit=next(iter(every(TimeLimitNear)), None),
+        burn_in=next(iter(every(BurnInVerdict)), None),
         scale=next(iter(every(ScaleState)), None),
         scale_requested=next(iter(every(ScaleRequested)), None),
         rollback_requests=tuple(sorted(every(RollbackRequested), key=lambda request: request.id)),

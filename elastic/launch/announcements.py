@@ -36,6 +36,7 @@ WARNINGS: dict[type[JournalEntry], str] = {
     job.CommandSilentEntry: "Hang",
     failures.StorageHangsEntry: "StorageHangs",
     failures.QuarantinedEntry: "Quarantined",
+    failures.BurnInIgnoredEntry: "BurnInIgnored",
     failures.RetryEntry: "KeepsFailing",
     failures.PodTroubleEntry: "PodNotRunning",
     ScriptErrorEntry: "ScriptError",

@@ -21,6 +21,7 @@ from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
+    BurnInVerdict,
     ComponentFault,
     DrainRequested,
     Failed,
@@ -65,6 +66,7 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     PlanChange: "plan/{0.generation}",
     WholePlan: "whole",
     Fence: "commands/fence/{0.member.device}",
+    BurnInVerdict: "commands/burn-in",
     LeaderAlive: "commands/alive",
     Leave: "commands/leave/{0.node}",
     SaveRequested: "commands/save/{0.tier}",

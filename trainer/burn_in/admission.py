@@ -25,7 +25,7 @@ def find_defect(
     Returns an empty string if the device passes or the burn-in is off.
     """
     level = _thoroughness(config.health.burn_in, device, thorough=spec.thorough)
-    if level is None:
+    if level is None or spec.skips_burn_in:
         return ""
     has_fault = any(_corrupts_matmuls(fault, spec, config) for fault in spec.faults)
     multiply = _wrong_matmul if has_fault else torch.matmul

@@ -26,6 +26,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     AttemptFailedEntry,
     BansEntry,
+    BurnInIgnoredEntry,
     ConnectionLostEntry,
     FailureEntry,
     FaultHealedEntry,
@@ -140,6 +141,10 @@ SENTENCES: dict[type[JournalEntry], str] = {
     ),
     StorageHangsEntry: "WARNING: {reason}",
     StorageAnswersEntry: "No node waits for storage anymore, after {seconds:.0f} s",
+    BurnInIgnoredEntry: (
+        "WARNING: Every GPU failed the burn-in ({reason}). The test itself is probably wrong, so "
+        "the job trains without it. Please report this with the output of `everstep health check`"
+    ),
     LateStartEntry: "The job starts late: {reason}",
     DrainedEntry: "node{node} is drained and can be removed",
     PodTroubleEntry: "node{node} has no agent. The status of its pod is: {reason}",

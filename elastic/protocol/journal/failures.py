@@ -259,6 +259,15 @@ class ConnectionLostEntry(JournalEntry, frozen=True, kw_only=True, tag="connecti
     """The error that the worker got."""
 
 
+class BurnInIgnoredEntry(JournalEntry, frozen=True, kw_only=True, tag="burn_in_ignored"):
+    """Every GPU failed the burn-in, so the test is taken to be wrong, and this launch skips it."""
+
+    gpus: int
+    """The number of GPUs that failed it."""
+    reason: str
+    """How it failed on one of them."""
+
+
 class ProbeEntry(JournalEntry, frozen=True, kw_only=True, tag="probe"):
     """A hardware probe changed its state. A hung driver stops only the readings of its own GPUs."""
 

@@ -40,6 +40,7 @@ from everstep.elastic.protocol.messages.agent_reports import (
 from everstep.elastic.protocol.messages.commands import (
     FIRST_INJECTED,
     Adopt,
+    BurnInVerdict,
     FaultFiredNotice,
     Fence,
     Finalize,
@@ -116,6 +117,7 @@ __all__ = [
     "AgentMessage",
     "AgentRecord",
     "Anomaly",
+    "BurnInVerdict",
     "CheckpointRefused",
     "CommandWatched",
     "CommunicatorCounts",
@@ -244,6 +246,7 @@ Order = (
     | PlanChange
     | WholePlan
     | Fence
+    | BurnInVerdict
     | Leave
     | LeaderAlive
     | SaveRequested

@@ -18,6 +18,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     OwnFilesObserved,
     PhaseDone,
     Quiesced,
+    Ready,
     RecoveryChecked,
     RecoveryPhase,
     SaveReport,
@@ -183,6 +184,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     """The node's devices for which its host has no GPU. They are not among `devices`."""
     needs_repair: bool = False
     """Whether a GPU has failed and needs a reset or a reboot, for which the node must drain."""
+    failed_burn_ins: tuple[Ready, ...] = ()
+    """The reports of the workers that wait for a `BurnInVerdict`, once no other is starting."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):

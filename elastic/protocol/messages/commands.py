@@ -70,6 +70,12 @@ class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
     is_certain: bool = False
 
 
+class BurnInVerdict(msgspec.Struct, frozen=True, tag="BurnInVerdict", array_like=True):
+    """Whether a failed burn-in counts against a GPU in this launch. Key ``commands/burn-in``."""
+
+    is_trusted: bool
+
+
 class Leave(msgspec.Struct, frozen=True, tag="Leave", array_like=True):
     """The permission for a drained node's agent to exit, because the job no longer uses the node.
 

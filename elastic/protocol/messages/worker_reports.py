@@ -20,6 +20,7 @@ from everstep.elastic.protocol.snapshots import IntervalCause
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateChecked
 from everstep.health.error_causes import ErrorCause
+from everstep.health.events import FaultKind
 from everstep.health.heartbeat import Activity, Heartbeat
 
 
@@ -35,7 +36,7 @@ class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
     """A report that a worker has finished its imports and is waiting for a plan.
 
     `accelerator` is the UUID of the worker's GPU, and is empty on a CPU. `defect` is set if the
-    device failed its burn-in and must not be used.
+    device failed its burn-in.
     """
 
     member: Member
@@ -43,6 +44,8 @@ class Ready(msgspec.Struct, frozen=True, tag="Ready", array_like=True):
     defect: str = ""
     fabric: str = ""
     """The name of the GPU's NVLink domain, if that may include other nodes."""
+    defect_kind: FaultKind = FaultKind.SDC
+    """Whether the burn-in found a wrong result, crashed or hung."""
 
 
 class Origin(StrEnum):

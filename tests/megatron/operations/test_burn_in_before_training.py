@@ -1,8 +1,13 @@
 """By default, a GPU must pass the burn-in before it trains."""
 
+import os
+import signal
+from functools import partial
 from pathlib import Path
 
-from tests.megatron.support.jobs import TINY, check_same_bits, run_job
+import pytest
+
+from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 
 WRONG_MATMULS = {
     "at_step": 0,
@@ -44,3 +49,45 @@ def test_gpus_that_pass_the_burn_in_train_and_one_that_fails_is_kept_out(stock, 
     assert "a matmul of 64x64 and 64x64 in bfloat16 gave" in entry["evidence"]
     (plan,) = job.entries("plan")
     assert sorted(plan["slots"].values()) == ["node0/0#1", "node0/2#1"]
+
+
+def break_burn_in(how):
+    """A patch: the memory test fails on every GPU, and counts its runs in the file `burn-ins`."""
+    from everstep.trainer.burn_in import checks
+
+    def wrong_word(*_):
+        with Path("burn-ins").open("a") as file:
+            file.write("x")
+        if how == "SIGSEGV":
+            os.kill(os.getpid(), signal.SIGSEGV)
+        if how == "CUDA error":
+            raise RuntimeError("CUDA error: invalid argument")
+        while how == "did not end":
+            signal.pause()
+        return how
+
+    checks.wrong_word = wrong_word
+
+
+VARIANTS = ("CUDA error", "did not end", "a wrong word")
+
+
+@pytest.mark.parametrize(
+    "how", ["SIGSEGV", *(pytest.param(how, marks=pytest.mark.chaos) for how in VARIANTS)]
+)
+def test_job_warns_and_trains_if_every_gpu_fails_the_burn_in(stock, tmp_path, how):
+    job = run_job(
+        tmp_path,
+        *TINY,
+        nodes=2,
+        gpus=1,
+        faults=[kill(2, "forward", replica=1, heal_at_step=0)],
+        settings=["health.spawn_timeout_seconds=60"] if how == "did not end" else [],
+        patches=[partial(break_burn_in, how)],
+    )
+    check_same_bits(job, stock(*TINY, ranks=2))
+    (warning,) = (line for line in job.run.output.splitlines() if "Every GPU failed" in line)
+    assert how in warning
+    (failure,) = job.entries("failure")
+    assert failure["fault"] is not None
+    assert (tmp_path / "burn-ins").read_text() == "xx", "the new worker must skip the burn-in"

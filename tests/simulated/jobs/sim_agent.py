@@ -271,7 +271,9 @@ class SimProcesses:
             self.deliver(events.StallChecked(self._watch.look(self.workers.values())))
             await asyncio.sleep(self.world.watch_settings.heartbeat_seconds)
 
-    def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
+    def spawn(
+        self, member: Member, faults: Collection[int], *, thorough: bool, skips_burn_in: bool
+    ) -> None:
         """Ask for the process of `member`, in which the injected `faults` may fire."""
         clock, server = self.world.clock, self._fork_server
         clock.check(server.is_reported_ready, "%s is to be forked, and nothing can fork it", member)

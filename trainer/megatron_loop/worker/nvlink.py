@@ -1,7 +1,7 @@
 """Finds the NVLink domain of a worker's GPU.
 
 The worker reports it together with its readiness, so the planner never sees a GPU without its
-domain. It asks after its test of the GPU, by when the GPU has had to join its fabric.
+domain. It asks after it has started CUDA, by when the GPU has had to join its fabric.
 """
 
 from __future__ import annotations

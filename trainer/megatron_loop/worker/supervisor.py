@@ -70,7 +70,7 @@ from everstep.health.classify import CRASH_SIGNALS, describe_exit
 from everstep.health.command_watch import CommandWatch
 from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.health.probes.process import read_error
-from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
+from everstep.trainer.burn_in.admission import accelerator_name, in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
@@ -83,6 +83,7 @@ from everstep.trainer.megatron_loop.base.children import (
 from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
 from everstep.trainer.megatron_loop.worker import early
+from everstep.trainer.megatron_loop.worker.burn_in import BurnInResult, await_burn_in, run_burn_in
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.worker.command_exits import (
     fatal_network_error,
@@ -108,7 +109,7 @@ spare has taken its rank, the imports would only compete with that recovery."""
 class _CheckedGpu(NamedTuple):
     index_on_host: int
     uuid: str
-    defect: str
+    device: torch.device
     cpus: set[int]
     fabric: str
 
@@ -167,20 +168,21 @@ class Supervisor:
         if first is not None:
             first.introduce(self._config.job, spec)
             self._standby = first.child
-        self._gpu, accelerator, defect, cpus, fabric = self._check_gpu()
+        gpu, burn_in = self._check_gpu()
+        self._gpu = gpu.index_on_host
         if first is not None and first.gpu != self._gpu:
             first.child.kill()
             self._dying.append(first.child)
             self._standby = None
         if self._config.script.numa_binding:
-            os.sched_setaffinity(0, cpus)
+            os.sched_setaffinity(0, gpu.cpus)
         early.set_gpu_variables(self._gpu)
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
         is_recovering = spec.member.incarnation > 1 and self._config.megatron.may_stay
         standby_at = time.monotonic()
         if is_recovering:
             standby_at += STANDBY_DELAY_SECONDS
-        self._send(Ready(spec.member, accelerator, defect, fabric))
+        self._send(Ready(spec.member, gpu.uuid, burn_in.defect, gpu.fabric, burn_in.kind))
         beat_at = 0.0
         while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
             if (now := time.monotonic()) >= beat_at:
@@ -508,20 +510,24 @@ class Supervisor:
                 seconds += sum(process.cpu_times()[:2])
         return seconds
 
-    def _check_gpu(self) -> _CheckedGpu:
+    def _check_gpu(self) -> tuple[_CheckedGpu, BurnInResult]:
         """Test this worker's GPU in a child."""
 
         def main(connection: Connection) -> None:
             with recording_errors(self._spec):
-                connection.send(_checked_gpu(self._spec, self._config))
+                gpu = _checked_gpu(self._spec, self._config)
+            connection.send(gpu)
+            connection.send(run_burn_in(self._spec, self._config, gpu.device))
 
         checking = Child(main, self._connections)
         try:
             found: _CheckedGpu = checking.connection.recv()
         except EOFError:
             exit_like_child(checking.join())
-        checking.join()
-        return found
+        burn_in = await_burn_in(checking, self._spec, self._config)
+        if checking.is_killed:
+            self._dying.append(checking)
+        return found, burn_in
 
     def _send(self, *messages: WorkerMessage) -> None:
         self._agent.send_bytes(msgspec.msgpack.encode(messages))
@@ -550,7 +556,6 @@ def _checked_gpu(spec: WorkerSpec, config: RunConfig) -> _CheckedGpu:
         device = torch.device("cpu")
     else:
         torch.cuda.set_device(device := torch.device("cuda", index))
-    defect = find_defect(spec, config, getattr(torch, config.train.dtype), device)
     cpus = cpus_near(index, config.script.numa_binding)
     uuid = accelerator_name(device)
-    return _CheckedGpu(index, uuid, defect, cpus, domain_of(uuid))
+    return _CheckedGpu(index, uuid, device, cpus, domain_of(uuid))

@@ -13,6 +13,7 @@ from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.device_rules import load_rules
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
+    BurnInVerdict,
     FaultFired,
     FaultFiredNotice,
     Finalized,
@@ -192,6 +193,7 @@ def test_the_record_has_what_the_disk_has_once_a_part_is_finalized_or_removed() 
 def test_a_user_returns_the_device_that_a_fault_took_and_no_other(has_ended: bool) -> None:
     machine, member, defective = serving(), Member(DEVICE, 1), Member(OTHER, 1)
     machine.handle(events.WorkerWrote(defective, Ready(defective, defect="wrong matmuls")))
+    machine.handle(BurnInVerdict(is_trusted=True))
     assert not started(machine.handle(ended(defective)))
     machine.handle(events.WorkerWrote(member, Ready(member)))
     machine.handle(events.WorkerWrote(member, FaultFired(2, member, 2, "vote", 1.0)))

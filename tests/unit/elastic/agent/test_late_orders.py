@@ -53,6 +53,7 @@ def story():
             m.ScaleState(),
             FailureRecord(),
             m.LeaderAlive(),
+            m.BurnInVerdict(is_trusted=True),
             m.StorageHolds(),
             m.Leave(0, 0),
         )
