@@ -23,9 +23,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial, update_wrapper
+from importlib import import_module
 from pathlib import Path
 from stat import S_ISDIR, S_ISREG
 from typing import Any, Final
+from urllib.parse import quote, unquote, urlsplit
 from uuid import uuid4
 
 from everstep.trainer.inspection import read_only_programs
@@ -33,6 +35,7 @@ from everstep.trainer.script.file_changes import WRITING
 
 MAX_BYTES: Final = 2**30
 """The limit of the private files, which share the temporary directory with the whole node."""
+_MAX_COPIED_BYTES: Final = MAX_BYTES // 4
 _MAX_LINKS: Final = 40
 _KEEPS_A_CACHE: Final = re.compile(
     r"(huggingface_hub|modelscope|datasets\.(load|builder)|transformers\.dynamic_module_utils"
@@ -43,7 +46,7 @@ _MAY_MISS_A_FILE: Final = re.compile("CalledProcessError|unable to open|os error
 """The errors of programs and native code that do not name the file."""
 _LOOKING: Final = ("stat", "access", "statvfs", "listxattr", "getxattr")
 _CHANGING: Final = ("chmod", "chown", "utime", "truncate", "setxattr", "removexattr")
-_PATH_PARAMETERS: Final = ("path", "src", "dst")
+_PATH_PARAMETERS: Final = ("path", "src", "dst", "database")
 
 Plain = Callable[..., Any]
 
@@ -90,6 +93,10 @@ class PrivateFiles:
         for name, handler in handlers.items():
             intercept(os, name, handler)
         intercept(shutil, "rmtree", self._remove_tree)
+        # Python can be built without SQLite.
+        with suppress(ImportError):
+            for name in "sqlite3", "sqlite3.dbapi2":
+                intercept(import_module(name), "connect", self._connect)
         # `inspect.stack()` runs this for every frame. At worst, it now reads a private file again.
         intercept(linecache, "checkcache", operator.call)
         opening = update_wrapper(_Function(partial(_open_file, io.open)), io.open)
@@ -204,7 +211,7 @@ class PrivateFiles:
         elif place.is_file():
             self._places[seen] = copy = self._new_place()
             size = place.stat().st_size if keeps_content else 0
-            if 0 < size < MAX_BYTES // 4:
+            if 0 < size < _MAX_COPIED_BYTES:
                 shutil.copy(place, copy)
             else:
                 # A file this large is usually a log, to which the script only appends.
@@ -229,6 +236,24 @@ class PrivateFiles:
         seen = self._resolve(path, kwargs.get("dir_fd"))
         place = self._writable(seen, keeps_content=not flags & os.O_TRUNC)
         return plain(place, flags, *args, **kwargs)
+
+    def _connect(self, plain: Plain, database: Any, *args: Any, **kwargs: Any) -> Any:
+        """Open a private copy of an SQLite database, which native code would change for real."""
+        name = os.fsdecode(database)
+        uri = urlsplit(name) if name.startswith("file:") else None
+        path = unquote(uri.path) if uri else name
+        if path in ("", ":memory:") or (uri and "mode=memory" in uri.query):
+            return plain(database, *args, **kwargs)
+        seen = self._resolve(path)
+        old = self._place(seen)
+        place = old
+        # A database that is too large to copy is usually a data set, which must stay readable.
+        if not old.exists() or old.stat().st_size < _MAX_COPIED_BYTES:
+            place = self._writable(seen)
+        for suffix in ("-wal", "-journal") if place != old else ():
+            with suppress(FileNotFoundError):
+                shutil.copy(f"{old}{suffix}", f"{place}{suffix}")
+        return plain(f"file:{quote(str(place))}?{uri.query}" if uri else place, *args, **kwargs)
 
     def _create(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> Any:
         seen = self._resolve(path, kwargs.pop("dir_fd", None), follows=False)

@@ -2,8 +2,10 @@
 
 import os
 import signal
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from select import select
 from shutil import copytree
@@ -77,6 +79,24 @@ def test_a_script_sees_its_changes_to_files_and_nobody_else_does(habit):
     with pytest.raises(ValueError, match=f"began: {plain.encode().hex()}$"):
         finding(habit + SHOWS_FILES.replace("str(found)", "str(found).encode().hex()"))
     assert files() == before
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_a_script_changes_only_its_own_copy_of_an_sqlite_database(mode):
+    source = """
+import sqlite3
+os.mkdir("out")
+for name in "out/new.db", ":memory:", ":memory:":
+    sqlite3.connect(name).execute("create table runs (name)")
+sqlite3.dbapi2.connect(database="runs.db").executescript("insert into runs values (2)")
+found = sqlite3.connect("file:runs.db?mode=ro", uri=True).execute("select * from runs")
+assert [*found] == [(1,), (2,)]
+"""
+    with closing(sqlite3.connect("runs.db")) as database:
+        database.executescript(f"pragma journal_mode={mode}; create table runs as select 1")
+        assert "own training loop" in finding(source + TRAINS)
+        assert [*database.execute("select * from runs")] == [(1,)]
+    assert not Path("out").exists()
 
 
 def test_no_handler_runs_and_no_child_or_temporary_file_is_left():
