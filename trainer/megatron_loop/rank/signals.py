@@ -2,26 +2,80 @@
 
 Slurm sends SIGTERM to all processes of a job at once, but they are still needed for the last
 checkpoint. The handlers do nothing, because SIG_IGN would be inherited by every program that the
-script starts.
+script starts. The script itself must still be able to end its forks with SIGTERM.
 """
 
 from __future__ import annotations
 
 import atexit
+import os
 import signal
+from contextlib import suppress
+from functools import wraps
 from multiprocessing.popen_fork import Popen
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.base import sigterm
 
+GRACE_SECONDS = 10.0
+"""How long `Process.terminate` waits for a handler of SIGTERM before it kills the process."""
+_MARK: Final = signal.SIGRTMAX - 3
+"""A process catches this unused signal while its handler of SIGTERM is the one that does nothing.
+Other processes can see which signals it catches, but not with which handlers."""
+
 
 def outlive_managers_signals() -> None:
     """Install handlers that do nothing for `MANAGERS_SIGNALS`, in this process and its forks."""
+    _let_the_script_terminate_its_forks()
     _do_nothing_on_them()
     when_imported("torch", _protect_data_loaders)
-    # Pools, data loaders and Python's exit end their processes with SIGTERM, and wait for them.
-    Popen.terminate = Popen.kill  # type: ignore[method-assign]
+
+
+def _let_the_script_terminate_its_forks() -> None:
+    plain_signal = signal.signal
+    plain_kill = os.kill
+
+    @wraps(plain_signal)
+    def set_handler(signalnum: int, handler: Any) -> Any:
+        previous = plain_signal(signalnum, handler)
+        if signalnum == signal.SIGTERM:
+            plain_signal(_MARK, handler if handler is sigterm.ignore else signal.SIG_DFL)
+        return previous
+
+    @wraps(plain_kill)
+    def kill(pid: int, number: int, /) -> None:
+        is_futile = number == signal.SIGTERM and _is_protected_fork(pid)
+        plain_kill(pid, signal.SIGKILL if is_futile else number)
+
+    def terminate(process: Popen) -> None:
+        if process.poll() is None:
+            with suppress(ProcessLookupError):
+                kill(process.pid, signal.SIGTERM)
+        # A handler may leave the exit to the one before it, which does nothing here. Pools, data
+        # loaders and Python's exit would then wait forever.
+        if process.wait(GRACE_SECONDS) is None:
+            process.kill()
+
+    signal.signal = set_handler
+    os.kill = kill
+    Popen.terminate = terminate  # type: ignore[method-assign, assignment]
+
+
+def _is_protected_fork(pid: int) -> bool:
+    """Return whether this is a descendant that only everstep's handler would keep alive."""
+    with suppress(OSError, IndexError, psutil.Error):
+        caught = Path(f"/proc/{pid}/status").read_bytes().partition(b"SigCgt:")[2].split()[0]
+        has_mark = bool(int(caught, 16) & 1 << (_MARK - 1))
+        this = psutil.Process()
+        other = psutil.Process(pid)
+        # A program in Go catches every signal.
+        return has_mark and other.exe() == this.exe() and this in other.parents()
+    return False
 
 
 def _protect_data_loaders() -> None:
