@@ -27,6 +27,10 @@ from everstep.trainer.megatron_loop.adapter.imports import BRIDGE, MEGATRON_LOOP
 from everstep.trainer.script.code_archive import Import
 
 _OF_CUDA: Final = re.compile(r"CUDA_(?!VISIBLE)|PYTORCH_(\w+_)?ALLOC_CONF")
+_KERNEL_CACHES: Final = frozenset(
+    {"TRITON_CACHE_DIR", "TRITON_HOME", "TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR"}
+)
+"""Scripts often set these for each rank. They are read when a kernel is compiled."""
 
 
 @contextmanager
@@ -121,7 +125,8 @@ def checking_imports(
             left.clear()
         if statement.is_scripts and (each := left.pop((module, statement.names), None)):
             expected = {name: start.get(name) for name in changes_since(start)} | each.variables
-            if names := ", ".join(_differing(expected)):
+            names = ", ".join(name for name in _differing(expected) if name not in _KERNEL_CACHES)
+            if names:
                 on_difference(f"the script imports {module} with varying values of {names}")
             elif file := _other_file(module):
                 on_difference(f"the script selects {file} on this rank")

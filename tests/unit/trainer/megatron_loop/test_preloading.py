@@ -126,6 +126,12 @@ def test_a_rank_notices_a_script_that_acts_differently_than_in_the_read(in_read,
     assert word in reasons[0]
 
 
+def test_a_kernel_cache_for_each_rank_does_not_start_the_script_again():
+    preloading.preload(seen := record("os.environ['TRITON_CACHE_DIR'] = 'rank0'", LOOP))
+    with preloading.checking_imports(seen, pytest.fail):
+        run("os.environ['TRITON_CACHE_DIR'] = 'rank1'", LOOP)
+
+
 def test_a_rank_notices_that_it_has_preloaded_without_a_withheld_value():
     lines = "os.environ['MODE'] = 'fast'", LOOP
     seen = CodeSnapshot("", "", imports=tuple(record(*lines))).storable().imports
