@@ -97,6 +97,7 @@ class RankSaver:
         writing = partial(watch.during, Activity.SAVING)
         tidy = self._non_persistent_begins
         self._may_repeat_save = assignment.megatron.restore is not None
+        self._usual_folder: str | None = None
         errors = SaveErrors(
             self._agree,
             self._record_failure,
@@ -106,8 +107,22 @@ class RankSaver:
             is_saved=self._adopt,
             writer=self._writer,
         )
+        self.unmanaged = errors.unmanaged
         hooks.attach(errors)
         hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue(), Savers())
+
+    def training_begins(self) -> None:
+        """Note how the script spells --save, so that no regular save has to ask storage."""
+        self._usual_folder = _flag("save")
+
+    def is_redirected(self) -> bool:
+        """Return whether the script has pointed --save elsewhere, as for its best model.
+
+        The run cannot resume from such a checkpoint, so it stands in for none of its own.
+        """
+        folder = _flag("save")
+        usual = self._usual_folder
+        return bool(usual and folder != usual and not is_same_folder(folder, usual))
 
     def begin(self, step: int, *, is_extra: bool = False) -> None:
         """Record that a save of `step` begins. It `is_extra` if the script has not asked for it."""

@@ -279,6 +279,7 @@ class StepCoordinator:
         self._confirm_resume()
         self._state.optimizer.find_again()
         move_skipped(assignment, self._done + 1)
+        self._saves.training_begins()
         self._snapshots = self._schedule.start(
             self._state.optimizer, self._loggers, self._resources
         )
@@ -449,6 +450,10 @@ class StepCoordinator:
             if self._snapshots is not None and self._can_read_state:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
+            if not self._is_own_save and self._saves.is_redirected():
+                with self._saves.unmanaged():
+                    yield
+                return
             self._saves.begin(step, is_extra=self._is_own_save)
             with self._files.saving(step + 1, is_extra=self._is_own_save):
                 yield

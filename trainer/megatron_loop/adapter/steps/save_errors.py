@@ -57,6 +57,16 @@ class SaveErrors:
         self._step: int | None = None
         self._is_loops_save = self._is_scheduled = False
         self._library = library.current()
+        self._is_managed = True
+
+    @contextmanager
+    def unmanaged(self) -> Iterator[None]:
+        """Leave the saves in the `with` block to Megatron, with their errors and retention."""
+        self._is_managed = False
+        try:
+            yield
+        finally:
+            self._is_managed = True
 
     def save_and_time(self, call: Call) -> Any:
         self._is_loops_save = True
@@ -67,7 +77,7 @@ class SaveErrors:
 
     def save(self, call: Call) -> None:
         # Megatron also saves to convert a checkpoint, and nothing would repeat that save.
-        if not self._is_loops_save:
+        if not (self._is_loops_save and self._is_managed):
             with JointWrite(self._agree).guarded_collectives():
                 call()
             return
