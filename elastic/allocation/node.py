@@ -50,6 +50,7 @@ from everstep.elastic.launch.stored_job import (
     Notify,
     claimed,
     is_stopped_by_user,
+    latest_stop_request,
     read_job,
     request_stop,
 )
@@ -58,10 +59,12 @@ from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.keys import encode, key_of, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested, StoreMessage
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
-from everstep.elastic.store.port import AlreadyExists, Store
+from everstep.elastic.store.port import AlreadyExists, Store, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdFailed, PrivateEtcd
 
 LOOK_SECONDS = 1.0
+SIGNAL_SKEW_SECONDS = 1.0
+"""The time within which a SIGTERM for the whole job usually reaches all of its nodes."""
 READER_SECONDS = 70.0
 """The longest time that a controller waits for Prometheus to scrape its final metrics."""
 
@@ -348,7 +351,7 @@ class _Node:
         # The first time limit in an array ends all its tasks, so that the next ones start together.
         is_time_limit = work.allocation.is_array_task and signal_name == "SIGUSR1"
         ends_job = work.allocation.is_slurm or is_time_limit
-        if ends_job or not await self._may_leave(store):
+        if ends_job or not await self._may_leave(store) or await self._are_all_terminated(store):
             request = StopRequested.by_signal(work.allocation.node_name, signal_name, save=True)
             if request.is_urgent:
                 self._agent.expect_kill()
@@ -358,6 +361,18 @@ class _Node:
             self._notify(f"{request.reason}, and has asked the job to save and stop.")
         else:
             self._agent.drain()
+
+    async def _are_all_terminated(self, store: Store) -> bool:
+        """Wait for the other nodes' signals, since a drain would keep the ranks from saving."""
+        if not self._is_terminated.is_set():
+            return False
+        await asyncio.sleep(SIGNAL_SKEW_SECONDS)
+        # A node that drains saves its snapshots even without a store.
+        with suppress(TimeoutError, StoreUnavailable):
+            async with asyncio.timeout(LOOK_SECONDS):
+                request = await latest_stop_request(store, self._job)
+                return request is not None and request.is_urgent
+        return False
 
     async def _may_leave(self, store: Store) -> bool:
         work = self._work

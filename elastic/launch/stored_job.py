@@ -232,9 +232,15 @@ async def read_agents(store: Store, job: str) -> list[AgentRecord]:
 
 async def is_stopped_by_user(store: Store, job: str) -> bool:
     """Return whether the latest request to end `job` came from `everstep stop`."""
+    request = await latest_stop_request(store, job)
+    return request is not None and request.by_user
+
+
+async def latest_stop_request(store: Store, job: str) -> StopRequested | None:
+    """Return the latest request to end `job`, if there is one."""
     key = key_of(job, StopRequested(ASKED))
     request = decode(job, key, value) if (value := await store.get(key)) else None
-    return isinstance(request, StopRequested) and request.by_user
+    return request if isinstance(request, StopRequested) else None
 
 
 async def nodes_on_host(store: Store, job: str, host: str) -> list[int]:

@@ -1,9 +1,9 @@
 """Writes a node's snapshots to disk after SIGTERM, while its ranks finish their step.
 
 Nobody says when the node will be killed, and the store may have died of the same signal. So each
-node acts alone: it writes the committed snapshot first, and then the newer ones as they arrive, up
-to that of the running step. A snapshot on disk counts only once it is complete, and replaces no
-other, so a kill at any moment leaves the newest complete one.
+node acts alone: it writes the committed snapshot first, and then the newer ones as they arrive. A
+snapshot on disk counts only once it is complete, and replaces no other, so a kill at any moment
+leaves the newest complete one.
 
 If a commit falls between the signals of two nodes, they begin with different snapshots, and it
 takes two writes to complete one. Steps that were trained after the store died are saved, but may be
@@ -135,6 +135,6 @@ class NoticePeriod:
         """Return the snapshots worth writing: the committed one, then the others, newest first."""
         held = self._server.needed(with_backups=with_backups)
         if self._last_step < math.inf:
-            held = tuple(it for it in held if it.snapshot.step == self._last_step)
+            held = tuple(it for it in held if it.snapshot.step >= self._last_step)
         in_order = (*held[:1], *reversed(held[1:]))
         return [it for it in in_order if it.snapshot.step > self._saved_step]

@@ -4,8 +4,8 @@ Normally the script ends the job. To end sooner, the job has its ranks save and 
 are gone, as before a halt, they are restarted only to save the in-memory snapshot as a checkpoint.
 If the failure policy gives up on these ranks, or there are too few GPUs for them, the agents
 write the snapshot to disk. If the end has a deadline, the agents write the snapshot first, because
-new ranks may take too long to start. After SIGTERM, the running ranks only finish their step, since
-its snapshot is on disk sooner than a checkpoint would be (`snapshot_requests`).
+new ranks may take too long to start. After SIGTERM, the running ranks save only once the snapshot
+of their step is on disk, since that is quicker than a checkpoint (`snapshot_requests`).
 
 While the snapshot is the only copy of committed steps, no deadline ends the job. It holds the
 snapshot, and tries to write it for checkpoint.timeout_seconds. Plain `everstep stop` is the
@@ -189,6 +189,10 @@ class MegatronEnding:
         if is_urgent and not (is_late or self._cannot_save):
             if request := self._requests.hurry(ending.reason, now):
                 return request + self.advance(now)
+            # New ranks would start the script again, which may overwrite its files.
+            is_training = job.ran == job.generation and not job.is_announced
+            if is_training and ending.outcome not in FINAL_OUTCOMES:
+                return self.store(now, job.generation)
             if self._states.takes_snapshots and self._requests.awaits_step(now):
                 return self.store(now)
         hurries = self._cannot_save or (is_exposed and (is_urgent or is_late))

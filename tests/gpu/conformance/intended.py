@@ -20,8 +20,9 @@ TRAINING = {
 
 def own_files(it):
     """**everstep has files of its own**: the [run directory](run-directory.md), and in `--save` a
-    lock file and the folder `everstep`. It creates `--save` before the script runs. If the launcher
-    is killed, the ranks' last lines are only in [their logs](monitoring.md#logs)."""
+    lock file and the folder `everstep`. It creates `--save` before the script runs, so a script
+    must not insist on a new or empty one. If the launcher is killed, the ranks' last lines are only
+    in [their logs](monitoring.md#logs)."""
     if it.kind == "log":
         # A later start leaves that gap, unless it repeats the iteration.
         first = it.all_ours.get(("first iteration", "")) or 0
@@ -61,7 +62,7 @@ def more_is_saved(it):
         is_by_stop = is_at_a_stop or saved in it.saved_at_stops.values()
         return is_newer and is_right and has_checkpoint and is_by_stop
     if it.kind == "file":
-        return is_at_a_stop and it.name == "table" and it.ours.startswith(it.theirs)
+        return is_at_a_stop and it.ours and _is_of_further_iterations(it)
     return is_at_a_stop and it.kind in TRAINING and it.theirs is None
 
 
@@ -76,6 +77,12 @@ def unseen_files(it):
     if it.kind == "own file":
         return it.theirs is not None and it.theirs["iteration"] >= min(warned)
     return it.kind == "lacks own file" or (it.kind == "own state" and it.name > min(warned))
+
+
+def _is_of_further_iterations(it):
+    if report := re.fullmatch(r"saved/reports/step_(\d+)\.json", it.name):
+        return it.theirs is None and int(report[1]) >= it.all_theirs["last iteration", ""]
+    return it.name.startswith("table") and it.ours.startswith(it.theirs)
 
 
 def fewer_gpus(it):
@@ -101,8 +108,10 @@ def curves_are_trimmed(it):
 
 def sigterm_saves_first(it):
     """**After SIGTERM, the running iteration is [saved](resume.md#saving-when-a-job-ends) first**,
-    as a snapshot. everstep then passes the signal on to the script's own handler, after 10 s at the
-    latest. If iterations are short, the job's checkpoint may be of a later one."""
+    or a later one if iterations are short. everstep then passes the signal on to the script's own
+    handler, after 10 s at the latest, and gives it one more iteration to act."""
+    if it.kind == "last iteration" and "saves_on_sigterm" in it.scenario.habits:
+        return it.start.is_stopped and it.ours == it.theirs + 1
     if it.kind != "checkpoint" or it.ours is not None:
         return False
     iteration = int(it.name[-7:])
@@ -194,7 +203,9 @@ def refusals(_):
 
 def more_starts(it):
     """**The script starts more often.** It is [read](torchrun.md#how-everstep-reads-a-script)
-    before the job starts, and starts again to [rerun a NaN or a large spike](numerics.md).
+    before the job starts. It starts again to [rerun a NaN or a 1,000-fold spike](numerics.md), to
+    save after its ranks were stopped, as for a node that drains, and at once if it
+    [sets a variable for each rank](forks.md#patching-megatron) before it imports Megatron.
     `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
     return it.number > 1 and it.kind == "handler" and it.name.startswith("the preparation")
 

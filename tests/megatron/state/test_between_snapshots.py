@@ -115,6 +115,18 @@ def end_once_written(step, written):
     StepCoordinator.step_ends = end
 
 
+def note_the_snapshot_before_a_save():
+    """A patch: the file `written` gets the step that is on disk as a checkpoint begins."""
+    from everstep.elastic.snapshots.files import newest_on_disk
+    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
+
+    def begin(saver, step, plain=RankSaver.begin, **kwargs):
+        Path("written").write_text(str(newest_on_disk("saved").step))
+        plain(saver, step, **kwargs)
+
+    RankSaver.begin = begin
+
+
 def test_a_warning_a_drain_and_sigterm_get_a_snapshot_of_their_step(stock, tmp_path):
     def drain():
         RunningJob(tmp_path / "run").request(DrainRequested(0, "repairs"))
@@ -129,6 +141,7 @@ def test_a_warning_a_drain_and_sigterm_get_a_snapshot_of_their_step(stock, tmp_p
             partial(end_only_on_request, 24, 29, 35),
             partial(signal_the_job, 34, signal.SIGTERM),
             partial(end_once_written, 34, written=29),
+            note_the_snapshot_before_a_save,
         ],
     )
 
@@ -136,7 +149,8 @@ def test_a_warning_a_drain_and_sigterm_get_a_snapshot_of_their_step(stock, tmp_p
     reasons = [entry["reason"] for entry in job.entries("snapshot_requested")]
     assert reasons == ["node0/1 has a problem", "node0 drains", "the launcher received SIGTERM"]
     assert {24, 29} <= {*map(int, (tmp_path / "taken").read_text().split())}
-    assert [entry["step"] for entry in job.entries("snapshot_written")] == [34]
+    assert [entry["step"] for entry in job.entries("checkpoint")] == [34]
+    assert (tmp_path / "written").read_text() == "34"
     assert [line["loss"] for line in job.run.steps] == stock(*FLAGS, ranks=2).losses[:35]
 
 

@@ -29,8 +29,7 @@ def test_a_job_moves_in_is_stopped_and_moves_out(stock, tmp_path):
         transformer_engine=True,
     )
     assert (job.run.summary["outcome"], job.run.exit_code) == ("saved", ExitCode.SAVED)
-    # After SIGTERM the step's snapshot is written, and new ranks then make it a checkpoint.
-    (written,) = job.entries("snapshot_written")
+    (written,) = job.entries("checkpoint")
     saved = written["step"] + 1
     assert not job.entries("failure")[1:], "the signal has ended a rank"
     assert not job.entries("script_error"), "the signal has ended a data loader"

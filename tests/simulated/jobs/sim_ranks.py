@@ -439,7 +439,10 @@ class SimRank:
                 self._worker.rank_paused()
                 return
             self._report_trained(step - 1)
-            yield from self._vote_and_take_snapshot(step)
+            is_early = yield from self._vote_and_take_snapshot(step)
+            if is_early and self._attempted < step and world.checkpoints.is_on:
+                yield from self._await_snapshot_on_disk(step)
+                yield from self._save()
             world.reached(self._worker, "voted")
         yield from self._count_vote()
         if world.checkpoints.is_on and self._saved < self.state.step:
@@ -570,7 +573,8 @@ class SimRank:
 
     # Snapshots and votes.
 
-    def _vote_and_take_snapshot(self, step: int) -> Body:
+    def _vote_and_take_snapshot(self, step: int) -> Generator[Wait, Any, bool]:
+        """Return whether the ranks exit now, as they do after SIGTERM."""
         pace = self._pace
         while self.requests:
             pace.ask(is_urgent=self.requests.pop().is_urgent)
@@ -584,6 +588,14 @@ class SimRank:
         if commits_at_once(words):
             yield from self._commit_what_was_taken() if has_snapshot else self._commit_now()
             self._cast_ballot()
+            return EXIT in (yield from self._wait(self._votes))
+        return False
+
+    def _await_snapshot_on_disk(self, step: int) -> Body:
+        save = self._world.save
+        deadline = self._clock.now + self._world.checkpoints.grace_seconds / 2
+        while self.number == 0 and save.newest_step() < step and self._clock.now < deadline:
+            yield self._worker.process.sleep(POLL_SECONDS)
 
     def _commit_now(self) -> Body:
         yield from self._commit_what_was_taken()

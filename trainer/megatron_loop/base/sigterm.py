@@ -52,7 +52,12 @@ def deliver_soon() -> None:
     timer.start()
 
 
+def awaits_delivery() -> bool:
+    """Return whether the script has a handler that has not been called yet."""
+    return isinstance(signal.getsignal(signal.SIGTERM), _Followed) and not handled.is_set()
+
+
 def deliver() -> None:
     """Have the main thread run the handler, unless a cluster manager's own signal has done so."""
-    if isinstance(signal.getsignal(signal.SIGTERM), _Followed) and not handled.is_set():
+    if awaits_delivery():
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +19,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
+from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
@@ -46,6 +48,7 @@ LONGEST_PAUSE_SECONDS = 60.0
 
 TIDYING_SECONDS: Final = 30.0
 """How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
+POLL_SECONDS: Final = 0.2
 MAX_REASON_CHARACTERS: Final = 500
 LATE: Final = "late"
 CLEARED: Final = "cleared"
@@ -144,6 +147,23 @@ class RankSaver:
         if folder := self._idle_non_persistent_folder():
             self._kept.remove_partial_non_persistent(folder, None)
         self._wait_for_folder(self._repeats, iteration, is_cleared=is_repeat)
+
+    def wait_for_snapshot(self, step: int) -> None:
+        """Leave storage to the agents while they write `step`, for up to half the grace period."""
+        assignment = self._assignment
+        settings = assignment.config.checkpoint
+        clock = assignment.spec.clock
+        folder = SnapshotId(assignment.plan.generation, step).folder_in(settings.location)
+        deadline = clock.now() + settings.grace_seconds / 2
+        with self._watch.during(Activity.SAVING):
+            while assignment.rank == 0 and clock.now() < deadline:
+                refresh_names(Path(folder).parent)
+                with suppress(OSError):
+                    if files.shard_files(folder):
+                        break
+                self._watch.interruption.wait(seconds=POLL_SECONDS)
+                self._watch.interruption.check()
+            self._agree(())
 
     def exists(self, step: int) -> bool:
         """Return whether an earlier plan has completed the checkpoint of `step`."""

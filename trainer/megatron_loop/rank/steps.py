@@ -537,10 +537,32 @@ class StepCoordinator:
         elif is_urgent or self._has_unreported_save(step):
             self.commit_now()
             # That has used up the vote which says whether to pause or exit after the next step.
-            self._cast_ballot()
+            vote = self._cast_ballot()
+            if is_urgent and EXIT in vote.result().flags and self._save_after_sigterm(step):
+                return self.step_ends(step, is_last)
         if self._check.awaits_second_step:
             self.commit_pending()
         self._is_between_steps = True
+        return False
+
+    def _save_after_sigterm(self, step: int) -> bool:
+        """Let the snapshot reach the disk first, and return whether to save and exit now.
+
+        A script's own handler may exit at once, or only ask its loop to. So it is called after the
+        save, and gets one more step.
+        """
+        if self._saves.newest < step <= self._schedule.newest:
+            self._saves.wait_for_snapshot(step)
+        ballot = [SAVE] if sigterm.awaits_delivery() else []
+        if SAVE not in self.votes.cast("handlers of SIGTERM", ballot).result().flags:
+            return True
+        if self._saves.newest < step:
+            self._save_extra()
+        if not self._saves.has_failed(step) and self._saves.unfinalized:
+            self._finalize()
+            self._saves.wait_for_reports()
+        self._exchange_metrics("saved for SIGTERM")
+        sigterm.deliver()
         return False
 
     def _awaits_own_files(self, step: int) -> bool:

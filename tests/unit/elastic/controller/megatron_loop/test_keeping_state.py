@@ -220,20 +220,22 @@ def test_terminated_agents_are_left_to_save_on_their_own_while_one_is_slow_to_re
     assert len(stage.sent(LeaderAlive)) > during_the_step
 
 
-def test_after_sigterm_the_snapshot_is_written_before_megatron_saves(start):
+def test_after_sigterm_the_ranks_are_stopped_only_if_their_save_takes_too_long(start):
     stage = start()
     stage.handle(StopRequested("SIGTERM", save=True, is_urgent=True))
     finish_step(stage)
+    assert not stage.sent(Quiesce)
+    stage.wait(0.8 * SAVES.grace_seconds)
     stage.answer()
-    assert stage.plan.generation == 1
     write(stage)
-    assert stage.plan.megatron.saves_first
+    assert (stage.finish.outcome, stage.plan.generation) == ("saved", 1)
 
 
 def test_a_stopped_job_holds_its_snapshot_beyond_the_grace_period_until_storage_returns():
     stage = trained(checkpoints=SAVES.model_copy(update={"timeout_seconds": 600.0}))
     stage.handle(StopRequested("SIGTERM", save=True, is_urgent=True))
     finish_step(stage)
+    stage.wait(0.8 * SAVES.grace_seconds)
     stage.answer()
     for _ in range(10):
         write(stage, "Input/output error")
