@@ -83,6 +83,7 @@ def saved_iteration(seen):
 
 
 def check(scenario, folder):
+    """Return what the user observes after each start under everstep."""
     theirs = launchers.play(scenario, launchers.torchrun, folder / "torchrun")
     _check_reference(scenario, theirs, folder / "torchrun")
     ours = launchers.play(scenario, launchers.everstep, folder / "everstep")
@@ -97,6 +98,7 @@ def check(scenario, folder):
     output = output_of(folder / f"everstep/start-{len(scenario.history)}")
     assert re.search(scenario.says, output), output[-3000:]
     _check_protection(scenario, folder / "everstep")
+    return ours
 
 
 def _check_reference(scenario, seen, folder):

@@ -27,5 +27,15 @@ def move(name, new_name):
     return lambda job: (job / name).rename(job / new_name)
 
 
+def download(checkpoint, name):
+    """All files get the same time, also the tokenizer that comes with them."""
+
+    def edit(job):
+        shutil.copytree(checkpoint, job / name, copy_function=shutil.copy)
+        (job / name / "tokenizer.json").write_text('{"model": {"type": "BPE"}}')
+
+    return edit
+
+
 def all_of(*edits):
     return lambda job: [edit(job) for edit in edits]

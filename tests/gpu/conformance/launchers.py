@@ -67,12 +67,13 @@ def play(scenario, launch, folder):
             start.edit(job)
         records.append(record := folder / f"start-{number}")
         (record / "hardware").mkdir(parents=True)
-        orders = {"habits": scenario.habits.split(), "events": start.at}
+        orders = {"habits": scenario.habits.split(), "events": start.at, "spike": scenario.spike}
         orders["tensorboard"] = str(add_on("optional"))
         (record / "orders.json").write_text(json.dumps(orders))
         command = words(*script, FLAGS, scenario.flags, start.flags)
         size = replace(scenario, ranks=start.ranks or scenario.ranks)
-        codes = launch(size, start, command, job, record)
+        with scenario.neighbor(job):
+            codes = launch(size, start, command, job, record)
         seen.append(observe(codes, job, records))
     return seen
 
@@ -99,11 +100,17 @@ def torchrun(scenario, _start, command, job, record):
     return forks.answer(LIMIT_SECONDS)
 
 
-def everstep(scenario, start, command, job, record, patches=()):
+def _settings(scenario):
+    if scenario.settings is None:
+        return ()
     settings = (*SETTINGS, f"cluster.spare_devices={scenario.spares}")
     # A rank that waits for a signal or for a spare must not count as hung.
     settings += ("health.progress_floor_seconds=120", "health.flap_window_seconds=0.001")
-    own = words(*(f"--set {each}" for each in settings))
+    return *settings, *scenario.settings
+
+
+def everstep(scenario, start, command, job, record, patches=()):
+    own = words(*(f"--set {each}" for each in _settings(scenario)))
     nodes = [size := _size(scenario, scenario.spares)]
     if scenario.nodes > 1:
         nodes = [f"{size} --master-addr 127.0.0.1 --node-rank {n}" for n in range(scenario.nodes)]

@@ -95,7 +95,8 @@ def _files(job):
                 seen["tracker", name] = str(int(torch.load(path)["step"]))
             elif path.is_file():
                 content = path.read_bytes()
-                seen["file", name] = content if len(content) < 100 else _digest(content)
+                is_shown = len(content) < 100 or path.suffix == ".csv"
+                seen["file", name] = content if is_shown else _digest(content)
             else:
                 seen["file", name] = "a folder"
     return seen

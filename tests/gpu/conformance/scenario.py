@@ -1,6 +1,7 @@
 """What a scenario consists of: a script's habits, its flags, and a history of starts."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 FLAGS = "--train-iters 8 --save saved --load saved --save-interval 2"
@@ -47,7 +48,7 @@ class Start:
 class Scenario:
     history: tuple = (Start(),)
     habits: str = ""
-    """Functions of user/habits.py, the outermost first."""
+    """Functions of user/habits.py, fragile.py or ordinary.py, the outermost first."""
     flags: str = ""
     nodes: int = 1
     ranks: int = 1
@@ -64,6 +65,12 @@ class Scenario:
     """Whether some rank must keep its process through a recovery."""
     snapshot_interval: int = 1
     """The iterations between two snapshots, which a real job chooses only after 20."""
+    settings: tuple | None = ()
+    """everstep's settings besides those for a slow machine. With None, it gets no --set at all."""
+    neighbor: Callable = nullcontext
+    """A function of neighbors.py, which runs beside each start."""
+    spike: int = 0
+    """The iteration around which the habits of user/fragile.py cause a spike."""
     says: str = ""
     """A pattern that everstep's last start must print."""
     intended: str = ""

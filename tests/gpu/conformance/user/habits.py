@@ -30,8 +30,13 @@ callbacks = []
 def run(train):
     before_forward.append(events.strike)
     for name in reversed(probe.ORDERS["habits"]):
-        train = partial(globals()[name], train)
+        train = partial(globals().get(name) or _of_healthy_jobs(name), train)
     train()
+
+
+def _of_healthy_jobs(name):
+    # Bridge's script must not import these, since they import Megatron-LM's loop.
+    return (vars(import_module("fragile")) | vars(import_module("ordinary")))[name]
 
 
 def cleans_up_in_finally(train):

@@ -6,13 +6,11 @@ It knows nothing of everstep.
 import json
 import os
 import zlib
-from pathlib import Path
 
 import torch
+from first_lines import ORDERS, RECORD  # noqa: F401
 from megatron.core import mpu
 
-RECORD = Path(os.environ["RECORD"])
-ORDERS = json.loads((RECORD / "orders.json").read_text())
 before_forward = []
 """Functions that get the iteration and the model before each microbatch of training."""
 

@@ -3,6 +3,7 @@
 from functools import partial
 from pathlib import PosixPath
 
+import first_lines  # noqa: F401
 from megatron.core import safe_globals
 from megatron.core.datasets import utils
 from megatron.training.global_vars import get_train_state
