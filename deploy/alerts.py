@@ -306,6 +306,15 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The level of protection of {{ $labels.job }} has dropped",
         "The next failure will cost more. Run `everstep status` to see the reason and the remedy.",
     )
+    yield Alert(
+        "EverstepFeatureLost",
+        f"max by ({JOB}, feature) ({jobs.series('everstep_features_lost')})\n"
+        f"  unless on ({JOB}) {jobs.over}",
+        "5m",
+        "warning",
+        "{{ $labels.job }} runs without {{ $labels.feature }}",
+        "That is probably a bug of everstep's. Please report the error that `everstep status` has.",
+    )
 
 
 def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:

@@ -385,6 +385,19 @@ groups:
       summary: The level of protection of {{ $labels.job }} has dropped
       description: The next failure will cost more. Run `everstep status` to see the reason and the remedy.
       runbook: Section EverstepProtectionLowered of everstep's docs/runbook.md
+  - alert: EverstepFeatureLost
+    expr: "max by (cluster, namespace, job, feature) (everstep_features_lost{})\n  unless on (cluster,\
+      \ namespace, job) (max by (cluster, namespace, job) (last_over_time(everstep:phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.job }} runs without {{ $labels.feature }}'
+      description: That is probably a bug of everstep's. Please report the error that `everstep status`
+        has.
+      runbook: Section EverstepFeatureLost of everstep's docs/runbook.md
   - alert: EverstepDegradedLong
     expr: max by (cluster, namespace, job) (last_over_time(everstep_throughput_ratio{}[5m])) < 1
     for: 21600s

@@ -290,6 +290,16 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: '{alertname="EverstepProtectionLowered", job="fires"}', value: 1}]
 
+  - name: EverstepFeatureLost
+    interval: 1m
+    input_series:
+      - {series: 'everstep_features_lost{job="fires", feature="snapshots"}', values: '1x10'}
+      - {series: 'everstep_features_lost{job="nearly", feature="snapshots"}', values: '1x3 stale'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepFeatureLost"})
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="EverstepFeatureLost", job="fires"}', value: 1}]
+
   - name: EverstepKeepsFailing
     interval: 1m
     input_series:

@@ -18,6 +18,9 @@ _CRASH_KINDS = {
     ErrorCause.ASSERT: ErrorKind.ASSERT,
 }
 
+COMPARED_CHARACTERS = 100
+"""Two reports of one error may shorten it differently after so many characters."""
+
 OF_SOFTWARE = (ErrorKind.MEMORY, ErrorKind.ASSERT)
 """The errors that no other failure causes, and for which no GPU is ever blamed."""
 
@@ -78,3 +81,10 @@ def is_victim(failed: Failed) -> bool:
 def without_numbers(error: str) -> str:
     """Return the part of an error message that is the same on every rank and in every attempt."""
     return re.sub(r"0x[0-9a-f]+|\d+", "", error)
+
+
+def mentions(text: str, error: str) -> bool:
+    """Return whether `text`, such as a traceback, has the beginning of `error`."""
+    first_line = re.sub(r"^exit code \d+(: )?", "", error).partition("\n")[0]
+    beginning = without_numbers(first_line[:COMPARED_CHARACTERS]).rstrip(". ")
+    return bool(beginning) and beginning in without_numbers(text)

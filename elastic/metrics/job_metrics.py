@@ -34,7 +34,7 @@ from everstep.elastic.metrics.series import (
     gauges,
     one_of,
 )
-from everstep.elastic.planning.protection import Level
+from everstep.elastic.planning.protection import Level, lost_to_bugs
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StorageAnswersEntry, StorageHangsEntry
@@ -318,6 +318,9 @@ class JobMetrics:
             )
             number = list(Level).index(protection.level) + 1
             yield gauges("protection_level", text, "level", {protection.level: number})
+            text = "1 for each feature that the job does without, for a likely bug of everstep's."
+            lost = lost_to_bugs(protection, self._stats.bans)
+            yield gauges("features_lost", text, "feature", dict.fromkeys(lost, 1))
 
     def _snapshots(self, now: float) -> Iterator[Metric]:
         stats = self._stats

@@ -188,6 +188,10 @@ class MegatronRules:
     has trained, since it has no result to check them against before that."""
     why_no_plain_resume: str = ""
     """The reason why the command would not resume from --save without hooks, if there is one."""
+    loads_base_model: bool = False
+    """Whether the run begins with weights from outside its --save."""
+    error_with_hooks: str = ""
+    """The error for which the job now tries its command without hooks, if it does."""
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from everstep.elastic.protocol.bans import Ban, Subject
+from everstep.elastic.protocol.bans import REPORT_BUG, Ban, Source, Subject
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 
 
@@ -90,6 +90,14 @@ class Obstacles(msgspec.Struct, frozen=True, omit_defaults=True):
                     remedy = "change that, and start the job again"
                 return Protection(level, why, remedy)
         return Protection(Level.REDUCED_TP)
+
+
+def lost_to_bugs(protection: Protection | None, bans: Iterable[Ban]) -> list[str]:
+    """Return what a job does without because of a known or suspected bug of everstep's."""
+    lost = [ban.what for ban in bans if ban.source is Source.BUG]
+    if lost or protection is None or protection.level is not Level.RESTARTS:
+        return lost
+    return ["hooks and snapshots"] if (protection.remedy or "").endswith(REPORT_BUG) else []
 
 
 def has_hooks(start: StartEntry | RestartEntry) -> bool:

@@ -54,11 +54,12 @@ class Error(msgspec.Struct, frozen=True, array_like=True):
     """Whether the rank would train wrongly, so that no restart can help."""
     bug_in: str | None = None
     why_hooks: str = ""
-    """These two are as in `ScriptRaised`."""
+    """These two, and `is_in_read`, are as in `ScriptRaised`."""
     is_in_load: bool = False
     """Whether it came while the ranks were loading a snapshot."""
     is_rerun: bool = False
     """Whether the ranks only stopped to rerun a step, which is no failed attempt."""
+    is_in_read: bool = False
 
     @property
     def is_bug(self) -> bool:
@@ -171,3 +172,7 @@ class FailureRecord(msgspec.Struct, frozen=True, tag="FailureRecord", array_like
     """The last committed step when everstep's own code last raised. `attempts` omits such plans."""
     drops_hooks: bool = False
     """Whether any decision has said so. Plans that only save may follow it."""
+    suspects_hooks: bool = False
+    """The same for an error that is not known to be everstep's, so that it is an experiment."""
+    has_run_long: bool = False
+    """Whether a command without hooks has run for so long that it must have trained."""

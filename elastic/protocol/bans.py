@@ -10,6 +10,8 @@ import msgspec
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 
 NAMED_GPUS: Final = 8
+REPORT_BUG: Final = "report that bug to everstep's developers"
+"""The end of the remedy for whatever a job has lost through everstep's own fault."""
 
 
 class Subject(StrEnum):
@@ -50,7 +52,7 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
     source: Source
     """The evidence: `failures` that repeat, `wrong_results`, the report of a `rank`, the `check` of
     a recovery, a `quarantine`, a `straggler`, the network's `pair_test`, a `trial` without some
-    nodes after that test has named none, or a `bug` of everstep's."""
+    nodes after that test has named none, or a known or suspected `bug` of everstep's."""
     reason: str
     """What happened."""
     remedy: str = ""

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.protection import lost_to_bugs
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.run_files.incident import Incident, on_host, time_of_day
@@ -90,6 +91,11 @@ def _while_training(status: JobStatus) -> tuple[Urgency, str]:
     chores = [*(_missing_hardware if lacks_gpus else _lost_hardware)(status), *_suspects(status)]
     if status.slowdown and not status.stragglers:
         chores.append("Check the network and the data's storage, because the job has slowed down.")
+    if lost := lost_to_bugs(status.protection, status.bans):
+        chores.append(
+            f"The job runs without {', '.join(lost)}, probably because of a bug of everstep's. "
+            "Please report that, with the journal and the logs."
+        )
     if status.spike_since is not None:
         chores.append("Watch the loss spike, and use `everstep rollback` if it does not end.")
     if status.failed_saves:

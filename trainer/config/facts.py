@@ -91,10 +91,10 @@ def relaunched(config: RunConfig, request: Relaunch) -> RunConfig:
     """Return the job that `request` asks for, whatever facts it had so far. Raises ConfigError."""
     if request.facts:
         return with_facts(config, json.loads(request.facts), "ranks")
-    return _without_hooks(config, request.reason, "ranks")
+    return _without_hooks(config, request.reason, "ranks", request.error)
 
 
-def _without_hooks(config: RunConfig, why: str, source: str) -> RunConfig:
+def _without_hooks(config: RunConfig, why: str, source: str, error: str = "") -> RunConfig:
     save = config.megatron.plain_save
     resumes = config.megatron.resumes_by_itself
     if config.checkpoint.is_on:
@@ -102,6 +102,7 @@ def _without_hooks(config: RunConfig, why: str, source: str) -> RunConfig:
         load = config.megatron.load
         resumes = is_same_folder(load.folder, save) and not (load.step or load.renumbers)
     facts = facts_without_hooks(config.parallel.devices, why, save, resumes=resumes)
+    facts["megatron"]["error_with_hooks"] = error or None
     return with_facts(config, facts, source)
 
 

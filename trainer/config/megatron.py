@@ -281,6 +281,8 @@ class MegatronConfig(Settings):
     why_no_hooks: Text | None = None
     """Reason why everstep cannot follow the script's steps, or null if it can. With a reason, the
     command runs untouched, and is restarted after a failure."""
+    error_with_hooks: Text | None = None
+    """Error that kept coming back, and for which this launch runs without hooks, or null."""
     why_not_fewer: Text | None = None
     """Reason why the job cannot run on fewer replicas, or null if it can. `everstep megatron`
     derives it from the script's flags."""

@@ -22,6 +22,7 @@ import torch
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.megatron import is_same_folder
@@ -199,7 +200,7 @@ def _after_error(
     if isinstance(error, NoHooks):
         why = str(error)
     elif bug := bug_in(error):
-        why = f"{bug.summary}; report that to everstep's developers"
+        why = f"{bug.summary}; {REPORT_BUG}"
         found.notes.append(
             f"WARNING: This is a bug of everstep's, not of the script:\n{bug.traceback}"
         )

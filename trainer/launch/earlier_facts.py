@@ -18,6 +18,9 @@ def settings_that_hold(run_dir: Path) -> Mapping[str, Any]:
     """Return the settings of the run's last start, or {} if its hooks deserve another try."""
     earlier = read_config(run_dir)
     megatron = earlier.get("megatron", {})
+    if megatron.get("error_with_hooks"):
+        # That error may have been transient.
+        return {}
     has_lost_hooks = megatron.get("why_no_hooks") and megatron.get("facts_from", "read") != "read"
     return {} if has_lost_hooks and not _is_same_code(run_dir, earlier["script"]) else earlier
 

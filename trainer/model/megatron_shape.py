@@ -76,6 +76,8 @@ def shape_from_flags(config: RunConfig) -> JobShape:
             shares_save=_shares_save(config),
             why_new_processes=megatron.why_new_processes,
             why_no_plain_resume=_why_no_plain_resume(config),
+            loads_base_model=_loads_base_model(config),
+            error_with_hooks=megatron.error_with_hooks or "",
             only_restarts=bool(megatron.why_no_hooks),
         ),
         start_seconds=cluster.start_timeout_seconds,
@@ -155,6 +157,12 @@ def _why_no_plain_resume(config: RunConfig) -> str:
     # Megatron ignores a pretrained checkpoint once --load has one.
     spent = [name for name in flags if name not in ("--load", "--pretrained-checkpoint")]
     return f"the command would apply {' and '.join(spent)} again" if spent else ""
+
+
+def _loads_base_model(config: RunConfig) -> bool:
+    load = config.megatron.load
+    is_elsewhere = load.folder and not is_same_folder(load.folder, config.checkpoint.location)
+    return config.checkpoint.is_on and bool(is_elsewhere or load.pretrained)
 
 
 def _shares_save(config: RunConfig) -> bool:

@@ -77,6 +77,8 @@ class Start(msgspec.Struct, frozen=True):
     """Whether its read has failed, so that nobody knows what it imports or generates."""
     shares_megatron: bool = False
     """Whether its imports are expected to start no CUDA, so that the fork server can make them."""
+    read_error: str = ""
+    """How its read has failed, if it has."""
 
 
 class Stamp(NamedTuple):

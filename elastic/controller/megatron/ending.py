@@ -25,15 +25,17 @@ from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy.plain_command import (
-    REPORT_BUG,
+    attempt_without_hooks,
     reason_to_halt,
     why_hooks_are_needed,
+    why_no_attempt,
 )
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.attempts import Response
+from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
 from everstep.health.formatting import counted, duration
@@ -344,7 +346,17 @@ class MegatronEnding:
         assert job.ending is not None
         outcome = job.ending.outcome
         reason = job.ending.reason
-        if self._policy.record.drops_hooks and not self._was_told_to_stop:
+        if self._policy.record.suspects_hooks and not self._was_told_to_stop:
+            corrected = self._policy.evidence.why_hooks
+            step = self._states.committed
+            if state is not None and (state.is_on_disk or state.step < step):
+                # Steps that no snapshot has are lost in any case.
+                step = state.step
+            why = why_no_attempt(job, step, self._world_size, corrected)
+            if not why:
+                return self.relaunch(attempt_without_hooks(reason))
+            reason += f"; the job could not try without everstep's hooks, because {why}"
+        elif self._policy.record.drops_hooks and not self._was_told_to_stop:
             why = why_hooks_are_needed(job, self._states.committed, self._world_size)
             if not why:
                 return self.relaunch(Relaunch(f"{reason}; {REPORT_BUG}"))

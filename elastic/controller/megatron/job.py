@@ -373,6 +373,7 @@ class MegatronJob(Job):
         """Record that a rank finished a phase of its startup."""
         if self._kept is not None:
             self._kept.record(done)
+        self.errors.record_corrections(done.why_hooks)
         return super().record_phase(done)
 
     def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:

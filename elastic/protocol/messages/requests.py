@@ -77,6 +77,8 @@ class Relaunch(msgspec.Struct, frozen=True, array_like=True):
     facts: str = ""
     """The settings that the ranks have derived from the script, as JSON. Without any, the command
     is launched without hooks."""
+    error: str = ""
+    """The error for which the job would have halted, if the hooks are only suspected of it."""
 
 
 class DrainSource(StrEnum):

@@ -87,6 +87,8 @@ class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
     member: Member
     phase: RecoveryPhase
     at: float
+    why_hooks: str | None = None
+    """As in `ScriptRaised`, once a rank with hooks has built its model, since it may yet crash."""
 
 
 class ConnectionLost(msgspec.Struct, frozen=True, tag="ConnectionLost", array_like=True):
@@ -294,7 +296,9 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
     """Set if everstep's own code has raised: the `Subject` or the name of the feature that a job
     can do without, or else ""."""
     why_hooks: str = ""
-    """With `bug_in`, what the rank knows that the script would get wrong without hooks."""
+    """What the rank knows that the script would get wrong without hooks."""
+    is_in_read: bool = False
+    """Whether the launcher's read of the script has met the same error."""
 
 
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):

@@ -170,6 +170,8 @@ def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
     earlier = read_config(run_dir) if run_dir else {}
     if run_dir is None or earlier.get("script", {}).get("loop") != "megatron":
         return _of_command_line(read, script)
+    if earlier.get("megatron", {}).get("error_with_hooks"):
+        return _of_command_line(read, script)
     has_hooks = not earlier.get("megatron", {}).get("why_no_hooks")
     if not has_hooks:
         return None
@@ -209,5 +211,5 @@ def _as_guess(flags: Flags, failure: str) -> Flags:
         "WARNING: The script could not be read in advance, so the job assumes its flags until the "
         f"ranks confirm them. The read ended like this: {failure}"
     )
-    start = structs.replace(flags.start, is_guessed=True)
+    start = structs.replace(flags.start, is_guessed=True, read_error=failure)
     return Flags(flags.settings, [warning, *flags.notes], (), tuple(sys.path), start=start)

@@ -129,9 +129,10 @@ class RankContext:
         """
         return self.rank in (0, self.world_size - 1)
 
-    def phase_done(self, phase: RecoveryPhase) -> PhaseDone:
+    def phase_done(self, phase: RecoveryPhase, why_hooks: str | None = None) -> PhaseDone:
         """Return the message that this rank has just finished a phase of its startup."""
-        return PhaseDone(self.plan.generation, self.spec.member, phase, self.spec.clock.now())
+        now = self.spec.clock.now()
+        return PhaseDone(self.plan.generation, self.spec.member, phase, now, why_hooks)
 
 
 @dataclass(frozen=True)

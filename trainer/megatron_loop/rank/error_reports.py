@@ -6,6 +6,7 @@ import traceback
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.retries import StorageUnreadable
+from everstep.elastic.controller.errors import mentions
 from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.planning.megatron.verdicts import judge_restore
 from everstep.elastic.protocol.messages import (
@@ -37,6 +38,7 @@ from everstep.trainer.megatron_loop.base.errors import (
 )
 from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
 from everstep.trainer.megatron_loop.snapshots.snapshots import WeightsNotFinite
+from everstep.trainer.script import code_archive
 from everstep.trainer.script.tracebacks import is_device_error, users_frames
 
 MAX_FRAMES = 12
@@ -106,4 +108,14 @@ def report_of(error: BaseException, assignment: RankContext, step: int) -> Worke
     lines = traceback.format_list(users_frames(error)[-MAX_FRAMES:])
     shown = "".join(["Traceback (most recent call last):\n", *lines, text])
     step = error.step if isinstance(error, WeightsNotFinite) else step
-    return ScriptRaised(generation, member, step, text, shown, cause)
+    code = code_archive.current()
+    return ScriptRaised(
+        generation,
+        member,
+        step,
+        text,
+        shown,
+        cause,
+        why_hooks=corrections.why_needed(step),
+        is_in_read=code is not None and mentions(code.start.read_error, text),
+    )

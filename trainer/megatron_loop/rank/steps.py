@@ -38,7 +38,7 @@ from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.snapshots.pace import LONGEST_INTERVAL
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import features, hooks, library
+from everstep.trainer.megatron_loop.adapter import corrections, features, hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
@@ -239,7 +239,8 @@ class StepCoordinator:
         self._state = state
         if not self._is_loading:
             self._is_loading = True
-            self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
+            why_hooks = corrections.why_needed(self._assignment.plan.resume_step)
+            self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD, why_hooks))
             self._watch.show(Activity.RESHARD)
             self._check_megatron()
 

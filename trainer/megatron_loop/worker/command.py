@@ -20,6 +20,7 @@ import psutil
 from setproctitle import setproctitle
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+from everstep.elastic.controller.errors import mentions
 from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.system_calls import PR_SET_PDEATHSIG, adopt_orphans, call
@@ -195,7 +196,10 @@ class _Command:
         if cause is Cause.PEER:
             return ConnectionLost(*self._sender, said)
         error = f"exit code {self._status}: {said}".removesuffix(": ")
-        return ScriptRaised(*self._sender, 0, error, "\n".join(output[-SHOWN_LINES:]))
+        shown = "\n".join(output[-SHOWN_LINES:])
+        megatron = self._assignment.config.megatron
+        is_in_read = megatron.facts_from == "read" and mentions(megatron.why_no_hooks or "", said)
+        return ScriptRaised(*self._sender, 0, error, shown, is_in_read=is_in_read)
 
     def _terminate(self) -> None:
         """Send SIGTERM, and wait for all processes, since a shell may end before its command."""

@@ -88,6 +88,8 @@ class FailureEvidence:
         self._job = job
         self._earlier = earlier
         self._journaled: set[tuple[int, str]] = set()
+        self.why_hooks: str | None = None
+        """What the script would get wrong without hooks, or None until a rank has said."""
         self.begin()
 
     def begin(self) -> None:
@@ -229,7 +231,9 @@ class FailureEvidence:
             devices = (member.device,) if raised.bug_in is None else ()
             error = Error(kind, raised.error, now, member, devices, raised.step, is_late)
             error = replace(error, bug_in=raised.bug_in, why_hooks=raised.why_hooks)
-            self.add(replace(error, is_refusal=cause is ErrorCause.REFUSAL))
+            is_refusal = cause is ErrorCause.REFUSAL
+            self.add(replace(error, is_refusal=is_refusal, is_in_read=raised.is_in_read))
+            self.record_corrections(raised.why_hooks)
         key = raised.step, without_numbers(raised.error)
         if key in self._journaled:
             return []
@@ -243,6 +247,11 @@ class FailureEvidence:
             is_everstep_bug=raised.bug_in is not None,
         )
         return [entry]
+
+    def record_corrections(self, why_hooks: str | None) -> None:
+        """Record what a rank has had to correct in the script's flags, if it says."""
+        if why_hooks is not None:
+            self.why_hooks = self.why_hooks or why_hooks
 
     def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
         """Record an error of NCCL or gloo, which points to neither end of the connection."""

@@ -66,6 +66,13 @@ class Circumstances:
     has_checkpoint: bool
     bug_after: int | None
     """The last committed step at the previous error of everstep's own code, if any."""
+    is_at_start_of_launch: bool
+    """Whether this launch has committed no step, or without hooks, has never run for long."""
+    can_drop_hooks: bool
+    """Whether the plain command would continue the run from what is on disk now."""
+    takes_snapshots: bool
+    error_with_hooks: str
+    """The error for which this launch runs without hooks, if it does."""
 
     def gpus_of(self, nodes: Collection[int]) -> frozenset[DeviceId]:
         """Return the GPUs of these nodes."""

@@ -26,6 +26,7 @@ from everstep.elastic.controller.megatron.policy.history import (
     History,
 )
 from everstep.elastic.controller.megatron.policy.pair_tests import PairTests
+from everstep.elastic.controller.megatron.policy.plain_command import why_no_attempt
 from everstep.elastic.controller.megatron.policy.restrictions import can_spare, throughput_without
 from everstep.elastic.controller.megatron.policy.table import DAY, Bans, decide, is_cleared
 from everstep.elastic.planning.megatron.full_replicas import rules_of
@@ -149,6 +150,8 @@ class FailurePolicy:
         if plan.is_in_place and job.has_trained:
             # A stuck abort on the way into this very plan still counts.
             self._forgive({Subject.IN_PLACE}, range(self._previous))
+        if is_unrelated:
+            self._change(has_run_long=True)
         self._note_newcomers()
         self._ban_tested_nodes(now)
         error = self.evidence.error()
@@ -216,6 +219,8 @@ class FailurePolicy:
                 bug_after=history.latest.committed,
                 drops_hooks=self.record.drops_hooks or decision.drops_hooks,
             )
+        elif decision.drops_hooks:
+            self._change(suspects_hooks=True)
         elif decision.response is not Response.PAUSE:
             self._change(recoveries=self.record.recoveries + 1)
             self._job.saves.record_failure()
@@ -256,6 +261,8 @@ class FailurePolicy:
         restore = job.plan.megatron.restore
         verdict = self._verdict
         is_new_run = rules.is_new_run and not rules.only_restarts
+        committed = job.step_in_flight() - 1
+        why_hooks = why_no_attempt(job, committed, job.shape.workers, self.evidence.why_hooks)
         return Circumstances(
             limits=job.limits,
             patience_seconds=job.checkpoint_settings.timeout_seconds,
@@ -276,6 +283,10 @@ class FailurePolicy:
             errors_without_outage=_errors_without_outage(job.plan, verdict),
             has_checkpoint=self.checkpoint is not None,
             bug_after=self.record.bug_after,
+            is_at_start_of_launch=committed < rules.first_step and not self.record.has_run_long,
+            can_drop_hooks=not why_hooks,
+            takes_snapshots=not (rules.only_restarts or self.ban_of(Subject.SNAPSHOTS)),
+            error_with_hooks=rules.error_with_hooks,
         )
 
     @property

@@ -11,8 +11,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.errors import REMEDIES
+from everstep.elastic.controller.errors import REMEDIES, mentions
 from everstep.elastic.controller.megatron.policy.history import (
+    LOSSES,
     MEMORY_STEPS,
     OF_KEPT_PROCESSES,
     OUTAGES,
@@ -25,11 +26,11 @@ from everstep.elastic.controller.megatron.policy.network import (
     next_trial,
     usual_gap,
 )
-from everstep.elastic.controller.megatron.policy.plain_command import REPORT_BUG, reason_to_halt
+from everstep.elastic.controller.megatron.policy.plain_command import reason_to_halt
 from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, ErrorKind, Response
-from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.elastic.protocol.bans import REPORT_BUG, Ban, Source, Subject
 from everstep.health.error_causes import OF_PEER_MEMORY
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
@@ -93,6 +94,18 @@ class Case(History):
     def awaits_end_of_outage(self) -> bool:
         """Whether waiting may still cure the errors."""
         return super().awaits_end_of_outage and not self.is_bad_peer_access
+
+    @property
+    def suspects_hooks(self) -> bool:
+        """Whether everstep's part in the ranks may cause the error, whatever its frames say."""
+        error = self.latest.error
+        if not self.job.sees_steps or error.is_in_read or self.is_explained:
+            return False
+        if any(it.error.kind is ErrorKind.STORAGE for it in self.stuck):
+            return False
+        if self.job.is_at_start_of_launch:
+            return error.kind not in (*LOSSES, ErrorKind.RESULT)
+        return error.kind is ErrorKind.CRASH
 
     def new_ban(self, subject: Subject, reason: str, devices: Sequence[DeviceId] = ()) -> Ban:
         """Return a ban that lasts longer the more often its subject has been banned."""
@@ -167,6 +180,34 @@ def _write_snapshot(case: Case) -> Decision | None:
     if len(saves) >= SAVE_ATTEMPTS:
         return Decision(Response.WRITE_SNAPSHOT, f"{len(saves)} attempts failed")
     return Decision()
+
+
+def _halt_with_first_error(case: Case) -> Decision | None:
+    first = case.job.error_with_hooks
+    error = case.latest.error
+    if not (first and case.job.is_at_start_of_launch) or error.kind in (*LOSSES, ErrorKind.STORAGE):
+        return None
+    if mentions(first, error.text):
+        return Decision(Response.HALT, f"{first}; the error also occurs without everstep's hooks")
+    if case.has_restarts_left and not error.is_refusal:
+        # torchrun would have met only this error, and would try again.
+        return None
+    other = case.describe([case.latest])
+    return Decision(Response.HALT, f"{first}; the job also fails without everstep's hooks: {other}")
+
+
+def _halt_for_error_of_read(case: Case) -> Decision | None:
+    error = case.latest.error
+    if not (error.is_in_read and case.job.is_at_start_of_launch) or error.kind in OUTAGES:
+        return None
+    # Each node reads the script itself, and one among several may lack a package or a mount.
+    nodes = {device.node for attempt in case.alike for device in attempt.error.devices}
+    if len(nodes) == 1 and len(case.job.gpus_of(nodes)) < len(case.job.devices):
+        return None
+    if len(case.alike) <= case.job.limits.max_restarts:
+        return _use_restarts(case) or Decision()
+    remedy = "reading the script has met this error too, so fix the script or its environment"
+    return Decision(Response.HALT, f"{case.describe(case.alike)}; {remedy}")
 
 
 def _halt_if_refused(case: Case) -> Decision | None:
@@ -248,7 +289,8 @@ def _halt_for_setup(case: Case) -> Decision | None:
     if not (case.latest.error.is_of_nccl and case.is_repeated):
         return None
     remedy = "the run has never trained, so check NCCL's setup, if need be with NCCL_DEBUG=INFO"
-    return _use_restarts(case) or Decision(Response.HALT, f"{case.describe(case.alike)}; {remedy}")
+    reason = f"{case.describe(case.alike)}; {remedy}"
+    return _use_restarts(case) or Decision(Response.HALT, reason, drops_hooks=case.suspects_hooks)
 
 
 def _ban_microbatch_group(case: Case) -> Decision | None:
@@ -420,6 +462,30 @@ def _use_restarts(case: Case) -> Decision | None:
     return _pausing(case, f"restart {len(case.counted)} of {most} follows")
 
 
+def _try_without_snapshots(case: Case) -> Decision | None:
+    job = case.job
+    is_crash = case.latest.error.kind is ErrorKind.CRASH
+    if not (case.keeps_failing and is_crash and case.suspects_hooks and job.takes_snapshots):
+        return None
+    if job.is_at_start_of_launch and job.can_drop_hooks:
+        # One attempt without any hooks covers this one.
+        return None
+    ban = Ban(
+        subject=Subject.SNAPSHOTS,
+        source=Source.BUG,
+        reason=f"with snapshots, {case.describe(case.counted)}",
+        remedy=f"start the job again, and if it trains only without snapshots, {REPORT_BUG}",
+        generation=case.latest.generation,
+        feature=Subject.SNAPSHOTS.value,
+    )
+    return Decision(Response.BAN, f"{ban.reason}; if that helps, {REPORT_BUG}", ban)
+
+
+def _try_without_hooks(case: Case) -> Decision | None:
+    halt = _halt(case)
+    return replace(halt, drops_hooks=True) if halt and case.suspects_hooks else None
+
+
 def _halt(case: Case) -> Decision | None:
     if not case.keeps_failing:
         return None
@@ -469,6 +535,18 @@ TABLE: Final = (
         _write_snapshot,
     ),
     Row(
+        "The job is [trying without hooks](recovery.md#errors-in-everstep-itself), and fails.",
+        "Halt with the first error. A new error gets its `--max-restarts` restarts before that.",
+        _halt_with_first_error,
+    ),
+    Row(
+        "The ranks fail at the start with an error that the "
+        "[read of the script](torchrun.md#how-everstep-reads-a-script) has met too, and not just "
+        "on one node of several.",
+        "After `--max-restarts` restarts, halt. No GPU is suspected.",
+        _halt_for_error_of_read,
+    ),
+    Row(
         "The script ignores `RANK` or `WORLD_SIZE`, or its "
         "[inputs were edited](updates.md#edits-without-an-update) and cannot be put back.",
         "Save and halt.",
@@ -497,7 +575,7 @@ TABLE: Final = (
     ),
     Row(
         "An error of NCCL came back, the pair test names no node, and the run has never trained.",
-        "After `--max-restarts` restarts, halt with NCCL's reason.",
+        "After `--max-restarts` restarts, try without hooks, and then halt with NCCL's reason.",
         _halt_for_setup,
     ),
     Row(
@@ -558,6 +636,17 @@ TABLE: Final = (
         "It keeps failing, and has had fewer than `--max-restarts` restarts for this error.",
         "Pause in the same way, and try again.",
         _use_restarts,
+    ),
+    Row(
+        "It has trained, and keeps failing with a CUDA error or a crash.",
+        "Try once without snapshots.",
+        _try_without_snapshots,
+    ),
+    Row(
+        "That has not helped. Or this launch has committed no iteration, and keeps failing with "
+        "anything but a storage error or a NaN.",
+        "Save, and try once at the level `restarts`, if your plain command would resume the run.",
+        _try_without_hooks,
     ),
     Row(
         "It keeps failing.",

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 from megatron_stage import LIMITS, MegatronStage, shape_of
+from msgspec import structs
 from rich.console import Console
 
 from everstep.elastic.controller.megatron.policy.evidence import outage_in
@@ -29,8 +30,9 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     SnapshotInterval,
 )
+from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.job_stats import JobStats
-from everstep.elastic.run_files.status import job_status
+from everstep.elastic.run_files.status import Condition, job_status
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.error_causes import ErrorCause, cause_in
 from everstep.health.events import DeviceId
@@ -96,6 +98,19 @@ def test_status_and_metrics_show_an_error_that_the_job_waits_out():
     assert "it is away" in text and "keeps trying for 30 s" in text
     assert metrics["everstep_retrying",] == 1
     assert "it is away" in status_from_store(stage).repeated_failure
+
+
+def test_status_and_metrics_ask_for_a_report_of_a_feature_that_a_bug_has_cost():
+    stage = training()
+    for _ in range(2):
+        raised = stage.plan.generation, stage.ranks[0], 5, "it raised", ""
+        stage.report(0, ScriptRaised(*raised, bug_in="snapshots"))
+        stage.answer()
+    stage.run()
+    stage.commit(5)
+    assert shown(stage)[1]["everstep_features_lost", "snapshots"] == 1
+    status = structs.replace(status_from_store(stage), condition=Condition.STEPPING)
+    assert "without snapshots, probably because of a bug" in attention_for(status, 0.0).advice
 
 
 def test_the_level_of_protection_follows_a_ban_of_fewer_replicas_and_its_end():
@@ -261,5 +276,5 @@ def test_only_nccl_errors_of_a_new_run_are_setup_errors(cause, is_new_run):
         stage.report(0, ConnectionLost(stage.plan.generation, stage.ranks[0], "/dev/shm", cause))
         stage.wait(LIMITS.corroboration_seconds)
         stage.answer_and_retry()
-    halts = [entry for entry in stage.entries("halt") if "/dev/shm" in entry["reason"]]
-    assert bool(halts) == (is_new_run and cause is ErrorCause.NCCL)
+    gives_up = stage.finish is not None and "/dev/shm" in stage.finish.relaunch.error
+    assert gives_up == (is_new_run and cause is ErrorCause.NCCL)

@@ -531,12 +531,12 @@ def test_a_gpu_stays_banned_only_if_the_error_stays_behind(follows_the_rank, ste
     assert banned == ([] if follows_the_rank else [str(GPU)]) and not stage.sent(Fence)
 
 
-def test_an_error_before_anything_was_loaded_halts_the_second_time(start):
+def test_an_error_before_anything_was_loaded_ends_the_launch_the_second_time(start):
     stage = start(spares=1, runs=False)
     stage.raises(0, *range(6))
     assert stage.finish is None
     stage.raises(0, *range(6))
-    assert (stage.finish.outcome, stage.plan.generation) == ("halted", 2)
+    assert stage.finish.relaunch.error and stage.plan.generation == 2
 
 
 # Megatron's rerun state machine.
