@@ -58,7 +58,7 @@ def adopt_orphans() -> None:
     call("prctl", PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def call(function: str, *args: int | bytes) -> int:
+def call(function: str, *args: object) -> int:
     """Call a function of the C library, and raise OSError if it returns a negative result."""
     result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*args)
     if result < 0:

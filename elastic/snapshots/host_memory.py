@@ -10,13 +10,13 @@ files.
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from everstep.elastic.linux.numa_nodes import gpu_memory_nodes
 from everstep.elastic.snapshots.commits import MIN_SLOTS, SLOTS
 
 RESERVE_BYTES = 512 << 20
@@ -127,38 +127,12 @@ def _limits(root: Path) -> Iterator[Available]:
 
 
 def _available_on_gpus(root: Path) -> int:
-    """Return the bytes of MemAvailable that are GPU memory, which GH200 and GB200 give to Linux.
-
-    Such memory forms NUMA nodes without CPUs, but so does CXL memory, which snapshots may use.
-    """
-    of_gpus = _numa_nodes_of_gpus(root)
-    if not of_gpus:
-        return 0
-    # A container sees only its own GPUs. The others have nodes of the same size.
-    nodes = dict(_numa_nodes_without_cpus(root))
-    sizes = {nodes[name]["MemTotal"] for name in of_gpus & nodes.keys()}
+    """Return the bytes of MemAvailable that are GPU memory, which GH200 and GB200 give to Linux."""
     return sum(
         memory.get(kind, 0) << 10
-        for memory in nodes.values()
-        if memory["MemTotal"] in sizes
+        for memory in gpu_memory_nodes(root).values()
         for kind in ("MemFree", "Active(file)", "Inactive(file)")
     )
-
-
-def _numa_nodes_of_gpus(root: Path) -> set[str]:
-    numbers = []
-    for status in (root / "proc/driver/nvidia/gpus").glob("*/numa_status"):
-        with suppress(OSError):
-            numbers += re.findall(r"Node:\s*(\d+)", status.read_text())
-    return {f"node{number}" for number in numbers}
-
-
-def _numa_nodes_without_cpus(root: Path) -> Iterator[tuple[str, dict[str, int]]]:
-    for node in (root / "sys/devices/system/node").glob("node[0-9]*"):
-        with suppress(OSError):
-            if not (node / "cpulist").read_text().strip():
-                rows = re.findall(r"(\S+):\s*(\d+)", (node / "meminfo").read_text())
-                yield node.name, {name: int(kibibytes) for name, kibibytes in rows}
 
 
 def _cgroup_limits(

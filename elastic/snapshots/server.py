@@ -30,7 +30,7 @@ from typing import assert_never
 
 import msgspec
 
-from everstep.elastic.linux.numa_nodes import allocating_on
+from everstep.elastic.linux.numa_nodes import allocating_on, avoiding_gpu_memory
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.protocol.messages import (
     SnapshotDamaged,
@@ -185,6 +185,7 @@ class SnapshotServer:
         self._addresses = Addresses("")
         self._routes = Routes(token)
         self._first_copies = FirstCopies()
+        self._has_warned = False
 
     # Methods for the agent.
 
@@ -522,11 +523,24 @@ class SnapshotServer:
 
     def _new_memory(self, slot: SlotId, size: int) -> _Memory:
         """Allocate a buffer, if need be in place of the snapshots that are kept for a rollback."""
-        with suppress(OSError):
+        with avoiding_gpu_memory(self._warn_of_gpu_memory):
+            with suppress(OSError):
+                return _allocate(slot, size, self._node)
+            # Shards grow when a job shrinks.
+            self._drop_older(slot.generation)
             return _allocate(slot, size, self._node)
-        # Shards grow when a job shrinks.
-        self._drop_older(slot.generation)
-        return _allocate(slot, size, self._node)
+
+    def _warn_of_gpu_memory(self, reason: str) -> None:
+        with self._lock:
+            is_news = not self._has_warned
+            self._has_warned = True
+        if is_news:
+            _log.warning(
+                "WARNING: Linux may put the snapshots of node%d into GPU memory, which CUDA then "
+                "lacks, because %s.",
+                self._node,
+                reason,
+            )
 
     def _drop_older(self, generation: int) -> None:
         """Drop the snapshots for a rollback. No thread returns before their memory is free."""

@@ -13,10 +13,10 @@ from everstep.elastic.linux import numa_nodes
 )
 def test_a_thread_visits_the_allowed_cpus_near_a_device(tmp_path, monkeypatch, node, cpus, moves):
     allowed = os.sched_getaffinity(0)
-    monkeypatch.setattr(numa_nodes, "SYSFS", tmp_path)
+    monkeypatch.setattr(numa_nodes, "ROOT", tmp_path)
     for name, text in {
-        "bus/pci/devices/0000:1b:00.0/numa_node": node,
-        "devices/system/node/node1/cpulist": cpus.format(max(allowed)),
+        "sys/bus/pci/devices/0000:1b:00.0/numa_node": node,
+        "sys/devices/system/node/node1/cpulist": cpus.format(max(allowed)),
     }.items():
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(f"{text}\n")

@@ -107,7 +107,7 @@ class PinnedBuffers(Buffers):
                 f"WARNING: CUDA pinned only {sum(self._pinned.values()):,} of the "
                 f"{sum(map(len, self._pinned)):,} bytes of this rank's snapshot buffers "
                 f"(cudaHostRegister returned {error}). Snapshots continue with pageable memory, "
-                "which may slow down training. Give the job more memory, or raise `ulimit -l`.",
+                "which may slow down training. Pinning needs free host and GPU memory.",
                 file=sys.stderr,
                 flush=True,
             )

@@ -1,16 +1,23 @@
-"""Checks that a GPU can copy into a snapshot buffer before and after it is pinned in pieces."""
+"""Checks that a snapshot buffer is host memory, which a GPU can fill before and after pinning."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import torch
 
-from everstep.elastic.linux.numa_nodes import allocating_on
+from everstep.elastic.linux.numa_nodes import (
+    ROOT,
+    allocating_on,
+    avoiding_gpu_memory,
+    gpu_memory_nodes,
+)
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.trainer.megatron_loop.snapshots.pinned_buffers import PIECE_BYTES, PinnedBuffers
 from everstep.trainer.megatron_loop.state.snapshot_layout import in_segments
@@ -32,7 +39,8 @@ def pinning(session: Session) -> Iterator[Row]:
 def _copy_twice(size: int) -> None:
     state = torch.arange(size // 8, device="cuda")
     buffers = PinnedBuffers()
-    with allocating_on(node := buffers.numa_node()):
+    problems: list[str] = []
+    with allocating_on(node := buffers.numa_node()), avoiding_gpu_memory(problems.append):
         os.posix_fallocate(file := memfd_create("check"), 0, size)
     memory = buffers.assign(0, file)
     host = torch.frombuffer(memory, dtype=torch.int64)
@@ -50,6 +58,19 @@ def _copy_twice(size: int) -> None:
         print(json.dumps([f"a copy reaches the {kind} buffer", holds, rate]))
         buffers.resume_pinning()
         buffers.wait_for_pinning()
+    used = _nodes_of_buffer()
+    of_gpus = sorted(gpu_memory_nodes(ROOT))
+    holds = not problems and used.isdisjoint(of_gpus)
+    where = f"it is on the NUMA nodes {sorted(used)}, and GPUs have {of_gpus or 'none'}"
+    print(json.dumps(["the buffer stays out of GPU memory", holds, "; ".join([where, *problems])]))
+
+
+def _nodes_of_buffer() -> set[int]:
+    """Return the NUMA nodes that have the buffer's pages. A kernel without NUMA lists none."""
+    maps = Path("/proc/self/numa_maps")
+    lines = maps.read_text().splitlines() if maps.exists() else []
+    own = " ".join(line for line in lines if "memfd:check" in line)
+    return set(map(int, re.findall(r" N(\d+)=", own)))
 
 
 if __name__ == "__main__":
