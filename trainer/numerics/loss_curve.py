@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.trainer.numerics.backoff import LARGE_RISE, Backoff, Rise
+from everstep.trainer.numerics.backoff import HUGE_RISE, LARGE_RISE, Backoff, Rise
 from everstep.trainer.numerics.spike import FIRST_VALUES, Bounds, SpikeDetector
 
 LONGEST_SPIKE: Final = 2000
@@ -60,6 +60,8 @@ class Reading(NamedTuple):
     """The factor that decides on a rerun: that of a large rise, unless the backoff covers it."""
     begins_spike: bool = False
     """Whether it is news. A large rise is not, if the detector is used to such rises."""
+    huge_in_a_row: int = 0
+    """The number of consecutive steps up to this one with a huge rise."""
 
     def __str__(self) -> str:
         step, loss, norm = self.point
@@ -93,6 +95,7 @@ class LossCurve:
         self._first = 0
         self._window = settings.window
         self._last_spike = -math.inf
+        self._huge_in_a_row = 0
 
     def add(self, step: int, loss: float, grad_norm: float) -> Reading:
         """Judge the next step. One without a finite norm, as in a float16 overflow, is ignored."""
@@ -144,6 +147,7 @@ class LossCurve:
         loss_level = self._loss_level.value
         norm_level = self._norm_level.value
         rise = Rise(loss / loss_level, norm / norm_level)
+        self._huge_in_a_row = self._huge_in_a_row + 1 if max(rise) >= HUGE_RISE else 0
         large = Bounds(LARGE_RISE * loss_level, LARGE_RISE * norm_level)
         bounds = Bounds(min(by_rule.loss, large.loss), min(by_rule.grad_norm, large.grad_norm))
         kind = by_rule.exceeded_by(loss, norm)
@@ -171,6 +175,7 @@ class LossCurve:
             rise=rise,
             unexplained_rise=self.backoff.unexplained(rise),
             begins_spike=in_a_row == 1 or step - self._last_spike > self._window,
+            huge_in_a_row=self._huge_in_a_row,
         )
 
     def _is_borderline(self, point: Point, bounds: Bounds) -> bool:

@@ -6,11 +6,15 @@ vanishes says nothing about a GPU (`trainer.megatron_loop.reruns.control`).
 With nondeterministic kernels, repeating the earlier step changes the weights a little, which may
 end a spike too. So the runs that must be exact begin at the suspect step, and rely on the latest
 control: the later runs of that step, and the reruns of a close watch.
+
+A generator or a counter that matters only now and then passes a control. But each start resets it
+alike, so a spike that keeps coming the same number of steps after the start counts as a failed one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -25,6 +29,9 @@ from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import CheckOutcome
 
+BEYOND_CHANCE: Final = 100
+"""The odds against a GPU's errors coming equally many steps after several starts in a row."""
+
 
 class RerunControls:
     """The controls of the reruns of `job`."""
@@ -36,6 +43,9 @@ class RerunControls:
         """The outcome of the run's latest control, or True if a recovery was verified since."""
         self._known = _by_step([latest.known_step] if latest else [])
         """The steps that can be the next plan's control."""
+        self._steps_to_spike = 0
+        self._repeats = 0
+        """How many spikes in a row have come as long after their plan's start as the one before."""
 
     def recall(self, journaled: Journaled) -> None:
         """Take over what was found since the latest plan, or else in earlier allocations."""
@@ -56,6 +66,18 @@ class RerunControls:
             self.is_repeatable = anomaly.passed_control
         if anomaly.remedy is Remedy.REDO:
             self._known = _by_step(anomaly.known_steps)
+            self._compare_with_start(anomaly)
+
+    def _compare_with_start(self, anomaly: Anomaly) -> None:
+        plan = self._job.plans[anomaly.generation]
+        if plan.pending_rerun and anomaly.step <= plan.pending_rerun.step:
+            return
+        steps = anomaly.step - plan.resume_step + 1
+        self._repeats = self._repeats + 1 if steps == self._steps_to_spike else 0
+        self._steps_to_spike = steps
+        if self._repeats > 1 and steps**self._repeats >= BEYOND_CHANCE:
+            self.is_repeatable = False
+            self._known = {}
 
     def state_to_load(
         self, newest: RestorePoint, loadable: list[RestorePoint], committed: int, now: float

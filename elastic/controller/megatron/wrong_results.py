@@ -116,9 +116,9 @@ class WrongResults:
         if last is None or last.step != anomaly.step:
             # The same GPUs come first, since a recovery alone may end the error. They also take the
             # snapshot just before the step, because others might reach it with other weights.
-            # If it is the control of another rerun, they have just run it from there.
-            is_known = any(it.step == anomaly.step for it in anomaly.known_steps)
-            is_sure = is_known and not self._policy.evidence.is_in_place
+            # If it is the first step of another rerun, they have just run it from there.
+            is_first = last is not None and anomaly.step == plan.resume_step
+            is_sure = is_first and not self._policy.evidence.is_in_place
             return self._without(suspects, rerun, plan, now) if is_sure else rerun
         again = dataclasses.replace(
             last, failures=last.failures + 1, has_moved=False, is_control=False

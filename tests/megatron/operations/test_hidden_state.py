@@ -20,7 +20,7 @@ def test_a_failed_control_blames_nobody_and_ends_the_reruns(tmp_path, monkeypatc
         (21, "undecided", "continue", None),
     ], job.run.output
     assert "iteration 11, repeated as a control, had loss" in job.run.output
-    assert "an earlier rerun did not reproduce a known iteration" in job.run.output
+    assert "an earlier rerun has shown that a recovery changes the results" in job.run.output
     assert not job.entries("error_counted")
     assert job.run.summary["outcome"] == "completed"
 
@@ -33,3 +33,12 @@ def test_a_gpu_that_is_always_wrong_is_removed_although_the_control_fails(tmp_pa
     assert anomalies(job)[-1] == (10, "persistent", "fence", "node0/0"), job.run.output
     assert job.entries("anomaly")[-1]["passed_control"] is False
     assert max(line["loss"] for line in job.run.steps) < 10
+
+
+@pytest.mark.chaos
+def test_a_gpu_that_breaks_after_a_failed_control_is_removed_too(tmp_path, monkeypatch):
+    monkeypatch.setenv("SPIKE", "12")
+    fault = kill(14, "forward", kind="spike", args={"factor": 1e6, "persistent": True})
+    job = run_job(tmp_path, *FLAGS, "--train-iters 19", gpus=2, spares=1, faults=[fault], **NOISY)
+
+    assert anomalies(job)[-1] == (16, "persistent", "fence", "node0/0"), job.run.output

@@ -66,6 +66,16 @@ def test_a_spike_shortly_before_the_time_limit_is_only_reported(tmp_path, monkey
     assert saved_iteration(job) == 14
 
 
+@pytest.mark.chaos
+def test_the_control_of_a_rerun_repeats_no_evaluation(tmp_path):
+    flags = *FLAGS, "--num-layers 1 --eval-iters 1 --eval-interval 11"
+    faults = [spike(11, 0, factor=1e6)]
+    job = run_job(tmp_path, *flags, gpus=1, faults=faults, settings=AFTER_TEN_STEPS)
+
+    assert anomalies(job)[0][:3] == (11, "undecided", "redo"), job.run.output
+    assert job.run.output.count("validation loss at iteration 11 ") == 1
+
+
 def leave_no_time():
     """A patch: a rerun would take longer than the job may run."""
     from everstep.trainer.megatron_loop.reruns import vetoes

@@ -41,6 +41,18 @@ def test_without_other_gpus_the_job_saves_and_asks_for_them(tmp_path):
     assert not job.entries("failure")
 
 
+@pytest.mark.chaos
+@pytest.mark.parametrize("save_interval", [100, 2])
+def test_a_wrong_gpu_is_fenced_in_a_job_without_snapshots(tmp_path, save_interval):
+    flags = *FLAGS, SAVES, f"--save-interval {save_interval}"
+    faults = [wrong(3, replica=1, persistent=True)]
+    settings = ["megatron.snapshots=false"]
+    job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, settings=settings)
+
+    assert anomalies(job)[2][1:] == ("persistent", "fence", "node0/1"), job.run.output
+    assert job.run.summary["outcome"] == "completed"
+
+
 def spoil_the_data():
     """A patch: whoever has rank 1 computes NaN in step 3."""
     from everstep.trainer.megatron_loop.watch.faults import RankFaults

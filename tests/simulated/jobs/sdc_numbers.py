@@ -19,7 +19,7 @@ LARGEST_NORM = 1.8e19
 """A larger norm is infinite, because float32 cannot hold its square."""
 CHANCE_OF_SPIKE = {"layout": 0.5, "seeded": 0.5, "unseeded": 0.01}
 """How likely a spike is to come again with another hidden state. Where no two starts are alike,
-three spikes in a row cannot be told from a GPU that is always wrong."""
+three NaNs or huge spikes in a row are taken for a GPU that is always wrong."""
 
 
 def quiet_result(rng):

@@ -200,11 +200,11 @@ class StepCoordinator:
         self._judges_losses = assignment.config.rerun.judges_losses
         self._vetoes = Vetoes(assignment.world_size, len(assignment.replica_groups))
         self._vetoes.is_ending = bool(assignment.save_request and assignment.save_request.last)
-        self._reruns.why_inexact = lambda: self._vetoes.why_inexact(self._state)
+        self._reruns.why_inexact = lambda passed: self._vetoes.why_inexact(self._state, passed)
         policy = self._reruns.policy
         self._suspects = SuspectSteps(votes, policy, self._objection_to, self._veto, self._vetoed)
         self._last_veto = ""
-        self._next_kept_evaluation = 0
+        self._kept_evaluation = -LONGEST_INTERVAL
         self._held_error: RuntimeError | None = None
         self._created_at = spec.clock.now()
         self._start_seconds = 0.0
@@ -490,7 +490,7 @@ class StepCoordinator:
 
         # Save a checkpoint, if the ranks have agreed on one or cannot stop without it.
         needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
-        is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
+        is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint and not is_last)
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
             self._save_extra()
 
@@ -605,8 +605,8 @@ class StepCoordinator:
 
     def uncommitted(self) -> list[Reading]:
         """Return the accepted steps that a recovery may still repeat."""
-        saved = max(self._saves.newest, self._saves.newest_non_persistent)
-        return [it for it in self._reports.uncommitted if it.point.step > saved]
+        kept = max(self._saves.newest, self._saves.newest_non_persistent, self._kept_evaluation)
+        return [it for it in self._reports.uncommitted if it.point.step > kept]
 
     def commit_now(self) -> None:
         """Wait until all ranks have a snapshot of the newest step. All ranks must call this."""
@@ -748,7 +748,7 @@ class StepCoordinator:
         start_seconds = max(self._start_seconds, self._assignment.megatron.start_seconds)
         restart_seconds = start_seconds + self._reports.uncommitted_seconds
         why = self._vetoes.why_not_now(self._loop.seconds_left, restart_seconds)
-        is_repeatable = self._check.has_passed or self._reruns.is_repeatable(reading.point.step)
+        is_repeatable = self._check.has_passed or self._reruns.may_trust_rerun(reading)
         return why or self._vetoes.why_inexact(self._state, is_repeatable)
 
     def _vetoed(self, reading: Reading, why: str) -> None:
@@ -761,8 +761,8 @@ class StepCoordinator:
         """Keep a spike in this step or a later one from repeating the evaluation that begins."""
         self._exchange_metrics("evaluation")
         # Frequent evaluations must not undo the spacing of snapshots.
-        if self._done >= self._next_kept_evaluation:
-            self._next_kept_evaluation = self._done + LONGEST_INTERVAL
+        if self._done >= self._kept_evaluation + LONGEST_INTERVAL:
+            self._kept_evaluation = self._done
             self._schedule.ask()
 
     def _raise_held_error(self) -> None:

@@ -79,6 +79,8 @@ class Run(NamedTuple):
     """Whether Megatron's spike checks still have the values of earlier steps to compare with."""
     may_vary: bool = False
     """Whether each recovery may give the step other samples or random numbers."""
+    has_doubtful_data: bool = False
+    """The same, even if a control has passed. A loader may be exact only at some positions."""
 
     @property
     def is_huge(self) -> bool:
@@ -193,10 +195,18 @@ class _Case:
         return self.rerun.seen.sources == () and not is_alike
 
     @property
+    def may_be_chance(self) -> bool:
+        """Whether other samples have an ordinary spike too, on GPUs that are not always wrong."""
+        control = self.run.control
+        if self.run.is_huge or self.has_tried_to_move or control.is_at(self.rerun.step):
+            return False
+        return control.is_repeatable is False
+
+    @property
     def needs_third_run(self) -> bool:
         """Whether the next recovery alone might end an error that has now come twice."""
         control = self.run.control
-        if self.has_tried_to_move or (control.is_repeatable and not self.run.may_vary):
+        if self.has_tried_to_move or (control.is_repeatable and not self.run.has_doubtful_data):
             return False
         # These two follow a wrong run that `failures` does not count.
         if self.rerun.is_counted or control.is_at(self.rerun.step):
@@ -332,6 +342,12 @@ _IF_WRONG: Final = (
         Diagnosis.CORRECT,
         Remedy.HALT,
         "other GPUs have confirmed it, so check the data and the learning rate",
+    ),
+    _Row(
+        lambda case: case.may_be_chance,
+        Diagnosis.UNDECIDED,
+        Remedy.HALT,
+        "the rerun had a spike too, and a job that does not repeat its results cannot test GPUs",
     ),
     _Row(
         lambda case: case.needs_third_run and case.sources(),

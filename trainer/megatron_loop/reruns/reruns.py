@@ -35,6 +35,8 @@ from everstep.trainer.numerics.loss_curve import Reading
 
 _KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
 MAX_RANKS_NAMED: Final = 8
+ALWAYS_WRONG: Final = 3
+"""So many huge results in a row are rerun despite a failed control, which such a GPU fails too."""
 BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE = range(3)
 """The numbers of a step's anomalies. The controller keeps the first report with each number."""
 _ADVICE: Final = (
@@ -86,8 +88,8 @@ class Reruns:
         self._steps = steps
         plan = assignment.plan
         self._has_snapshot = assignment.megatron.restore is not None
-        is_recovery = self._has_snapshot or plan.checkpoint is not None
         rerun = plan.pending_rerun
+        is_recovery = self._has_snapshot or plan.checkpoint is not None or rerun is not None
         repeated = rerun.step if rerun and (rerun.tests_gpus or rerun.is_counted) else None
         self._control = Control(assignment.megatron.is_repeatable, assignment.megatron.known_step)
         self._culprits = Culprits(assignment, watch, steps.votes)
@@ -97,8 +99,8 @@ class Reruns:
         skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
         self.policy = Policy(config.rerun, config.spike.patience, skipped)
         self._judges_losses = config.rerun.judges_losses
-        self.why_inexact: Callable[[], str] = str
-        """Returns how a recovery may change this rank's samples or random numbers, or ""."""
+        self.why_inexact: Callable[[bool | None], str] = lambda _: ""
+        """This rank's `Vetoes.why_inexact`."""
         self.evidence = ReplicaEvidence(assignment, guest_results)
         self._tolerated: set[int] = set()
         """The steps that the script's own checks have rerun in place, without ending the job."""
@@ -110,13 +112,20 @@ class Reruns:
 
     def _as_rerun(self, run: Run, step: int) -> Run:
         """Add how far a run can be compared with the earlier ones. All ranks must call this."""
+        control = self._control.for_wrong_run(step) if run.kind else self._control
         # Each rank knows only its own layers and loader.
-        reasons = self._steps.votes.cast(f"random {step}", [self.why_inexact()]).result().flags
+        own = []
+        if self.why_inexact(control.is_repeatable):
+            own.append("varies")
+        if self.why_inexact(None):
+            own.append("doubtful")
+        flags = self._steps.votes.cast(f"random {step}", own).result().flags
         return run._replace(
-            control=self._control.for_wrong_run(step) if run.kind else self._control,
+            control=control,
             takes_snapshots=self._steps.takes_snapshots,
             knows_history=self._has_snapshot,
-            may_vary=any(reasons),
+            may_vary="varies" in flags,
+            has_doubtful_data="doubtful" in flags,
         )
 
     def _narrowed(self, found: RerunVerdict, kind: AnomalyKind) -> RerunVerdict:
@@ -136,10 +145,12 @@ class Reruns:
         rerun = self._assignment.plan.pending_rerun
         return rerun is None or step > rerun.step
 
-    def is_repeatable(self, step: int) -> bool | None:
-        """Return whether a rerun of `step` would leave the job as it is, or None if unknown."""
+    def may_trust_rerun(self, reading: Reading) -> bool | None:
+        """Return whether a rerun is worth the state that it may reset, or None if unknown."""
         # On the way to a rerun, the script has just been started again anyway.
-        return self._control.is_repeatable if self._is_past_rerun(step) else True
+        if reading.huge_in_a_row >= ALWAYS_WRONG or not self._is_past_rerun(reading.point.step):
+            return True
+        return self._control.is_repeatable
 
     def _known_steps(self, step: int) -> tuple[KnownStep, ...]:
         """Return the steps that can be the control when `step` is rerun."""
@@ -164,6 +175,9 @@ class Reruns:
     def _judge_control(self) -> None:
         reading = self._steps.newest_reading()
         assert reading is not None
+        if not math.isfinite(reading.point.grad_norm):
+            # An overflow in float16 proves nothing, and any other gets its own diagnosis.
+            return
         # A guest's random state is in no snapshot.
         is_same = self._has_same_layout and not self._assignment.plan.guests
         tolerance = tolerance_for(repeatability.precision(), has_other_layout=not is_same)
@@ -222,7 +236,8 @@ class Reruns:
             return
         if self._pending_at(done.step) and self._judges_losses:
             return
-        found = RerunVerdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), f"{reading}{self._advice}")
+        advice = self._advice if self._steps.takes_snapshots else ""
+        found = RerunVerdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), f"{reading}{advice}")
         self._advice = ""
         which = done.generation, done.member, done.step, BY_LOSS_CURVE
         self._link.send(Anomaly(*which, reading.kind, *found, done.at, done.at))

@@ -44,7 +44,7 @@ class Vetoes:
         `is_repeatable` is the outcome of the latest control or recovery check, if there was one.
         """
         if is_repeatable is False:
-            return "an earlier rerun did not reproduce a known iteration"
+            return "an earlier rerun has shown that a recovery changes the results"
         if not state.loaders.can_restore:
             return "the position of the external data loader cannot be restored"
         # The state of a streaming loader often lacks its shuffle buffer.

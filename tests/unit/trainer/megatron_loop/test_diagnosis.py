@@ -169,11 +169,16 @@ def test_a_vanished_spike_counts_only_after_a_control(control, expected):
     assert (found.diagnosis, found.suspects) == expected
 
 
+def test_an_ordinary_spike_after_a_failed_control_is_left_to_the_policy():
+    run = Run(SPIKE.kind, [ReplicaResult(A, 9.0, 1.0)], SPIKE, control=control_with(3.1))
+    assert diagnose(run, PendingRerun(50, SPIKE.kind, (), False))[:3] == ("undecided", "halt", ())
+
+
 def test_another_result_in_another_layout_casts_no_doubt_on_the_script():
     assert control_with(3.1, before=True, has_same_layout=False).is_repeatable
 
 
-@pytest.mark.parametrize("doubt", [{}, {"control": PASSED, "may_vary": True}])
+@pytest.mark.parametrize("doubt", [{}, {"control": PASSED, "has_doubtful_data": True}])
 def test_a_job_that_may_not_repeat_its_samples_tries_other_gpus_after_three_wrong_runs(doubt):
     run = Run(SPIKE.kind, [ReplicaResult(A, 9.0, 1.0)], SPIKE, **doubt)
     reruns = (PendingRerun(50, SPIKE.kind, (), False, failures=count) for count in (1, 2))

@@ -18,10 +18,10 @@ def stage(request):
     return MegatronStage(successors=request.param)
 
 
-def report(stage, remedy, **fields):
+def report(stage, remedy, step=20, **fields):
     first = stage.ranks[0]
     found = AnomalyKind.SPIKE, Diagnosis.UNDECIDED, remedy, (), "it rose", 0.0, 0.0
-    stage.report(0, Anomaly(stage.plan.generation, first, 20, 2, *found, **fields))
+    stage.report(0, Anomaly(stage.plan.generation, first, step, 2, *found, **fields))
 
 
 def spike_in_step_20(stage, committed=18):
@@ -82,3 +82,15 @@ def test_a_failed_control_outlasts_a_requeue(stage):
     fail_control(stage)
     journaled = Journaled(it for it in stage.effects if isinstance(it, AnomalyEntry))
     assert MegatronStage(journaled=journaled).plan.megatron.is_repeatable is False
+
+
+@pytest.mark.parametrize(("third", "is_repeatable"), [(60, False), (61, True)])
+def test_a_spike_that_follows_each_start_alike_counts_as_a_failed_control(third, is_repeatable):
+    stage = MegatronStage()
+    for step in 20, 40, third:
+        stage.commit(step - 1)
+        report(stage, Remedy.REDO, step)
+        stage.answer()
+        stage.run()
+        report(stage, Remedy.CONTINUE, step, passed_control=True)
+    assert stage.plan.megatron.is_repeatable is is_repeatable
