@@ -27,7 +27,7 @@ import termios
 import threading
 import time
 from array import array
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -59,26 +59,36 @@ class PipedSpool:
     """
 
     def __init__(self, log: Path, listed_in: Path) -> None:
-        reading, self.pipe = os.pipe()
+        with ExitStack() as on_error:
+
+            def opened(descriptor: int) -> int:
+                on_error.callback(os.close, descriptor)
+                return descriptor
+
+            reading, self.pipe = map(opened, os.pipe())
+            writer = opened(
+                _copier.add(str(log.absolute()), str(listed_in.absolute()), pipe=reading)
+            )
+            reader = os.open(path_of(writer), os.O_RDONLY)
+            on_error.pop_all()
         with suppress(OSError):  # A user's pipes have a quota.
             fcntl.fcntl(reading, fcntl.F_SETPIPE_SZ, log_copier.PIPE_BYTES)
-        writer = _copier.add(str(log.absolute()), str(listed_in.absolute()), pipe=os.dup(reading))
-        self._reader = os.open(path_of(writer), os.O_RDONLY)
-        self.path = Path(f"/proc/{os.getpid()}/fd/{self._reader}")
+        self._descriptors = [self.pipe, reader]
+        self.path = Path(f"/proc/{os.getpid()}/fd/{reader}")
         """Where the node's processes can read the spool, after `await_spooled`."""
         thread = threading.Thread(target=_drain, args=(reading, writer), name="spool", daemon=True)
         try:
             thread.start()
         except RuntimeError:
-            # The node is at its limit of processes, so the output goes straight to the spool.
-            os.close(reading)
-            os.close(self.pipe)
+            # The node is at its limit of processes, so the output goes straight to the spool. The
+            # pipe stays open, or a flush would wait for the end of the log.
+            self._descriptors += [reading, writer]
             self.pipe = writer
 
     def close(self) -> None:
         """Close this process's descriptors. The log gets the output of any other writers."""
-        os.close(self.pipe)
-        os.close(self._reader)
+        while self._descriptors:
+            os.close(self._descriptors.pop())
 
 
 def _drain(pipe: int, spool: int) -> None:
@@ -242,13 +252,14 @@ class _Copier:
         self, log: str, listed_in: str, *parked: int, rotate_at: int = 0, pipe: int | None = None
     ) -> int:
         writer = memfd_create(NAME_PREFIX + Path(log).name)
-        try:
+        with ExitStack() as on_error:
+            on_error.callback(os.close, writer)
             fcntl.fcntl(writer, fcntl.F_SETFL, os.O_APPEND)
             fcntl.flock(writer, fcntl.LOCK_EX)
             reader = os.open(path_of(writer), os.O_RDWR)
-        except OSError:
-            os.close(writer)
-            raise
+            on_error.callback(os.close, reader)
+            pipe = None if pipe is None else os.dup(pipe)
+            on_error.pop_all()
         with self._lock:
             number = next(self._numbers)
             order = json.dumps([number, log, listed_in, rotate_at, pipe is not None]).encode()

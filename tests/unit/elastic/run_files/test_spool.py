@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from contextlib import closing, contextmanager
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -198,3 +199,33 @@ def test_a_child_that_outlives_the_agent_can_still_print(tmp_path, is_killed):
         until((tmp_path / "uploaded").exists)
     if is_killed:
         until(lambda: last_line(tmp_path / "log") == "1000000")
+
+
+def test_a_workers_log_is_flushed_even_if_no_thread_can_start(tmp_path):
+    with patch("threading.Thread.start", side_effect=RuntimeError):
+        worker = open_worker_log(tmp_path / "log")
+    with closing(worker):
+        os.write(worker.pipe, b"kept\n")
+        assert flush_logs()
+        assert last_line(tmp_path / "log") == "kept"
+
+
+def test_logs_that_end_or_fail_to_open_leave_no_descriptor_or_thread(tmp_path):
+    code = """if True:
+    import contextlib, threading, unittest.mock
+    def in_use():
+        assert spool.flush_logs()
+        for thread in threading.enumerate():
+            if thread.name == "spool":
+                thread.join()
+        return len(os.listdir("/proc/self/fd"))
+    worker.close()
+    before = in_use()
+    open_worker_log(pathlib.Path("log")).close()
+    for call in "os.open", "os.dup":
+        with unittest.mock.patch(call, side_effect=OSError), contextlib.suppress(OSError):
+            open_worker_log(pathlib.Path("log"))
+    os._exit(in_use() - before)
+    """
+    with spooled(WORKER + code, cwd=tmp_path) as process:
+        assert process.wait(60) == 0
