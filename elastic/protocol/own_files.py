@@ -25,10 +25,11 @@ class OwnFiles(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def what_was_reset(self) -> str | None:
-        """A clause on the state that a resume has lost, if any."""
+        """A clause on the files that a resume has lacked. Nobody knows whether they hold state."""
         if not self.reset_at:
             return None
         return (
-            f"the state in {', '.join(self.files)} was reset after iteration {self.reset_at}, "
-            "where the job resumed from a snapshot or checkpoint without it"
+            "the job resumed from a snapshot or checkpoint that was saved without "
+            f"{', '.join(self.files)}, which is harmless for a report, but any state that the "
+            f"script loads from there was reset after iteration {self.reset_at}"
         )

@@ -138,7 +138,7 @@ def own_files(own: OwnFiles) -> str | None:
         return "The script's last save added no file of its own, so snapshots lack none."
     warnings = []
     if own.what_was_reset:
-        warnings.append(f"Unless the script has restored it, {own.what_was_reset}.")
+        warnings.append(f"Check the script's own files: {own.what_was_reset}.")
     if own.lacks_in_extra_saves:
         warnings.append(
             "The job saves a checkpoint only when the script does, or at a stop with "

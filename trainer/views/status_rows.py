@@ -215,7 +215,7 @@ def _protection_rows(status: JobStatus) -> Rows:
     if protection := protection_of(status):
         yield "protection", protection
     if status.reset_state:
-        yield "lost state", status.reset_state
+        yield "own files", status.reset_state
     for kind, outcome in status.recovery_checks.items():
         yield "recovery check", f"{RecoveryKind(kind).phrase}: {outcome.replace('_', ' ')}"
     if (recovery := status.last_recovery) is not None:

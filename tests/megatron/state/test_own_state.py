@@ -123,7 +123,7 @@ def test_a_failure_before_the_first_save_says_which_state_was_reset(tmp_path):
     resumed = job.entries("plan")[-1]["resume_step"]
     status = CliRunner().invoke(app, ["status", str(tmp_path / "run")]).output
     for text in job.run.output, " ".join(status.split()):
-        assert f"average.pt was reset after iteration {resumed}" in text
+        assert re.search(f"average.pt, .* was reset after iteration {resumed}", text)
 
 
 @pytest.mark.chaos

@@ -394,7 +394,8 @@ def test_files_beside_a_checkpoint_of_torchrun_are_judged_by_their_time(seconds_
 
 def test_a_job_that_had_loaded_a_snapshot_says_what_was_reset():
     found = Loop(3, snapshot={}).train(6, writes("ema.pt"))
-    assert "saved/ema.pt was reset after iteration 3" in found.what_was_reset
+    assert "saved/ema.pt, which is harmless for a report, but any state" in found.what_was_reset
+    assert found.what_was_reset.endswith("was reset after iteration 3")
     assert Loop(5).train(6).reset_at == 3
 
 
