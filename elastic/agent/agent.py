@@ -189,7 +189,12 @@ class Agent:
 
     def expect_end(self) -> None:
         """Warn the agent that it will be killed, so that it saves if no leader does."""
+        if self._must_exit.is_set():
+            return
         self._must_exit.set()
+        # Even without --save, ranks that have got the same signal must not end the whole job.
+        if self._life is not None and self._life.lease is not None:
+            self._life.deliver(Notice.MUST_EXIT)
 
     def stop_training(self) -> None:
         """Kill the node's workers and accept no more snapshots, but keep those that it holds."""
@@ -229,8 +234,6 @@ class Agent:
     async def _save_without_leader(self) -> Departure:
         """Once the agent must exit, save whenever the leader falls silent. Returns to leave."""
         await self._must_exit.wait()
-        if self._life is not None and self._life.lease is not None:
-            self._life.deliver(Notice.MUST_EXIT)
         has_asked_ranks = False
         while True:
             self._leader_is_alive.clear()

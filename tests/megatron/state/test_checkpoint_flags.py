@@ -6,7 +6,7 @@ import sys
 from argparse import Namespace
 
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment, given, trains_nothing
-from everstep.trainer.megatron_loop.adapter.steps.arguments import switch_off
+from everstep.trainer.megatron_loop.adapter.steps.arguments import remove_conflicts
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.bridge import with_bridge
 
@@ -39,7 +39,7 @@ def test_every_flag_of_megatron_and_bridge_has_one_treatment():
 
 
 def test_only_overruled_flags_are_switched_off():
-    switch_off(args := Namespace(**dict.fromkeys(KNOWN, True)))
+    remove_conflicts(args := Namespace(**dict.fromkeys(KNOWN, True)))
     off = {name for name, value in vars(args).items() if not value}
     assert off <= set(FLAGS[Treatment.OVERRULED].split())
 

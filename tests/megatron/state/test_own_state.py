@@ -2,8 +2,10 @@
 
 import re
 import signal
+from contextlib import suppress
 from functools import partial
 
+import psutil
 import pytest
 from typer.testing import CliRunner
 
@@ -220,7 +222,21 @@ def test_the_exit_signal_handler_saves_when_one_node_is_preempted(stock, environ
         nodes.start(0, 1, 2, script=script, flags="--save-interval 8 --exit-signal-handler")
         nodes.train_until(9)
         nodes.wait_for(lambda: nodes.has_ready(0, 1, 2))
-        nodes.running.pop(0).process.send_signal(signal.SIGTERM)
+        launcher = psutil.Process(nodes.running.pop(0).process.pid)
+        for process in *launcher.children(recursive=True), launcher:
+            with suppress(psutil.NoSuchProcess):
+                process.terminate()
         nodes.wait_for(lambda: nodes.job.entries("quiesce"))
         nodes.finish(stock(*TINY, "--train-iters 16", ranks=1).losses)
     assert 10 <= nodes.job.entries("plan")[-1]["resume_step"] < 16
+
+
+@pytest.mark.parametrize("name", ["SIGTERM", pytest.param("SIGQUIT", marks=pytest.mark.chaos)])
+def test_the_exit_signal_handler_saves_when_one_rank_signals_itself(tmp_path, name):
+    number = signal.Signals[name].value
+    signals = f"2 and torch.distributed.get_rank(): torch.os.kill(torch.os.getpid(), {number})"
+    flags = f"{SAVES} 100 --train-iters 8 --exit-signal-handler --exit-signal {name}"
+    job = run_edited(tmp_path, r"2:\s+torch.save.*", signals, flags)
+    assert job.run.summary["outcome"] == "saved", job.run.output
+    assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
+    assert len(job.entries("plan")) == 1

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Final
 
+from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
+
 STEP_SECONDS: Final = 10.0
 """The longest time that the handler waits for the running step, since a notice may be 30 s."""
 handled: Final = threading.Event()
@@ -21,8 +23,9 @@ saves_at_stop: Final = threading.Event()
 """Set for --exit-signal-handler, with which Megatron saves whatever the checkpoint may lack."""
 
 
-def ignore(number: int, frame: FrameType | None) -> None:
+def record(number: int, frame: FrameType | None) -> None:
     """Handle a signal for which the script has no handler."""
+    exit_signal.record(number)
 
 
 @dataclass(frozen=True)
@@ -37,7 +40,7 @@ class _Followed:
 def follow_new_handler() -> bool:
     """Return whether the script has installed a handler since the last call, and note its calls."""
     handler = signal.getsignal(signal.SIGTERM)
-    if handler is ignore or not callable(handler) or isinstance(handler, _Followed):
+    if handler is record or not callable(handler) or isinstance(handler, _Followed):
         return False
     if threading.current_thread() is not threading.main_thread():
         return False
@@ -60,4 +63,6 @@ def awaits_delivery() -> bool:
 def deliver() -> None:
     """Have the main thread run the handler, unless a cluster manager's own signal has done so."""
     if awaits_delivery():
+        # The handler may call the one that it has replaced.
+        exit_signal.is_dealt_with.set()
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)

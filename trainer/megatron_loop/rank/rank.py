@@ -52,6 +52,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
 from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
 from everstep.trainer.megatron_loop.base import sigterm, unwinding, variables
 from everstep.trainer.megatron_loop.base.assignment import Assignments, Gpu, RankContext, WarmUp
+from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 from everstep.trainer.megatron_loop.rank.inbox import Inbox
 from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.warm_up.run import warm_up
@@ -168,6 +169,7 @@ class Rank:
         setproctitle(assignment.title)
         how = RESTARTS if assignment.megatron.holders else STARTS
         sigterm.handled.clear()
+        exit_signal.reset()
         print(mark_of(assignment.rank, assignment.plan.generation, how))
         debug_log.debug("rank %d of generation %d", assignment.rank, assignment.plan.generation)
         ending = ExitStack()

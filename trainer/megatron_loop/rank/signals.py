@@ -1,7 +1,7 @@
 """Keeps a rank and its data loader workers alive when a cluster manager signals the job to end.
 
 Slurm sends SIGTERM to all processes of a job at once, but they are still needed for the last
-checkpoint. The handlers do nothing, because SIG_IGN would be inherited by every program that the
+checkpoint. The handlers only take note. SIG_IGN would be inherited by every program that the
 script starts. The script itself must still be able to end its forks with SIGTERM.
 """
 
@@ -30,7 +30,7 @@ Other processes can see which signals it catches, but not with which handlers.""
 
 
 def outlive_managers_signals() -> None:
-    """Install handlers that do nothing for `MANAGERS_SIGNALS`, in this process and its forks."""
+    """Install harmless handlers for `MANAGERS_SIGNALS`, in this process and its forks."""
     _let_the_script_terminate_its_forks()
     _do_nothing_on_them()
     when_imported("torch", _protect_data_loaders)
@@ -44,7 +44,7 @@ def _let_the_script_terminate_its_forks() -> None:
     def set_handler(signalnum: int, handler: Any) -> Any:
         previous = plain_signal(signalnum, handler)
         if signalnum == signal.SIGTERM:
-            plain_signal(_MARK, handler if handler is sigterm.ignore else signal.SIG_DFL)
+            plain_signal(_MARK, handler if handler is sigterm.record else signal.SIG_DFL)
         return previous
 
     @wraps(plain_kill)
@@ -94,5 +94,5 @@ def _protect_data_loaders() -> None:
 
 def _do_nothing_on_them() -> None:
     for number in MANAGERS_SIGNALS:
-        signal.signal(number, sigterm.ignore)
+        signal.signal(number, sigterm.record)
         signal.siginterrupt(number, False)

@@ -53,6 +53,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLo
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import Paused
+from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 from everstep.trainer.megatron_loop.checkpoints.loading import (
     check_load,
     chosen_iteration,
@@ -223,6 +224,8 @@ class StepCoordinator:
             self._is_node_leaving |= message.is_urgent or message.is_node_leaving
         elif isinstance(message, Quiesce):
             self._wants_pause = True
+        if self._is_node_leaving or (isinstance(message, SaveRequested) and message.last):
+            exit_signal.is_dealt_with.set()
 
     def do_without_snapshots(self, why: str) -> None:
         """Recover from checkpoints from now on, as `SnapshotSchedule.give_up` describes."""
@@ -479,6 +482,7 @@ class StepCoordinator:
         """
         assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
+        self._heed_exit_signal()
         agreed = self._count_vote()
         self._observe(step, agreed)
         if agreed & {PAUSE, EXIT} and self._awaits_own_files(step):
@@ -565,6 +569,13 @@ class StepCoordinator:
         self._exchange_metrics("saved for SIGTERM")
         sigterm.deliver()
         return False
+
+    def _heed_exit_signal(self) -> None:
+        """Vote to save and exit from now on, if this rank has got Megatron's --exit-signal."""
+        if exit_signal.asks_to_exit():
+            generation = self._assignment.plan.generation
+            self._save_request = SaveRequested(generation, self._done, "a signal", last=True)
+            self._vetoes.is_ending = True
 
     def _awaits_own_files(self, step: int) -> bool:
         """Return True once if the rest of the loop's body may still write files for its save."""

@@ -7,9 +7,12 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from everstep.elastic.agent.agent import Agent
+from everstep.elastic.agent.events import Notice
 from everstep.elastic.protocol.messages import Quiesce, SaveRequested, SnapshotRequested
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.base import sigterm
+from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 from everstep.trainer.megatron_loop.rank.steps import SAVE, StepCoordinator
 
 REQUESTS = {
@@ -27,6 +30,14 @@ REQUESTS = {
 def new_process(monkeypatch):
     for name in "saves_at_stop", "exits_in_order":
         monkeypatch.setattr(sigterm, name, threading.Event())
+    monkeypatch.setattr("everstep.trainer.megatron_loop.base.exit_signal.AGENT_SECONDS", 0.0)
+    handlers = {it: signal.getsignal(it) for it in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)}
+    signal.signal(signal.SIGTERM, sigterm.record)
+    exit_signal.reset()
+    yield
+    exit_signal.reset()
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
 
 
 def rank(*votes_of_others):
@@ -34,7 +45,7 @@ def rank(*votes_of_others):
         return Namespace(result=lambda: Namespace(flags={*flags, *votes_of_others}))
 
     steps = object.__new__(StepCoordinator)
-    for name in "_files", "_saves", "_loop", "_vetoes", "_schedule":
+    for name in "_files", "_saves", "_loop", "_vetoes", "_schedule", "_assignment":
         setattr(steps, name, MagicMock())
     vars(steps).update(_save_request=None, _is_node_leaving=False, _done=6)
     steps.votes = Namespace(cast=cast)
@@ -62,6 +73,33 @@ def test_a_rank_saves_if_only_another_has_heard_of_the_stop():
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGINT, "SIGTERM", signal.SIGHUP])
-def test_an_exit_signal_that_has_no_effect_gets_a_note(number):
+def test_an_exit_signal_that_only_ranks_heed_gets_a_note(number):
     notes = arguments.switch_off(Namespace(exit_signal_handler=True, exit_signal=number))
-    assert ("does not save on this signal" in str(notes)) == (number is signal.SIGHUP)
+    assert ("only if a rank gets it" in str(notes)) == (number is signal.SIGHUP)
+
+
+@pytest.mark.parametrize("chosen", [None, "SIGTERM", signal.SIGHUP])
+def test_a_rank_stops_the_job_on_its_exit_signal_and_no_other(chosen):
+    arguments.switch_off(Namespace(exit_signal_handler=bool(chosen), exit_signal=chosen))
+    signal.raise_signal(signal.SIGTERM)
+    if chosen is signal.SIGHUP:
+        assert not exit_signal.asks_to_exit()
+        signal.raise_signal(chosen)
+    steps = rank()
+    steps._heed_exit_signal()
+    assert steps._must_save() == bool(chosen)
+
+
+@pytest.mark.parametrize("name", ["a needed node leaves", "this node leaves", "a halt"])
+def test_a_rank_leaves_its_exit_signal_to_an_agent_that_is_stopping(name):
+    arguments.switch_off(Namespace(exit_signal_handler=True))
+    signal.raise_signal(signal.SIGTERM)
+    rank().receive(REQUESTS[name][0])
+    assert not exit_signal.asks_to_exit()
+
+
+def test_an_agent_tells_its_ranks_once_that_it_leaves_even_without_save():
+    agent = MagicMock(_must_exit=threading.Event(), _spec=Namespace(save=""))
+    Agent.expect_end(agent)
+    Agent.expect_end(agent)
+    agent._life.deliver.assert_called_once_with(Notice.MUST_EXIT)

@@ -6,6 +6,7 @@ None of the flags that are switched off affects the numerics.
 from __future__ import annotations
 
 import signal
+import threading
 from argparse import Namespace
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
@@ -14,6 +15,7 @@ from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import sigterm
+from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 
 _SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
     "everstep detects failures and restarts the ranks": {
@@ -87,7 +89,15 @@ def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str
     if getattr(args, "exit_signal_handler", False):
         sigterm.exits_in_order.set()
         sigterm.saves_at_stop.set()
+        _listen_for(getattr(args, "exit_signal", signal.SIGTERM))
     return remove_conflicts(args, spell)
+
+
+def _listen_for(chosen: int | str) -> None:
+    number = signal.Signals[chosen] if isinstance(chosen, str) else chosen
+    exit_signal.number = number
+    if number not in MANAGERS_SIGNALS and threading.current_thread() is threading.main_thread():
+        signal.signal(number, sigterm.record)
 
 
 def remove_conflicts(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str]:
@@ -100,8 +110,8 @@ def remove_conflicts(args: Namespace, spell: Callable[[str], str] = _flag) -> li
     is_handled = any(chosen in (it, it.name) for it in (signal.SIGINT, *MANAGERS_SIGNALS))
     if getattr(args, "exit_signal_handler", False) and not is_handled:
         notes.append(
-            f"{spell('exit_signal')}: The job does not save on this signal. Send SIGTERM, SIGINT, "
-            "SIGUSR1 or SIGUSR2 instead."
+            f"{spell('exit_signal')}: The job saves on this signal only if a rank gets it. Send "
+            "everstep itself SIGTERM, SIGINT, SIGUSR1 or SIGUSR2."
         )
     for reason, flags in groups.items():
         if given := {name: off for name, off in flags.items() if getattr(args, name, None)}:
