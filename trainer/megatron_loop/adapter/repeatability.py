@@ -165,7 +165,8 @@ def _reopen_files(_: int) -> None:
 
 def _is_stock(dataset: Any) -> bool:
     """Return whether this is one of Megatron's GPT data sets, whose samples are fixed."""
-    module = type(dataset).__getitem__.__module__
+    # The methods of built-in types, such as a list, have no module.
+    module = getattr(type(dataset).__getitem__, "__module__", None)
     if module == "megatron.core.datasets.blended_dataset":
         return all(map(_is_stock, dataset.datasets))
     return bool(module == type(dataset).__module__ == "megatron.core.datasets.gpt_dataset")
