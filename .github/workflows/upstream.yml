@@ -17,6 +17,10 @@ jobs:
   verify:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        ref: ${{ fromJSON(inputs.ref && format('[{0}]', toJSON(inputs.ref)) || '["main", "dev"]') }}
     container:
       image: python:3.11-bookworm
       options: --init --shm-size 4g
@@ -29,7 +33,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           repository: NVIDIA/Megatron-LM
-          ref: ${{ inputs.ref || 'main' }}
+          ref: ${{ matrix.ref }}
           path: Megatron-LM
           persist-credentials: false
       - run: git config --global --add safe.directory '*'
@@ -41,5 +45,5 @@ jobs:
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: logs
+          name: logs-${{ strategy.job-index }}
           path: everstep/runs/verify-megatron

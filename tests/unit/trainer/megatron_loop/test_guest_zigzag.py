@@ -70,6 +70,7 @@ def test_the_default_communication_allows_any_degree(kind):
         ("cp_comm_type", ["p2p", "a2a"]),
         ("cp_comm_type", "a2a+p2p"),
         ("attention_cp_layout", "contiguous"),
+        ("cp_partition_mode", "contiguous"),
         ("linear_cp_layout", "contiguous"),
         ("dataloader_inter_document_masking", True),
         ("position_embedding_type", "mrope"),

@@ -50,6 +50,7 @@ _NO_RECOMPUTATION = {
     "cpu_offloading_num_layers": _OFFLOADS,
     "fine_grained_activation_offloading": _OFFLOADS,
     "enable_mhc_connections": "recomputes across layers",
+    "enable_hyper_connections": "recomputes across layers",
     "moe_shortcut_connection": "connects neighboring layers",
 }
 

@@ -43,7 +43,7 @@ _FLAGS = {
 }
 # The arguments that forbid guests in a HybridModel.
 _FLAGS_OF_HYBRIDS = dict.fromkeys(
-    ("enable_mhc_connections", "moe_shortcut_connection"),
+    ("enable_mhc_connections", "enable_hyper_connections", "moe_shortcut_connection"),
     "wraps the layers of a HybridModel in others, which everstep cannot pad",
 )
 # The arguments that forbid guests if those get the master weights.
@@ -56,20 +56,24 @@ _FLAGS_OF_DEGREE = {
     "moe_expert_capacity_factor": "drops tokens by how many each rank has",
     "moe_mlp_glu_interleave_size": _INTERLEAVED,
     "moe_shared_expert_glu_interleave_size": _INTERLEAVED,
+    "head_wise_attn_gate": "adds rows to each rank's QKV projection, which a guest cannot reshard",
 }
 _UNPADDED = "has layers that cannot be padded"
 # The arguments that only forbid a TP degree that does not divide the job's.
 _FLAGS_OF_PADDING = {
     "experimental_attention_variant": _UNPADDED,
+    "linear_attention_type": _UNPADDED,
     "heterogeneous_layers_config_path": _UNPADDED,
     "heterogeneous_layers_config_encoded_json": _UNPADDED,
     "mla_down_proj_fusion": _UNPADDED,
     "distribute_saved_activations": "divides activations evenly among the ranks",
 }
+_HASHES = "needs those layers in the stage that has the tokens"
 # The arguments that forbid fewer pipeline stages.
 _FLAGS_OF_PIPELINE = {
     "moe_shortcut_connection": "needs pairs of layers in one stage",
-    "moe_num_hash_layers": "needs those layers in the stage that has the tokens",
+    "moe_num_hash_layers": _HASHES,
+    "moe_n_hash_layers": _HASHES,
     "fine_grained_activation_offloading": "plans its buffers for the script's pipeline",
 }
 
@@ -162,6 +166,8 @@ def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]
     if whole.tensor % degree == 0:
         return
     yield from given_flags(args, _FLAGS_OF_PADDING)
+    if args.get("cross_entropy_loss_fusion") and args.get("cross_entropy_fusion_impl") == "linear":
+        yield "--cross-entropy-fusion-impl linear would count the padding of the vocabulary"
     if args.get("has_varying_lengths") and args["sequence_parallel"]:
         yield "with sequence parallelism, samples of varying length cannot be padded"
     yield from context_obstacles(args, whole, degree)
@@ -185,9 +191,10 @@ def context_obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterat
             yield f"--cp-comm-type is {kind}, and only p2p allows padded heads and sequences"
     if padded(whole, degree).sequence == whole.sequence:
         return
-    for layers in "attention", "linear":
-        if (layout := args.get(f"{layers}_cp_layout") or "zigzag") != "zigzag":
-            yield f"--{layers}-cp-layout is {layout}, and only zigzag allows a padded sequence"
+    for name in "attention_cp_layout", "linear_cp_layout", "cp_partition_mode":
+        if (layout := args.get(name) or "zigzag") != "zigzag":
+            flag = name.replace("_", "-")
+            yield f"--{flag} is {layout}, and only zigzag allows a padded sequence"
     if args.get("dataloader_inter_document_masking"):
         yield "--dataloader-inter-document-masking cannot be padded with context parallelism"
     if args.get("position_embedding_type") == "mrope":

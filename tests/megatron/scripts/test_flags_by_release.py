@@ -1,0 +1,90 @@
+"""A flag that Megatron renames would match nothing in the adapter's `limits.py` files.
+
+flags_by_release.txt has each flag with the releases that take it, and with `dev` if that branch did
+in August 2026. EVERSTEP_REWRITE=1 stores the installed release's flags.
+"""
+
+import ast
+import os
+import re
+from argparse import ArgumentParser
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from everstep.trainer.config.versions import NEWEST_MEGATRON
+from everstep.trainer.megatron_loop import adapter
+from everstep.trainer.megatron_loop.adapter.names import imported_version
+
+STORED = Path(__file__).with_name("flags_by_release.txt")
+NEWEST = NEWEST_MEGATRON.rpartition(".")[0]
+LIMITS = {it.parent.name: it for it in sorted(Path(adapter.__file__).parent.glob("*/limits.py"))}
+# The flags that the newest release lacks, each with its name there, or None if it has none.
+OTHER_NAMES = {
+    "chunked_optimizer_state_offload": None,
+    "cp_partition_mode": "attention_cp_layout",
+    "enable_hyper_connections": "enable_mhc_connections",
+    "head_wise_attn_gate": None,
+    "hybrid_context_parallel": "dynamic_context_parallel",
+    "linear_attention_type": "experimental_attention_variant",
+    "logits_load_dir": "logits_load_directory",
+    "logits_save_dir": "logits_save_directory",
+    "moe_n_hash_layers": "moe_num_hash_layers",
+    "moe_use_legacy_grouped_gemm": None,
+    "offload_optimizer_states": None,
+    "use_custom_fsdp": None,
+    "use_legacy_models": None,
+}
+# A field of the model's config, and the flags that ModelOpt's scripts add.
+NOT_IN_THE_PARSER = {"cpu_offloading", "export_kd_teacher_load", "export_quant_cfg"}
+
+
+def stored():
+    return {flag: {*rest} for flag, *rest in map(str.split, STORED.read_text().splitlines())}
+
+
+def flags_of(release):
+    return {flag for flag, releases in stored().items() if release in releases}
+
+
+def flags_in(file):
+    """Return the stored flags that a file's strings name, among them f"logits_{use}_dir"."""
+    patterns = []
+    for node in ast.walk(ast.parse(file.read_text())):
+        parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+        words = [str(it.value) if isinstance(it, ast.Constant) else "" for it in parts]
+        if re.fullmatch(r"\w+", "".join(words)):
+            patterns.append("".join(word or ".*" for word in words))
+    return {*filter(re.compile("|".join(patterns)).fullmatch, stored())}
+
+
+def test_the_installed_megatron_has_the_stored_flags():
+    from megatron.training.arguments import add_megatron_arguments
+
+    release = "{}.{}".format(*imported_version())
+    found = {action.dest for action in add_megatron_arguments(ArgumentParser())._actions}
+    if os.environ.get("EVERSTEP_REWRITE") == "1":
+        table = {flag: releases - {release} for flag, releases in stored().items()}
+        table |= {flag: {release, *table.get(flag, ())} for flag in found}
+        lines = (" ".join([flag, *sorted(it)]) + "\n" for flag, it in sorted(table.items()) if it)
+        STORED.write_text("".join(lines))
+    latest = max(set().union(*stored().values()) - {"dev"})
+    known = flags_of(release) or flags_of(latest)
+    assert found == known, f"new: {sorted(found - known)}\nlost: {sorted(known - found)}"
+
+
+@pytest.mark.parametrize("feature", LIMITS)
+def test_a_limit_has_all_names_of_its_flag(feature):
+    named = flags_in(LIMITS[feature])
+    assert named - flags_of(NEWEST) - OTHER_NAMES.keys() == set()
+    for other, newest in OTHER_NAMES.items():
+        assert not newest or (other in named) == (newest in named), (other, newest)
+
+
+@pytest.mark.parametrize("feature", LIMITS)
+def test_some_megatron_has_each_flag_in_a_table(feature):
+    module = vars(import_module(f"{adapter.__name__}.{feature}.limits"))
+    tables = [it for name, it in module.items() if name.isupper() and name != "_SCALED"]
+    listed = {flag for table in tables if isinstance(table, dict | tuple) for flag in table}
+    assert listed and listed - stored().keys() - NOT_IN_THE_PARSER == set()
