@@ -203,7 +203,8 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
     expert_tensor = args.expert_tensor_parallel_size or args.tensor_model_parallel_size
     expert_sizes = [args.expert_model_parallel_size, expert_tensor]
-    lacking = features.why_not_fewer(has_experts=bool(args.num_experts))
+    has_mtp = bool(getattr(args, "mtp_num_layers", None))
+    lacking = features.why_not_fewer(has_experts=bool(args.num_experts), has_mtp=has_mtp)
     unreadable = features.why_no_snapshots(has_fsdp=args.use_megatron_fsdp)
     found = {
         "bridge": getattr(args, "bridge", None),

@@ -20,6 +20,7 @@ from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
+    DUMMY_MTP,
     DUMMY_ROUTING,
     FEWER_REPLICAS,
     VARYING_BATCHES,
@@ -36,6 +37,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import (
     MEGATRON_LM_GUESTS,
     PADDED_GPT,
     PADDED_HYBRID,
+    PADDED_ROUTERS,
     REDUCED_TP,
 )
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
@@ -49,9 +51,10 @@ REMEDY: Final = "All nodes need the same Megatron"
 _IN_LEVELS: Final = {
     **dict.fromkeys((SNAPSHOTS, FSDP_SNAPSHOTS, MIMO), Subject.SNAPSHOTS),
     **dict.fromkeys((DUMMY_MICROBATCHES, FEWER_REPLICAS, VARYING_BATCHES), Subject.FEWER_REPLICAS),
+    **dict.fromkeys((DUMMY_ROUTING, DUMMY_MTP), Subject.FEWER_REPLICAS),
     **dict.fromkeys((MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS), Subject.FEWER_REPLICAS),
     **dict.fromkeys((REDUCED_TP, MEGATRON_LM_GUESTS, bridge.BRIDGE_GUESTS), Subject.REDUCED_TP),
-    **dict.fromkeys((PADDED_GPT, PADDED_HYBRID), Subject.REDUCED_TP),
+    **dict.fromkeys((PADDED_GPT, PADDED_HYBRID, PADDED_ROUTERS), Subject.REDUCED_TP),
 }
 """The features that need no note, because a job that misses them says so with its level."""
 
@@ -79,10 +82,13 @@ def in_order() -> tuple[Feature, ...]:
         steps.SCHEDULE_LOOKUP,
         # These hide the lost GPUs, so that all later hooks see the batch of the full job.
         DUMMY_MICROBATCHES,
+        DUMMY_ROUTING,
+        DUMMY_MTP,
         *layouts,
         REDUCED_TP,
         PADDED_GPT,
         PADDED_HYBRID,
+        PADDED_ROUTERS,
         steps.STEPS,
         # The library's own hooks update the counters that those of STEPS report.
         *loop,
@@ -148,12 +154,17 @@ def why_no_snapshots(*, has_fsdp: bool) -> str:
     return _why_off([SNAPSHOTS]) or _why_off([FSDP_SNAPSHOTS] if has_fsdp else [], "0.19")
 
 
-def why_not_fewer(*, is_mimo: bool = False, has_experts: bool = False) -> str:
+def why_not_fewer(
+    *, is_mimo: bool = False, has_experts: bool = False, has_mtp: bool = False
+) -> str:
     """Return what Megatron lacks to run the job on fewer replicas, or ""."""
     own = bridge.BRIDGE_FEWER_REPLICAS if isinstance(library.current(), Bridge) else FEWER_REPLICAS
     needed = [DUMMY_MICROBATCHES, own]
     if is_mimo:
-        needed.append(MIMO_FEWER_REPLICAS)
+        # No flag says which layers its encoders have.
+        needed += MIMO_FEWER_REPLICAS, DUMMY_ROUTING, DUMMY_MTP
+    elif has_mtp:
+        needed.append(DUMMY_MTP)
     why = _why_off(needed, "0.19" if is_mimo else "0.14")
     return why or _why_off([DUMMY_ROUTING] if has_experts else [], "0.16")
 
@@ -166,17 +177,23 @@ def why_exact_batch() -> str:
 def why_no_guests() -> str:
     """Return what Megatron lacks to run a replica at reduced TP, or ""."""
     own = bridge.BRIDGE_GUESTS if isinstance(library.current(), Bridge) else MEGATRON_LM_GUESTS
-    return why_not_fewer() or _why_off([REDUCED_TP, own], "0.16")
+    return why_not_fewer() or _why_off([REDUCED_TP, own], "0.15")
 
 
 def why_no_padding(args: Namespace) -> str:
-    """Return what Megatron lacks to pad the model class that `args` ask for, or ""."""
-    return _why_off([PADDED_HYBRID], "0.18") if pattern_of(args) else _why_off([PADDED_GPT], "0.16")
+    """Return what Megatron lacks to pad the model that `args` ask for, or ""."""
+    if args.num_experts and (why := _why_off([DUMMY_ROUTING, PADDED_ROUTERS], "0.16")):
+        return why
+    if getattr(args, "mtp_num_layers", None) and (why := _why_off([DUMMY_MTP], "0.15")):
+        return why
+    return _why_off([PADDED_HYBRID], "0.18") if pattern_of(args) else _why_off([PADDED_GPT], "0.15")
 
 
 def _why_off(features: Iterable[Feature], oldest: str = "0.13") -> str:
     """Return why the first of `features` is off. Megatron has them all from version `oldest` on."""
     why = next(filter(None, map(Feature.why_off, features)), "")
+    if why.startswith("torch "):
+        return f"{why}; use another build of torch"
     versions = f"Megatron {oldest} to {NEWEST_MEGATRON.rpartition('.')[0]}"
     if isinstance(library.current(), Bridge):
         is_basic = oldest == "0.13" and not isinstance(library.current(), BridgeMimo)

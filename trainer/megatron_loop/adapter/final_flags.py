@@ -50,6 +50,11 @@ class FinalFlags:
 
 _NAME = "confirming the flags"
 _WITHOUT = "The ranks do not check what was read of the script."
+_SET_GLOBALS = tuple(
+    f"megatron.training.{module}:set_global_variables"
+    " or megatron.training.arguments:parse_and_validate_args"
+    for module in ("global_vars", "initialize")
+)
 
 FINAL_FLAGS: Final = Feature(
     _NAME,
@@ -59,12 +64,7 @@ FINAL_FLAGS: Final = Feature(
     inner_hooks={
         FinalFlags: {
             "pretrain": FinalFlags.pretrain,
-            "megatron.training.global_vars:set_global_variables to 0.17": (
-                FinalFlags.set_global_variables
-            ),
-            "megatron.training.initialize:set_global_variables to 0.17": (
-                FinalFlags.set_global_variables
-            ),
+            **dict.fromkeys(_SET_GLOBALS, FinalFlags.set_global_variables),
         }
     },
 )

@@ -20,7 +20,7 @@ from typing import Any
 from unittest.mock import patch
 
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.trainer.megatron_loop.adapter import copies, origins
+from everstep.trainer.megatron_loop.adapter import copies, origins, torch_names
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.patches import Patch
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -44,6 +44,8 @@ class Feature:
     """Like `hooks`, but around Megatron's own function, which a script's may or may not call."""
     uses: tuple[str, ...] = ()
     """The names that the feature reads, sets or calls, but does not hook."""
+    of_torch: tuple[str, ...] = ()
+    """What it needs of `torch_names`."""
     inside: tuple[str, ...] = ()
     """The functions whose hooks, of all features, move around a replacement but not a wrapper."""
     helpers: tuple[str, ...] = ()
@@ -61,8 +63,10 @@ class Feature:
         return [Name.parse(text) for texts in declared for text in texts]
 
     def why_off(self) -> str:
-        """Return a clause that says what the installed Megatron lacks for this feature, or ""."""
-        found = {name.missing() for name in self.names() if not name.is_optional} - {""}
+        """Return a clause that says what Megatron or torch lacks for this feature, or ""."""
+        if self.of_torch and (why := torch_names.lacking(self.of_torch)):
+            return why
+        found = {name.unmet() for name in self.names()} - {""}
         more = f" and {len(found) - 2} more" if len(found) > 2 else ""
         return f"this Megatron lacks {', '.join(sorted(found)[:2])}{more}" if found else ""
 

@@ -4,17 +4,19 @@ A name is ``module:function``, ``module:Class.method`` or ``module:Class.attribu
 module, it is a function of the training loop, wherever Megatron-LM or Bridge has it (`library`).
 The parameters that everstep reads or sets follow in parentheses, with a ``?`` if it can do without.
 
-A name that only some versions have ends with them, as in ``evaluate(verbose?) from 0.16 to 0.17``.
-It is used wherever it exists, but these versions must have it, because a fork that has renamed it
-would otherwise pass for an older Megatron. A final ``?`` is for a name that no version promises,
-such as one of another package.
+A name is used wherever it exists. Its ending says where it may be missing:
+
+- ``OLD or NEW``: wherever its successor exists.
+- ``NAME from 0.18``: up to that version, since a branch gets a release's number before its code.
+  Later ones must have it, or a fork that has renamed it would pass for an older Megatron.
+- ``NAME from 0.18 and with OTHER``: the same, unless OTHER shows that the code has arrived.
+- ``NAME?``: anywhere.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
-import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -37,7 +39,6 @@ _FORMERLY: Final = {
     "megatron.training.datasets.data_samplers": "megatron.legacy.data.data_samplers",  # Up to 0.15.
 }
 """The modules that Megatron has moved. Its loop imports the one that it has."""
-_VERSIONS: Final = re.compile(r"(.*?)(?: from 0\.(\d+))?(?: to 0\.(\d+))?")
 
 
 class Name(NamedTuple):
@@ -48,19 +49,24 @@ class Name(NamedTuple):
     parameters: tuple[str, ...]
     is_optional: bool
     """Whether the Megatron that is imported may lack it."""
+    successor: str
+    """The declaration of a name that may take its place, or ""."""
+    companion: str
+    """The declaration of a name with which it is required although it `is_optional`, or ""."""
 
     @classmethod
     def parse(cls, text: str) -> Name:
         """Split a declaration, and look up its module if it names none."""
-        parts = _VERSIONS.fullmatch(text)
-        assert parts is not None
-        text, first, last = parts.groups()
-        is_optional = not _is_between(first, last) if first or last else text.endswith("?")
+        text, _, successor = text.partition(" or ")
+        text, _, companion = text.partition(" and with ")
+        text, _, first = text.partition(" from 0.")
+        is_optional = not _is_after(int(first)) if first else text.endswith("?")
         name, _, parameters = text.removesuffix("?").rstrip(")").partition("(")
         module, path = (name if ":" in name else library.current().locate(name)).split(":")
         if module not in sys.modules and _FORMERLY.get(module) in sys.modules:
             module = _FORMERLY[module]
-        return cls(module, path, tuple(parameters.replace(",", " ").split()), is_optional)
+        listed = tuple(parameters.replace(",", " ").split())
+        return cls(module, path, listed, is_optional, successor, companion)
 
     def place(self) -> tuple[object, str]:
         """Return the module or class that has the name, and the name within it."""
@@ -111,6 +117,13 @@ class Name(NamedTuple):
             return lacking
         return _missing_parameter(self, self.signature(), f"the script's {self.path}")
 
+    def unmet(self) -> str:
+        """Return what is `missing`, or "" if the declaration allows that."""
+        if self.is_optional and (not self.companion or Name.parse(self.companion).missing()):
+            return ""
+        lacking = self.missing()
+        return Name.parse(self.successor).unmet() if lacking and self.successor else lacking
+
 
 def imported_version() -> tuple[int, int]:
     """Return the major and minor version of the Megatron that this process imports."""
@@ -119,15 +132,11 @@ def imported_version() -> tuple[int, int]:
     return package_info.MAJOR, package_info.MINOR
 
 
-def _is_between(first: str | None, last: str | None) -> bool:
-    """Return whether the imported Megatron is known to be within these minor versions of 0."""
-    info: Any = sys.modules.get("megatron.core.package_info")
-    if not hasattr(info, "MINOR"):
-        return False
-    version = info.MAJOR, info.MINOR
-    # A checkout from before a release may still have the names of the previous one.
-    oldest = info.MAJOR, info.MINOR - bool(getattr(info, "PRE_RELEASE", ""))
-    return oldest >= (0, int(first or 0)) and (last is None or version <= (0, int(last)))
+def _is_after(minor: int) -> bool:
+    """Return whether the imported Megatron has a higher number than 0.`minor`."""
+    info = sys.modules.get("megatron.core.package_info")
+    version = getattr(info, "MAJOR", 0), getattr(info, "MINOR", 0)
+    return version > (0, minor)
 
 
 @cache

@@ -54,8 +54,12 @@ def stream_for(purpose: str) -> torch.cuda.Stream:
 
 def current_stream() -> torch.cuda.Stream:
     """Return the current CUDA stream. torch's function takes a dozen Python calls to build one."""
-    device = torch._C._cuda_getDevice() if _streams else torch.cuda.current_device()
-    if (key := torch._C._cuda_getCurrentStream(device)) not in _streams:
+    try:
+        device = torch._C._cuda_getDevice() if _streams else torch.cuda.current_device()
+        key = torch._C._cuda_getCurrentStream(device)
+    except (AttributeError, TypeError):
+        return torch.cuda.current_stream()
+    if key not in _streams:
         _streams[key] = torch.cuda.current_stream(device)
     return _streams[key]
 

@@ -21,6 +21,8 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
+from everstep.trainer.megatron_loop.adapter import torch_names
+
 _torch: Any = dist.distributed_c10d
 
 ABORTS_IN_TURN: Final = torch.__version__.startswith("2.7.")
@@ -43,7 +45,8 @@ class Request:
     @property
     def is_eager(self) -> bool:
         """Whether `create` connects, and so waits for the other members."""
-        return self.is_nccl2 and _NCCL2_IS_EAGER and not self.options.lazy_init
+        # The option came two months after nccl2 had become eager.
+        return self.is_nccl2 and _NCCL2_IS_EAGER and not getattr(self.options, "lazy_init", False)
 
     @property
     def has_high_priority(self) -> bool:
@@ -70,6 +73,8 @@ def why_not_kept(arguments: dict[str, Any]) -> str:
     if not _is_nccl2(name):
         is_split = arguments.get("device_id")
         return "with device_id, torch splits each group from the world" if is_split else ""
+    if why := torch_names.lacking(torch_names.FOR_KEEPING_NCCL2):
+        return why
     config = getattr(arguments["backend_options"], "config", None)
     shares = os.environ.get("NCCL_COMM_SPLIT_SHARE_RESOURCES") or getattr(config, "split_share", "")
     return "communicators that share resources are aborted together" if str(shares) == "1" else ""
@@ -96,7 +101,7 @@ def provided_by(provide: Callable[[Request], Any], name: str, *, may_split: bool
             _torch._nccl2_device(group)
         return provide(Request(group.store, group.group_rank, options, True, create))
 
-    split_source = _torch._get_split_source if may_split else lambda *_: None
+    split_source = _torch._get_split_source if may_split else lambda *_, **__: None
     with (
         patch.dict(_torch.Backend._plugins, {name.upper(): plugin._replace(creator_fn=creator)}),
         patch.object(_torch, "_get_split_source", split_source),
@@ -110,7 +115,8 @@ def without_group(store: dist.Store, rank: int, size: int, timeout: timedelta) -
     options = native.Options()
     options._timeout = timeout
     is_nccl2 = native is getattr(_torch, "ProcessGroupNCCL2", None)
-    device = [torch.device("cuda", torch.cuda.current_device())] if is_nccl2 else []
+    takes_device = is_nccl2 and _NCCL2_IS_EAGER
+    device = [torch.device("cuda", torch.cuda.current_device())] if takes_device else []
     return Request(
         store, rank, options, is_nccl2, lambda relay: native(relay, rank, size, options, *device)
     )
@@ -145,8 +151,10 @@ def set_timeout(backend: Any, timeout: timedelta) -> None:
 def _is_nccl2(name: str) -> bool:
     if not hasattr(_torch, "_create_nccl2_process_group"):
         return False
-    _torch.Backend._ensure_backend_registered(name)
-    return _torch.Backend._plugins[name.upper()].creator_fn is _torch._create_nccl2_process_group
+    if register := getattr(_torch.Backend, "_ensure_backend_registered", None):
+        register(name)
+    plugin = _torch.Backend._plugins.get(name.upper())
+    return getattr(plugin, "creator_fn", None) is _torch._create_nccl2_process_group
 
 
 class _Factory:

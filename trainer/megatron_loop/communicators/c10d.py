@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol
 import torch
 import torch.distributed as dist
 
+from everstep.trainer.megatron_loop.adapter import origins, torch_names
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 
 START_BATCH = "_start_coalescing"
@@ -39,8 +40,6 @@ _METHODS: Final = (
     *("allgather", "allgather_coalesced", "alltoall", "barrier", "gather", "gather_single"),
     *("gather_into_tensor", "reduce_scatter", "scatter"),
 )
-_PARAMETERS: Final = ("group_size", "group_rank", "global_ranks_in_group", "backend", "store")
-_OPTIONAL_PARAMETERS: Final = ("device_id", "group_desc")
 _ENVIRONMENT: Final = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_BLOCKING_WAIT": "0",
@@ -73,18 +72,10 @@ _interceptor: Interceptor | None = None
 
 def what_torch_lacks() -> str:
     """Return why ranks cannot keep their processes with this torch, as a clause, or ""."""
-    helper = getattr(_torch, "_new_process_group_helper", None)
-    parameters = inspect.signature(helper).parameters if helper else {}
-    needed = (*_PARAMETERS, *_OPTIONAL_PARAMETERS)
-    missing = [f"_new_process_group_helper({name})" for name in needed if name not in parameters]
-    methods = {"ProcessGroup": ["abort", SHUTDOWN, START_BATCH, END_BATCH]}
-    # A login node's torch may have no NCCL.
-    if dist.is_nccl_available():
-        methods["ProcessGroupNCCL"] = ["_get_sequence_number_for_group"]
-    for kind, names in methods.items():
-        missing += [f"{kind}.{name}" for name in names if not hasattr(getattr(dist, kind), name)]
-    if missing:
-        return f"torch {torch.__version__} lacks {missing[0]}"
+    if why := torch_names.lacking(torch_names.FOR_RECOVERY_IN_PLACE):
+        return why
+    if origins.takes_anything(inspect.signature(_torch._new_process_group_helper)):
+        return "a wrapper hides the parameters of torch's _new_process_group_helper"
     if torch.__version__.startswith("2.7.") and os.getenv("TORCH_NCCL_DUMP_ON_TIMEOUT") == "1":
         return "torch 2.7 cannot free a process group after a dump for TORCH_NCCL_DUMP_ON_TIMEOUT"
     if dist.get_debug_level() == dist.DebugLevel.DETAIL:

@@ -46,7 +46,7 @@ def collectives_begun() -> dict[str, int]:
     begun = {}
     for name, group in _comparable_groups():
         # Not every backend counts.
-        with suppress(RuntimeError):
+        with suppress(AttributeError, RuntimeError):
             begun[name] = group._get_sequence_number_for_group()
     return begun
 
@@ -59,7 +59,7 @@ def first_unfinished() -> dict[str, int]:
     unfinished: dict[str, int] = {}
     for read in _unfinished_on_nccl, _unfinished_on_nccl2:
         # The recorder is no public API.
-        with suppress(KeyError, TypeError, ValueError, RuntimeError):
+        with suppress(AttributeError, KeyError, TypeError, ValueError, RuntimeError):
             unfinished.update(read(vars(torch._C._distributed_c10d)))
     return unfinished
 

@@ -30,7 +30,10 @@ def divide_global_batch(assignment: RankContext) -> Callable[[], Replicas]:
     config = assignment.config
     plan = batch_plan(assignment)
     why_exact = "" if plan.deferral.is_exact else features.why_exact_batch()
-    if why := features.why_not_fewer(is_mimo=bool(config.megatron.modules)) or why_exact:
+    lacking = features.why_not_fewer(
+        is_mimo=bool(config.megatron.modules), has_experts=bool(config.megatron.expert_sizes)
+    )
+    if why := lacking or why_exact:
         # The job file was written with another Megatron than this node has.
         raise RuntimeError(
             f"The job cannot change its number of replicas, because {why}. Generate the job file "

@@ -76,22 +76,26 @@ def test_whether_a_name_exists(entry, exists):
 
 
 @pytest.mark.parametrize(
-    ("versions", "installed", "is_needed"),
+    ("declared", "installed", "lacking"),
     [
-        ("from 0.21", (0, 20, ""), False),
-        ("from 0.21", (0, 21, "rc0"), False),
-        ("from 0.21", (0, 21, ""), True),
-        ("from 0.21", (1, 0, "rc0"), True),
-        ("to 0.17", (0, 17, ""), True),
-        ("from 0.16 to 0.17", (0, 16, ""), True),
-        ("from 0.16 to 0.17", (0, 18, "rc0"), False),
+        ("os:wing(span) from 0.21", (0, 20), ""),
+        ("os:wing(span) from 0.21", (0, 21), ""),
+        ("os:wing(span) from 0.21", (0, 22), "os.wing"),
+        ("os:wing(span) from 0.21", (1, 0), "os.wing"),
+        ("os:wing from 0.21 and with os:walk", (0, 19), "os.wing"),
+        ("os:wing from 0.21 and with os:fin", (0, 21), ""),
+        ("os:wing from 0.21 and with os:fin", (0, 22), "os.wing"),
+        ("os:fin or os:walk(top)", (0, 21), ""),
+        ("os:walk(top) or os:wing", (0, 21), ""),
+        ("os:fin or os:wing", (0, 21), "os.wing"),
+        ("os:fin or os:walk(span)", (0, 21), "the parameter span of os.walk"),
     ],
 )
-def test_a_name_is_needed_in_the_versions_that_have_it(monkeypatch, versions, installed, is_needed):
-    info = Namespace(**dict(zip(("MAJOR", "MINOR", "PRE_RELEASE"), installed, strict=True)))
+def test_where_a_name_may_be_missing(monkeypatch, declared, installed, lacking):
+    info = Namespace(MAJOR=installed[0], MINOR=installed[1])
     monkeypatch.setitem(sys.modules, "megatron.core.package_info", info)
-    why = features.Feature("flying", uses=(f"os:wing(span) {versions}",)).why_off()
-    assert why == ("this Megatron lacks os.wing" if is_needed else "")
+    why = features.Feature("flying", uses=(declared,)).why_off()
+    assert why == (lacking and f"this Megatron lacks {lacking}")
 
 
 @pytest.fixture

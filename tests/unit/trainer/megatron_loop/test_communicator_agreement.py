@@ -85,9 +85,3 @@ def test_the_gate_lets_an_open_batch_end_and_refuses_the_next():
     with pytest.raises(Interrupted):
         gate.launch("group", c10d.START_BATCH, pytest.fail)
     assert launched == [False] * 3 and gate.wait_for_launches(0)
-
-
-def test_a_name_that_torch_lacks_is_reported(monkeypatch):
-    assert c10d.what_torch_lacks() == ""
-    monkeypatch.delattr(dist.ProcessGroup, "abort")
-    assert c10d.what_torch_lacks() == f"torch {torch.__version__} lacks ProcessGroup.abort"

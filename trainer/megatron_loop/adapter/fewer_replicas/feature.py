@@ -18,7 +18,11 @@ _FULL_GRAPH = "megatron.core.full_cuda_graph:FullCudaGraphWrapper"
 _MOE = "megatron.core.transformer.moe"
 _MTP = "megatron.core.transformer.multi_token_prediction"
 _SCHEDULES = "megatron.core.pipeline_parallel.schedules"
-_COUNT_TOKENS = f"{_MOE}.router:TopKRouter._apply_expert_bias"  # From 0.16 on.
+_LOG_MOE = f"{_MOE}.moe_logging:MoEMetricsTracker.record(value)"
+_OLD_LOG_MOE = f"{_MOE}.router:save_to_aux_losses_tracker(loss)"
+_LOG_MTP = f"{_MTP}:MTPLossLoggingHelper.save_metrics_to_tracker"
+_OLD_LOG_MTP = f"{_MTP}:MTPLossLoggingHelper.save_loss_to_tracker"
+_LOG_DISTILLATION = f"{_MTP}:MTPLossLoggingHelper.save_kd_loss_to_tracker"
 NEEDS_ALL_GPUS: Final = "The job needs a spare for each GPU that it loses."
 REDUCTIONS_END: Final = (
     "megatron.core.distributed.finalize_model_grads:reset_model_temporary_tensors(model)"
@@ -28,6 +32,20 @@ Scripts wrap, copy and extend that function, so its own start and end are no pla
 
 _KINDS = "no_pipelining", "pipelining_with_interleaving", "pipelining_without_interleaving"
 _OF_TABLE = "num_microbatches, num_model_chunks, microbatch_group_size_per_vp_stage"
+_IN_MOE = {
+    f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,
+    f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
+    f"{_MOE}.router:TopKRouter._apply_expert_bias": padding.skip_padding,
+}
+_IN_MTP = {
+    f"{_MTP}:MTPLossAutoScaler.forward(ctx)": padding.attach_loss,
+    f"{_MTP}:MTPLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
+}
+_IN_LOGS = {
+    **dict.fromkeys((_OLD_LOG_MOE, _LOG_MOE), padding.log_router_loss),
+    **dict.fromkeys((_OLD_LOG_MTP, _LOG_MTP), padding.log_mtp_loss),
+    _LOG_DISTILLATION: padding.skip_padding,
+}
 _IN_STEPS = {
     f"{REDUCTIONS_END} from 0.15": padding.end_reductions,
     "megatron.core.rerun_state_machine:RerunDataIterator.__next__": padding.read_batch,
@@ -35,16 +53,8 @@ _IN_STEPS = {
     f"{_SCHEDULES}:get_schedule_table({_OF_TABLE})": groups.schedule_table,
     f"{_SCHEDULES}:backward_step(output_tensor)": padding.backward,
     f"{_SCHEDULES}:backward_step_multimodule(output_tensor) from 0.17": padding.backward,
-    f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,
-    f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
-    f"{_COUNT_TOKENS} from 0.16": padding.skip_padding,
-    f"{_MOE}.moe_logging:MoEMetricsTracker.record(value) from 0.18": padding.log_router_loss,
-    f"{_MOE}.router:save_to_aux_losses_tracker(loss) to 0.17": padding.log_router_loss,
-    f"{_MTP}:MTPLossAutoScaler.forward(ctx)": padding.attach_loss,
-    f"{_MTP}:MTPLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
-    f"{_MTP}:MTPLossLoggingHelper.save_metrics_to_tracker from 0.19": padding.log_mtp_loss,
-    f"{_MTP}:MTPLossLoggingHelper.save_loss_to_tracker to 0.18": padding.log_mtp_loss,
-    f"{_MTP}:MTPLossLoggingHelper.save_kd_loss_to_tracker from 0.21": padding.skip_padding,
+    # DUMMY_ROUTING and DUMMY_MTP require these of the models that run them.
+    **{f"{name}?": hook for name, hook in (_IN_MOE | _IN_MTP | _IN_LOGS).items()},
     "megatron.training.training:update_seqlen_stats_from_cu_seqlens from 0.18": (
         padding.skip_padding
     ),
@@ -87,7 +97,15 @@ DUMMY_MICROBATCHES: Final = Feature(
 )
 
 DUMMY_ROUTING: Final = Feature(
-    "dummy microbatches in MoE layers", without=NEEDS_ALL_GPUS, uses=(_COUNT_TOKENS,)
+    "dummy microbatches in MoE layers",
+    without=NEEDS_ALL_GPUS,
+    uses=(*_IN_MOE, f"{_OLD_LOG_MOE} or {_LOG_MOE}"),
+)
+
+DUMMY_MTP: Final = Feature(
+    "dummy microbatches in multi-token prediction",
+    without=NEEDS_ALL_GPUS,
+    uses=(*_IN_MTP, f"{_OLD_LOG_MTP} or {_LOG_MTP}", f"{_LOG_DISTILLATION} from 0.21"),
 )
 
 FEWER_REPLICAS: Final = Feature(

@@ -28,7 +28,9 @@ from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 CONTAINER: Final = "megatron.training.config.container:PretrainConfigContainer"
-BATCH_PARALLEL_SIZE: Final = f"{CONTAINER}.get_batch_parallel_size from 0.21"
+BATCH_PARALLEL_SIZE: Final = (
+    f"{CONTAINER}.get_batch_parallel_size from 0.21 and with {CONTAINER}.get_model_world_size"
+)
 _SIZES = ("data_parallel_size", "batch_parallel_size")
 """The Megatron arguments that hold the data-parallel size by which samples are counted. Older
 versions have only the first."""

@@ -13,7 +13,6 @@ from subprocess import Popen
 from typing import Any, Final
 
 import psutil
-from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners
 from everstep.trainer.megatron_loop.base.errors import CannotStay
@@ -24,6 +23,8 @@ THREAD_SECONDS: Final = 1.0
 
 def end_processes(objects: Sequence[Any], programs: Collection[Popen[Any]]) -> None:
     """Close those of a run's `objects` that work in the background, and kill its processes."""
+    from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
+
     by_name = {"AsyncCallsQueue": _abort_saves, "SummaryWriter": _close_writer}
     kinds = {*map(type, objects)}
     ends = {kind: by_name[kind.__name__] for kind in kinds if kind.__name__ in by_name}

@@ -10,8 +10,6 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import torch
-from torch.overrides import _get_current_function_mode_stack
-from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
@@ -60,6 +58,9 @@ def _shared_buffers() -> Iterator[object]:
 
 def check_modes(owners: Owners) -> None:
     """Raise CannotStay if the run has left a mode that intercepts torch's operators."""
+    from torch.overrides import _get_current_function_mode_stack
+    from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
+
     for mode in *_get_current_function_mode_stack(), *_get_current_dispatch_mode_stack():
         if any(map(owners.belongs_to_run, homes_of(mode))):
             raise CannotStay(f"{type(mode).__name__} is still active")

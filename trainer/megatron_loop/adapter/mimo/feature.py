@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from everstep.trainer.megatron_loop.adapter import torch_names
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import CONTAINER
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.mimo.checkpoints import ModuleSizes
@@ -55,7 +56,8 @@ MIMO_FEWER_REPLICAS: Final = Feature(
             "megatron.training.arguments:parse_args": FullJob.parse,
             VALIDATE: FullJob.validate,
             "train(pg_collection)": FullJob.train,
-            f"{CONTAINER}.get_model_world_size from 0.21": FullJob.model_world_size,
+            f"{CONTAINER}.get_model_world_size from 0.21 "
+            f"and with {CONTAINER}.get_batch_parallel_size": FullJob.model_world_size,
         },
         ModuleSizes: {
             "train": ModuleSizes.train,
@@ -79,4 +81,5 @@ MIMO_FEWER_REPLICAS: Final = Feature(
             "BridgeCommunicator._split_tensor_at_batch_dim(aggregated_tensor)",
         ),
     ),
+    of_torch=torch_names.FOR_SHRINKING_MIMO,
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from everstep.trainer.megatron_loop.adapter import torch_names
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import REDUCTIONS_END
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.layer_patterns import GPT_MODEL, HYBRID_MODEL
@@ -25,17 +26,11 @@ REDUCED_TP: Final = Feature(
             REDUCTIONS_END: StepsWithGuests.end_reductions,
         },
         # In a guest.
-        PaddedModel: {
-            f"{_ROUTER}.__init__(config)": PaddedModel.build_router,
-            f"{_ROUTER}.forward(input, padding_mask)": PaddedModel.route,
-        },
         GuestLoop: {
             REDUCTIONS_END: GuestLoop.end_reductions,
         },
     },
     uses=(
-        f"{_ROUTER}._maintain_float32_expert_bias",
-        f"{_ROUTER}.local_tokens_per_expert",
         "megatron.core.transformer.pipeline_parallel_layer_layout:PipelineParallelLayerLayout",
         "megatron.core.fp8_utils:is_float8tensor",
         "megatron.core.tensor_parallel:all_to_all",
@@ -47,6 +42,19 @@ REDUCED_TP: Final = Feature(
             "_ParamAndGradBuffer.param_index_map",
         ),
     ),
+    of_torch=torch_names.FOR_GUESTS,
+)
+
+PADDED_ROUTERS: Final = Feature(
+    "reduced TP for MoE layers",
+    without=REDUCED_TP.without,
+    hooks={
+        PaddedModel: {
+            f"{_ROUTER}.__init__(config)": PaddedModel.build_router,
+            f"{_ROUTER}.forward(input, padding_mask)": PaddedModel.route,
+        },
+    },
+    uses=(f"{_ROUTER}._maintain_float32_expert_bias", f"{_ROUTER}.local_tokens_per_expert"),
 )
 
 
@@ -80,7 +88,7 @@ MEGATRON_LM_GUESTS: Final = Feature(
         GuestLoop: {
             VALIDATE: GuestLoop.change_arguments,
             "get_megatron_optimizer": GuestLoop.without_optimizer,
-            "get_megatron_muon_optimizer from 0.16 to 0.17": GuestLoop.without_optimizer,
+            "get_megatron_muon_optimizer?": GuestLoop.without_optimizer,
             "get_optimizer_param_scheduler": GuestLoop.without_scheduler,
             "setup_model_and_optimizer": GuestLoop.set_up,
             "train(config, model, forward_step_func, train_data_iterator)": GuestLoop.train,
@@ -88,7 +96,7 @@ MEGATRON_LM_GUESTS: Final = Feature(
     },
     uses=(
         "_seqlen_stats_in_iteration from 0.18",
-        "update_train_iters to 0.20",
+        "update_train_iters or megatron.training.config.container:update_train_iters",
         "finalize_model_grads",
     ),
 )

@@ -26,7 +26,7 @@ _MEGATRONS_LAYERS: Final = """
 
     ColumnParallelLinear RowParallelLinear TELinear TEColumnParallelLinear TERowParallelLinear
     TELayerNormColumnParallelLinear TELMHeadColumnParallelLinear ColumnParallelLinearGathered
-    TELayerNormColumnParallelLinearGathered
+    TELayerNormColumnParallelLinearGathered LinearCrossEntropyModule
 
     SelfAttention MLASelfAttention FusedMLASelfAttention AbsorbedMLASelfAttention
     DotProductAttention TEDotProductAttention FusedScaleMaskSoftmax SoftmaxOne
@@ -39,8 +39,8 @@ _MEGATRONS_LAYERS: Final = """
     StreamwiseSigmoidResidualReadout StreamwiseSigmoidWideResidualConnection
     StreamwiseSigmoidWideResidualRead
 """
-"""A transformer's layers in NVIDIA's releases. They are listed because a fork adds its own to the
-same package. `limits` has the flags of those that cannot be padded."""
+"""A transformer's layers in NVIDIA's releases and `dev` branch. They are listed because a fork adds
+its own to the same package. `limits` has the flags of those that cannot be padded."""
 _ATTENTION_VARIANTS: Final = """
     GatedDeltaNet GatedDeltaNet2 KimiDeltaAttention TEGatedDeltaNetAttention DSAttention DSAIndexer
     DSGroupedSelfAttention DSGQACoreAttention SimplifiedDSGQAIndexer DSv4HybridSelfAttention

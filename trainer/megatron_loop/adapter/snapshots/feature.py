@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from everstep.trainer.megatron_loop.adapter import torch_names
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.snapshots.audit import SavedEntries
@@ -58,4 +59,5 @@ SNAPSHOTS: Final = Feature(
         ),
         "megatron.core.tensor_parallel.random:get_cuda_rng_tracker",
     ),
+    of_torch=torch_names.FOR_SNAPSHOTS,
 )

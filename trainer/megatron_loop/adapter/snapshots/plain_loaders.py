@@ -13,8 +13,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, SequentialSampler
-from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
+from torch.utils.data import BatchSampler, SequentialSampler, dataloader
 from xxhash import xxh3_64
 
 _OPAQUE = "opaque"
@@ -26,8 +25,9 @@ def with_position(iterable: Any) -> Any:
     Any other iterable is returned unchanged. An iterator with workers has prefetched batches, and a
     shuffled iterator would draw a different order.
     """
-    is_plain = type(iterable) is _SingleProcessDataLoaderIter
-    batches: Any = iterable._index_sampler if is_plain else None
+    is_plain = type(iterable) is getattr(dataloader, "_SingleProcessDataLoaderIter", None)
+    can_skip = is_plain and hasattr(iterable, "_sampler_iter")
+    batches: Any = getattr(iterable, "_index_sampler", None) if can_skip else None
     is_in_order = type(batches) is BatchSampler and type(batches.sampler) is SequentialSampler
     return _InOrder(iterable) if is_in_order else iterable
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from everstep.trainer.megatron_loop.adapter import torch_names
 from everstep.trainer.megatron_loop.adapter.hooks import Feature, enter_loop, watch_for_copies
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.steps import arguments, data_indexes, workarounds
@@ -82,6 +83,7 @@ STEPS: Final = Feature(
             "model_parallel_is_initialized",
         ),
     ),
+    of_torch=torch_names.FOR_HOOKS,
 )
 
 MEGATRON_LM: Final = Feature(
@@ -141,7 +143,8 @@ MEGATRON_LM: Final = Feature(
         "save_checkpoint(iteration)",
         "save_checkpoint_and_time(iteration)",
         "megatron.training:get_args",
-        "megatron.training.global_vars:_GLOBAL_RUN_CONFIG from 0.21",
+        "megatron.training.global_vars:_GLOBAL_RUN_CONFIG from 0.21 and with "
+        "megatron.training.config.container:PretrainConfigContainer.get_batch_parallel_size",
         "megatron.training.global_vars:get_tensorboard_writer",
         *in_module(
             "megatron.training.async_utils",
@@ -198,9 +201,7 @@ SAVE_QUEUE: Final = Feature(
     hooks={
         SaveQueue: {
             f"{_STRATEGIES}.torch:TorchDistSaveShardedStrategy.save from 0.13": SaveQueue.save,
-            f"{_STRATEGIES}.filesystem_async:get_write_results_queue from 0.17 to 0.19": (
-                SaveQueue.results_queue
-            ),
+            f"{_STRATEGIES}.filesystem_async:get_write_results_queue?": SaveQueue.results_queue,
         }
     },
 )
@@ -245,6 +246,7 @@ FAULT_INJECTION: Final = Feature(
             "checkpoint_and_decide_exit": FaultPoints.end_step,
         }
     },
+    of_torch=torch_names.FOR_FAULT_INJECTION,
 )
 
 HANG_DETECTION: Final = Feature(
