@@ -153,7 +153,7 @@ BRIDGE_GUESTS: Final = Feature(
     "reduced TP on Bridge's loop",
     without=REDUCED_TP.without,
     hooks={
-        PaddedModel: {VALIDATE: resize},
+        PaddedModel: {VALIDATE: resize, f"{_SETUP}:set_jit_fusion_options?": PaddedModel.warm_up},
         BridgeGuestLoop: {
             VALIDATE: BridgeGuestLoop.change_arguments,
             f"{_SETUP}:setup_optimizer(model)": BridgeGuestLoop.set_up,

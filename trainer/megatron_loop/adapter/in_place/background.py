@@ -8,6 +8,7 @@ import threading
 import time
 import traceback
 from collections.abc import Collection, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from subprocess import Popen
 from typing import Any, Final
@@ -35,6 +36,7 @@ def end_processes(objects: Sequence[Any], programs: Collection[Popen[Any]]) -> N
     for child in multiprocessing.active_children():
         _kill_with_descendants(child.pid)
         child.join()
+    _drop_killed_compilers()
     for program in programs:
         if program.poll() is None:
             _kill_with_descendants(program.pid)
@@ -62,6 +64,15 @@ def check_threads(
 def _code_of(thread: threading.Thread) -> Iterator[Any]:
     if frame := sys._current_frames().get(thread.ident or 0):
         yield from (each.f_globals for each, _ in traceback.walk_stack(frame))
+
+
+def _drop_killed_compilers() -> None:
+    """Have Inductor start a new pool, unless it has the default one, which has survived."""
+    inductor = sys.modules.get("torch._inductor.async_compile")
+    pools = getattr(inductor, "_pool_set", ())
+    shut_down = getattr(inductor, "shutdown_compile_workers", None)
+    if shut_down and any(isinstance(pool, ProcessPoolExecutor) for pool in pools):
+        shut_down()
 
 
 def _stop_loader(loader: Any) -> None:

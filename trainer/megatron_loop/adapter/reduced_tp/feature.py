@@ -84,7 +84,11 @@ MEGATRON_LM_GUESTS: Final = Feature(
     "reduced TP on Megatron-LM's loop",
     without=REDUCED_TP.without,
     hooks={
-        PaddedModel: {VALIDATE: PaddedModel.resize},
+        PaddedModel: {
+            VALIDATE: PaddedModel.resize,
+            "set_jit_fusion_options?": PaddedModel.warm_up,
+            "warmup_training_kernels?": PaddedModel.warm_up,
+        },
         GuestLoop: {
             VALIDATE: GuestLoop.change_arguments,
             "get_megatron_optimizer": GuestLoop.without_optimizer,

@@ -124,6 +124,14 @@ class PaddedModel:
         }
         vars(args).update({name: size for name, size in derived.items() if name in args})
 
+    def warm_up(self, call: Call) -> Any:
+        """Compile nothing in Megatron's warm-up, whose sequence and vocabulary lack the padding.
+
+        After a second shape, torch.compile would use slower kernels, for dynamic shapes, for good.
+        """
+        with torch.compiler.set_stance("force_eager"):
+            return call()
+
     def build(self, call: Call) -> None:
         from megatron.core import parallel_state
 
