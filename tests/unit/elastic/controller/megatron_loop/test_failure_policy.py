@@ -31,8 +31,8 @@ from everstep.elastic.protocol.messages import (
     SnapshotInterval,
 )
 from everstep.elastic.run_files.attention import attention_for
-from everstep.elastic.run_files.job_stats import JobStats
-from everstep.elastic.run_files.status import Condition, job_status
+from everstep.elastic.run_files.job_stats import Condition, JobStats
+from everstep.elastic.run_files.status import job_status
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.error_causes import ErrorCause, cause_in
 from everstep.health.events import DeviceId
