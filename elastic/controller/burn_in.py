@@ -39,8 +39,9 @@ class BurnInJudge:
         failed = [it for agent in job.members.agents.values() for it in agent.failed_burn_ins]
         if not failed:
             return []
-        if len(failed) == 1 and failed[0].defect_kind is FaultKind.SDC:
-            # Nothing speaks against the wrong result of a job's only GPU.
+        has_wrong_result = any(it.defect_kind is FaultKind.SDC for it in failed)
+        if has_wrong_result and (len(failed) == 1 or self._awaits_results()):
+            # Only the failure of all other GPUs speaks against a wrong result.
             return [self._decide(is_trusted=True)]
         entry = BurnInIgnoredEntry(gpus=len(failed), reason=failed[0].defect)
         return [self._decide(is_trusted=False), entry]

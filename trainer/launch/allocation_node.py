@@ -387,7 +387,9 @@ class _Participant:
         config, run, _ = jobs[-1]
         code = end.exit_code
         before = max(info.saved for info in self._meetings[0].membership.node_infos)
-        has_saved = loop_of(config).may_have_saved_after(before, run.run_dir, code)
+        # A launch without hooks does not know what the one before it has saved.
+        loops = {bool(job.config.megatron.why_no_hooks): loop_of(job.config) for job in jobs}
+        has_saved = any(it.may_have_saved_after(before, run.run_dir, code) for it in loops.values())
         could_not_save = code == ExitCode.INTERRUPTED and self._has_trained and bool(run.save)
         outcome = AllocationOutcome(
             has_saved=has_saved or (code == NODES_LOST and self._has_trained),

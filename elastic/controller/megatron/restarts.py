@@ -6,7 +6,8 @@ tells progress from a crash loop: a command that ran for long is assumed to have
 
 A stopped process is a hang. Silence may be a long save, and most ranks never print, so it is one
 only if all ranks are silent, and the user has said for how long they may be. That time begins
-once no storage holds them up.
+once no storage holds them up. A command that is tried because it has failed with hooks may be
+silent at its start only for as long as it could with them.
 """
 
 from __future__ import annotations
@@ -93,6 +94,7 @@ class RestartsJob(Job):
         self._failure = ""
         """The first exit with an error, or the first hang, under the latest plan."""
         self._silent: set[Member] = set()
+        self._silent_since = 0.0
         self._ran_seconds = 0.0
         self._has_run = False
         """Whether the command has ever run for so long that it must have found its files."""
@@ -139,6 +141,7 @@ class RestartsJob(Job):
             self._record_hang(Error(ErrorKind.HANG, text, now, member, (member.device,)))
         elif self._is_silent and not was_silent:
             seconds = limits.silent_seconds
+            self._silent_since = now - seconds
             if limits.silence_timeout_seconds is None:
                 return [CommandSilentEntry(generation=note.generation, seconds=seconds)]
             self._record_silence(now)
@@ -149,6 +152,17 @@ class RestartsJob(Job):
         if seconds and self._is_silent and now >= self._hung_storage.held_at + seconds:
             text = f"all ranks silent for {duration(seconds)} (health.silence_timeout_seconds)"
             self._record_hang(Error(ErrorKind.HANG, text, now))
+        elif self._hangs_at_start(now):
+            silence = duration(self.limits.progress_initial_seconds)
+            text = f"all ranks silent for {silence} (health.progress_initial_seconds)"
+            self._record_hang(Error(ErrorKind.HANG, text, now))
+
+    def _hangs_at_start(self, now: float) -> bool:
+        if not rules_of(self.shape).error_with_hooks or self.policy.record.has_run_long:
+            return False
+        seconds = self.limits.progress_initial_seconds
+        is_long = now >= max(self._silent_since, self._hung_storage.held_at) + seconds
+        return self._is_silent and is_long and self._silent_since < self.planned_at + seconds
 
     def _check_silence(self, now: float) -> list[Effect]:
         """Restart a command that has stayed silent after its storage came back."""
@@ -190,7 +204,9 @@ class RestartsJob(Job):
         """Begin waiting for the command to stop, and note for how long it has run."""
         if not self.is_announced:
             self._ran_seconds = now - self.planned_at
-            if self._is_silent:
+            if self._hangs_at_start(now):
+                self._ran_seconds = self._silent_since - self.planned_at
+            elif self._is_silent:
                 # Otherwise a long timeout would make a hang at the start look like progress.
                 self._ran_seconds -= self.limits.silence_timeout_seconds or 0.0
             self._has_run |= self._ran_seconds >= self.limits.flap_window_seconds

@@ -299,6 +299,8 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
     """What the rank knows that the script would get wrong without hooks."""
     is_in_read: bool = False
     """Whether the launcher's read of the script has met the same error."""
+    has_seen_load_flags: bool = False
+    """Whether the rank had got far enough for an empty `why_hooks` to mean anything."""
 
 
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):

@@ -94,7 +94,7 @@ def test_a_bug_is_requeued_once_and_a_misspelled_flag_never(slurm, tmp_path):
     assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
     assert slurm.job(later)["Reason"] == "Dependency"
     start_again(slurm, number)
-    until(lambda: len(job.entries("finish")) == 2, job.logs, 600)
+    until(lambda: len(job.entries("halt")) == 2, job.logs, 600)
     assert ends(slurm, job, number) == ("FAILED", "3:0", "1"), job.logs()
     check_failed_for_good(slurm, number)
 

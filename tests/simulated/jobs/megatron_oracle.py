@@ -276,7 +276,7 @@ class MegatronOracle(Oracle):
             return
         is_short = "the job needs" in reason
         is_asked = self.is_stopped or " leaving: " in reason
-        if outcome == "halted":
+        if outcome == "halted" or "is launched again without hooks" in reason:
             check(is_short or self._may_halt(reason), reason)
         else:
             check(outcome in ("saved", "interrupted") and (is_asked or is_short), reason)

@@ -8,6 +8,8 @@ OTHER_SAVE: Final = "the script chooses another --save each time"
 NO_BASE_MODEL: Final = "the script does not load its base model once --save exists"
 
 made: Final[set[str]] = set()
+has_seen_load_flags = False
+"""Whether the script has got far enough to show if it loads its base model."""
 
 
 def why_needed(step: int) -> str:

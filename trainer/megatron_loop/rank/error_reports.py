@@ -118,4 +118,5 @@ def report_of(error: BaseException, assignment: RankContext, step: int) -> Worke
         cause,
         why_hooks=corrections.why_needed(step),
         is_in_read=code is not None and mentions(code.start.read_error, text),
+        has_seen_load_flags=corrections.has_seen_load_flags,
     )

@@ -233,7 +233,8 @@ class FailureEvidence:
             error = replace(error, bug_in=raised.bug_in, why_hooks=raised.why_hooks)
             is_refusal = cause is ErrorCause.REFUSAL
             self.add(replace(error, is_refusal=is_refusal, is_in_read=raised.is_in_read))
-            self.record_corrections(raised.why_hooks)
+            if raised.why_hooks or raised.has_seen_load_flags:
+                self.record_corrections(raised.why_hooks)
         key = raised.step, without_numbers(raised.error)
         if key in self._journaled:
             return []

@@ -31,6 +31,7 @@ class InitialWeights:
         return call()
 
     def _restore(self, flags: Any) -> None:
+        corrections.has_seen_load_flags = True
         config = self.assignment.config
         read = config.megatron.load
         save = config.checkpoint.location

@@ -11,7 +11,12 @@ from msgspec import structs
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.protection import Obstacles, lost_to_bugs
 from everstep.elastic.protocol.attempts import FailureRecord
-from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, ScriptRaised
+from everstep.elastic.protocol.messages import (
+    CommandWatched,
+    PhaseDone,
+    RecoveryPhase,
+    ScriptRaised,
+)
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import Severity
 
@@ -82,6 +87,13 @@ def test_after_crashes_the_attempt_needs_a_ranks_word_that_the_base_model_loads(
     assert bool(stage.finish and stage.finish.relaunch) == tries
 
 
+@pytest.mark.parametrize("has_seen", [False, True])
+def test_an_exception_before_the_flags_are_parsed_confirms_no_base_model(has_seen):
+    stage = MegatronStage(shape_of(loads_base_model=True), runs=False)
+    raises(stage, times=2, has_seen_load_flags=has_seen)
+    assert bool(stage.finish.relaunch) == has_seen
+
+
 def test_a_later_cuda_error_costs_only_the_snapshots_if_it_goes_with_them(start):
     stage = start()
     stage.commit(4)
@@ -127,3 +139,14 @@ def test_a_command_that_has_trained_without_hooks_is_restarted_like_any_other(wi
     stage.wait(LIMITS.progress_initial_seconds + 1)
     raises(stage, f"exit code 1: {TYPO}", times=2)
     assert stage.finish is None
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_the_attempt_ends_if_it_hangs_at_its_start(has_trained):
+    stage = MegatronStage(shape_of(only_restarts=True, fewest_replicas=3, error_with_hooks=FIRST))
+    stage.wait(LIMITS.silent_seconds + has_trained * LIMITS.progress_initial_seconds + 1)
+    for member in stage.ranks:
+        stage.report(member.device.node, CommandWatched(1, member, is_silent=True))
+    stage.wait(LIMITS.progress_initial_seconds)
+    stage.answer()
+    assert stage.finish is None if has_trained else stage.finish.reason.startswith(FIRST)

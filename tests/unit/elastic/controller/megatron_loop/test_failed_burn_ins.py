@@ -105,12 +105,13 @@ def test_only_gpu_of_a_job_is_rejected_only_for_a_wrong_result(kind):
     assert bool(job.blamed) == (job.controller.plan is None) == (kind is FaultKind.SDC)
 
 
-def test_missing_node_delays_the_verdict_only_until_the_start_times_out():
+@pytest.mark.parametrize("kind", KINDS)
+def test_missing_node_delays_the_verdict_and_excuses_no_wrong_result(kind):
     job = Cluster(1, 2, spare_nodes=1)
-    job.join(0, FaultKind.SDC, FaultKind.SDC)
+    job.join(0, kind, kind)
     job.wait(LIMITS.spawn_timeout_seconds - 1)
     assert not job.sent(BurnInVerdict)
     job.wait(1)
     job.wait()
     job.deliver()
-    assert len(job.ranks) == 2 and not job.finish
+    assert bool(job.blamed) == (job.controller.plan is None) == (kind is FaultKind.SDC)
