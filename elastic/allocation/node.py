@@ -364,7 +364,8 @@ class _Node:
 
     async def _are_all_terminated(self, store: Store) -> bool:
         """Wait for the other nodes' signals, since a drain would keep the ranks from saving."""
-        if not self._is_terminated.is_set():
+        # With an external etcd, every node drains.
+        if not (self._work.is_private and self._is_terminated.is_set()):
             return False
         await asyncio.sleep(SIGNAL_SKEW_SECONDS)
         # A node that drains saves its snapshots even without a store.
