@@ -36,6 +36,7 @@ from everstep.trainer.script.file_changes import WRITING
 MAX_BYTES: Final = 2**30
 """The limit of the private files, which share the temporary directory with the whole node."""
 _MAX_COPIED_BYTES: Final = MAX_BYTES // 4
+_READ_ONLY_OPTIONS: Final = {"mode=ro", *(f"immutable={it}" for it in ("1", "true", "yes", "on"))}
 _MAX_LINKS: Final = 40
 _KEEPS_A_CACHE: Final = re.compile(
     r"(huggingface_hub|modelscope|datasets\.(load|builder)|transformers\.dynamic_module_utils"
@@ -248,7 +249,9 @@ class PrivateFiles:
         old = self._place(seen)
         place = old
         # A database that is too large to copy is usually a data set, which must stay readable.
-        if not old.exists() or old.stat().st_size < _MAX_COPIED_BYTES:
+        is_large = old.exists() and old.stat().st_size >= _MAX_COPIED_BYTES
+        is_read_only = uri and _READ_ONLY_OPTIONS.intersection(uri.query.lower().split("&"))
+        if not (is_large or is_read_only):
             place = self._writable(seen)
         for suffix in ("-wal", "-journal") if place != old else ():
             with suppress(FileNotFoundError):

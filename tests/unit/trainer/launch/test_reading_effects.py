@@ -99,6 +99,18 @@ assert [*found] == [(1,), (2,)]
     assert not Path("out").exists()
 
 
+@pytest.mark.parametrize("option", ["mode=ro", "cache=shared&immutable=1"])
+def test_a_read_only_sqlite_database_is_not_copied(option):
+    source = f"""
+import sqlite3
+shard = sqlite3.connect("file:shard.db?{option}", uri=True)
+assert shard.execute("pragma database_list").fetchone()[2] == "{Path("shard.db").resolve()}"
+"""
+    with closing(sqlite3.connect("shard.db")) as database:
+        database.execute("create table texts as select 1")
+    assert "own training loop" in finding(source + TRAINS)
+
+
 def test_no_handler_runs_and_no_child_or_temporary_file_is_left():
     source = f"""
 child = subprocess.Popen(["tail", "-f", "/dev/null"], start_new_session=True)
