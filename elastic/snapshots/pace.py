@@ -223,6 +223,11 @@ class Pace:
         self.avoided_overhead = cost / usual if risks_more else None
 
 
+def is_urgent_for_some(flags: Collection[str]) -> bool:
+    """Return whether an urgent request had reached only some ranks. All have it after this vote."""
+    return URGENT in flags and not commits_at_once(flags)
+
+
 def commits_at_once(flags: Collection[str]) -> bool:
     """Return whether all ranks have voted to commit their step before they begin the next."""
     return URGENT in flags and EARLY not in flags and AS_PLANNED not in flags

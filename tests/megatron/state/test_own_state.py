@@ -188,7 +188,7 @@ REGISTERS = "import everstep, torch; everstep.register_state('it', torch.nn.Iden
 @pytest.mark.parametrize(
     ("name", "beginning"),
     [("SIGUSR1", ""), ("SIGTERM", REGISTERS)],
-    ids=["the running ranks save", "new ranks save"],
+    ids=["a warning", "SIGTERM with registered state"],
 )
 def test_the_exit_signal_handler_keeps_a_checkpoint_that_lacks_a_file(tmp_path, name, beginning):
     script = tmp_path / "train.py"
@@ -199,7 +199,7 @@ def test_the_exit_signal_handler_keeps_a_checkpoint_that_lacks_a_file(tmp_path, 
     saved = int((tmp_path / "saved/latest_checkpointed_iteration.txt").read_text())
     assert saved >= 7 and job.run.summary["outcome"] == "saved", job.run.output
     assert re.search(f"iteration {saved} may lack .*saved/average_5.pt", job.run.output)
-    assert bool(job.entries("plan")[-1].get("saves_first")) == bool(beginning)
+    assert len(job.entries("plan")) == 1
     plan = run().entries("plan")[-1]
     assert (plan["state_source"], plan["resume_step"]) == ("checkpoint", saved)
 

@@ -57,7 +57,7 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.snapshots.held_shards import Refused, SlotId
-from everstep.elastic.snapshots.pace import Pace, commits_at_once
+from everstep.elastic.snapshots.pace import Pace, commits_at_once, is_urgent_for_some
 from everstep.elastic.worker import restarts
 from everstep.health.error_causes import cause_in
 from everstep.health.hangs import StackSnapshot
@@ -422,6 +422,8 @@ class SimRank:
             if is_due and world.checkpoints.is_on:
                 yield from self._save()
             agreed = yield from self._count_vote()
+            if EXIT in agreed and is_urgent_for_some(agreed) and step != last:
+                agreed -= {SAVE, PAUSE, EXIT}
             if agreed & {SAVE, EXIT} and self._attempted < step and world.checkpoints.is_on:
                 yield from self._save()
             if step == last or (is_early := EXIT in agreed):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import FrameType
 from typing import Final
@@ -13,6 +14,12 @@ from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 
 STEP_SECONDS: Final = 10.0
 """The longest time that the handler waits for the running step, since a notice may be 30 s."""
+MARK: Final = signal.SIGRTMAX - 3
+"""A process catches this unused signal while SIGTERM ends up in `record`, which does not exit.
+Other processes can see which signals it catches, but not with which handlers."""
+follows_last_save: Final = threading.Event()
+"""Set once the running step is over, and the loop will call the handler when it has saved."""
+_is_saving: Final = threading.Event()
 handled: Final = threading.Event()
 """Set once the handler has been called. An exit after that does not mean that the job is done."""
 forwarded: Final = threading.Event()
@@ -26,6 +33,10 @@ saves_at_stop: Final = threading.Event()
 def record(number: int, frame: FrameType | None) -> None:
     """Handle a signal for which the script has no handler."""
     exit_signal.record(number)
+    if number == signal.SIGTERM:
+        # The script's handler may have called this one, even from another thread.
+        with suppress(ValueError):
+            signal.signal(MARK, record)
 
 
 @dataclass(frozen=True)
@@ -50,9 +61,26 @@ def follow_new_handler() -> bool:
 
 def deliver_soon() -> None:
     """Run the handler even if the step outlasts the notice. It might exit, and so lose the step."""
-    timer = threading.Timer(STEP_SECONDS, deliver)
+    timer = threading.Timer(STEP_SECONDS, _deliver_in_step)
     timer.daemon = True
     timer.start()
+
+
+def _deliver_in_step() -> None:
+    if not follows_last_save.is_set():
+        deliver()
+
+
+@contextmanager
+def postponed() -> Iterator[None]:
+    """Deliver nothing during a save, which the handler might cut short or begin again."""
+    _is_saving.set()
+    try:
+        yield
+    finally:
+        _is_saving.clear()
+    if forwarded.is_set():
+        deliver()
 
 
 def awaits_delivery() -> bool:
@@ -62,7 +90,9 @@ def awaits_delivery() -> bool:
 
 def deliver() -> None:
     """Have the main thread run the handler, unless a cluster manager's own signal has done so."""
-    if awaits_delivery():
+    if _is_saving.is_set():
+        deliver_soon()
+    elif awaits_delivery():
         # The handler may call the one that it has replaced.
         exit_signal.is_dealt_with.set()
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)

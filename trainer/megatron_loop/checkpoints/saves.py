@@ -148,6 +148,10 @@ class RankSaver:
             self._kept.remove_partial_non_persistent(folder, None)
         self._wait_for_folder(self._repeats, iteration, is_cleared=is_repeat)
 
+    def abandon(self, step: int) -> None:
+        """Never report the save of `step`, which was interrupted. A rank may call this alone."""
+        self.unfinalized = [other for other in self.unfinalized if other != step]
+
     def wait_for_snapshot(self, step: int) -> None:
         """Leave storage to the agents while they write `step`, for up to half the grace period."""
         assignment = self._assignment
@@ -416,7 +420,7 @@ class RankSaver:
             return
         self._failed = step
         self._outcome = outcome
-        self.unfinalized = [other for other in self.unfinalized if other != step]
+        self.abandon(step)
         if rank == 0 and outcome == LOST:
             self._folder.save_failed(step)
             self._kept.save_failed(step + 1)

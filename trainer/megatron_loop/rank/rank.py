@@ -169,6 +169,7 @@ class Rank:
         setproctitle(assignment.title)
         how = RESTARTS if assignment.megatron.holders else STARTS
         sigterm.handled.clear()
+        sigterm.follows_last_save.clear()
         exit_signal.reset()
         print(mark_of(assignment.rank, assignment.plan.generation, how))
         debug_log.debug("rank %d of generation %d", assignment.rank, assignment.plan.generation)

@@ -10,6 +10,8 @@ from __future__ import annotations
 import atexit
 import os
 import signal
+import threading
+import time
 from contextlib import suppress
 from functools import wraps
 from multiprocessing.popen_fork import Popen
@@ -23,10 +25,8 @@ from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.base import sigterm
 
 GRACE_SECONDS = 10.0
-"""How long `Process.terminate` waits for a handler of SIGTERM before it kills the process."""
-_MARK: Final = signal.SIGRTMAX - 3
-"""A process catches this unused signal while its handler of SIGTERM is the one that does nothing.
-Other processes can see which signals it catches, but not with which handlers."""
+"""How long a terminated fork lives on once its handler has passed the signal to everstep's."""
+POLL_SECONDS: Final = 0.1
 
 
 def outlive_managers_signals() -> None:
@@ -44,7 +44,7 @@ def _let_the_script_terminate_its_forks() -> None:
     def set_handler(signalnum: int, handler: Any) -> Any:
         previous = plain_signal(signalnum, handler)
         if signalnum == signal.SIGTERM:
-            plain_signal(_MARK, handler if handler is sigterm.record else signal.SIG_DFL)
+            plain_signal(sigterm.MARK, handler if handler is sigterm.record else signal.SIG_DFL)
         return previous
 
     @wraps(plain_kill)
@@ -53,24 +53,42 @@ def _let_the_script_terminate_its_forks() -> None:
         plain_kill(pid, signal.SIGKILL if is_futile else number)
 
     def terminate(process: Popen) -> None:
-        if process.poll() is None:
-            with suppress(ProcessLookupError):
-                kill(process.pid, signal.SIGTERM)
-        # A handler may leave the exit to the one before it, which does nothing here. Pools, data
-        # loaders and Python's exit would then wait forever.
-        if process.wait(GRACE_SECONDS) is None:
-            process.kill()
+        if process.poll() is not None:
+            return
+        with suppress(ProcessLookupError, psutil.Error):
+            child = psutil.Process(process.pid)
+            kill(process.pid, signal.SIGTERM)
+            try:
+                threading.Thread(target=_kill_if_kept_alive, args=[child], daemon=True).start()
+            except RuntimeError:
+                # Python starts no threads at its exit, where it waits for the child anyway.
+                _kill_if_kept_alive(child)
 
     signal.signal = set_handler
     os.kill = kill
     Popen.terminate = terminate  # type: ignore[method-assign, assignment]
 
 
+def _kill_if_kept_alive(child: psutil.Process) -> None:
+    """End a fork whose handler leaves the exit to the one before it, which does nothing here.
+
+    Pools, data loaders and Python's exit would otherwise wait for it forever.
+    """
+    since = time.monotonic()
+    with suppress(psutil.Error):
+        while child.is_running() and child.status() != psutil.STATUS_ZOMBIE:
+            if not _is_protected_fork(child.pid):
+                since = time.monotonic()
+            elif time.monotonic() >= since + GRACE_SECONDS:
+                child.kill()
+            time.sleep(POLL_SECONDS)
+
+
 def _is_protected_fork(pid: int) -> bool:
     """Return whether this is a descendant that only everstep's handler would keep alive."""
     with suppress(OSError, IndexError, psutil.Error):
         caught = Path(f"/proc/{pid}/status").read_bytes().partition(b"SigCgt:")[2].split()[0]
-        has_mark = bool(int(caught, 16) & 1 << (_MARK - 1))
+        has_mark = bool(int(caught, 16) & 1 << (sigterm.MARK - 1))
         this = psutil.Process()
         other = psutil.Process(pid)
         # A program in Go catches every signal.

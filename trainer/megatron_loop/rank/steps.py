@@ -17,7 +17,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -35,7 +35,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
-from everstep.elastic.snapshots.pace import LONGEST_INTERVAL
+from everstep.elastic.snapshots.pace import LONGEST_INTERVAL, is_urgent_for_some
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import corrections, features, hooks, library
@@ -444,7 +444,7 @@ class StepCoordinator:
         """Report the `with` block as a checkpoint save, which has its own hang timeouts."""
         self._confirm_resume()
         began = self._assignment.spec.clock.now()
-        with self._watch.during(Activity.SAVING):
+        with sigterm.postponed(), self._watch.during(Activity.SAVING):
             # No rank writes before all have vouched for the state (`soundness`) and seen its loss.
             self._vetoes.is_in_unknown_save = self._may_rerun_spike and not (
                 self._is_own_save or self._loop.do_flags_save(step + 1)
@@ -458,20 +458,26 @@ class StepCoordinator:
                 with self._saves.unmanaged():
                     yield
                 return
-            self._saves.begin(step, is_extra=self._is_own_save)
-            with self._files.saving(step + 1, is_extra=self._is_own_save):
-                yield
+            try:
+                self._saves.begin(step, is_extra=self._is_own_save)
+                with self._files.saving(step + 1, is_extra=self._is_own_save):
+                    yield
+            except BaseException:
+                self._saves.abandon(step)
+                raise
         seconds = self._saves.blocked_seconds[step] = self._assignment.spec.clock.now() - began
         self._reports.add_save(seconds)
         if self._has_loop_ended:
             self._secure_last_save()
             self._files.finish()
 
-    def saving_non_persistent(self, step: int) -> AbstractContextManager[None]:
+    @contextmanager
+    def saving_non_persistent(self, step: int) -> Iterator[None]:
         """Watch the `with` block for the script's own files."""
         if self._may_rerun_spike:
             self._exchange_metrics("non-persistent")
-        return self._files.saving(step + 1)
+        with sigterm.postponed(), self._files.saving(step + 1):
+            yield
 
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Finish a step, and return whether training must exit early.
@@ -485,8 +491,13 @@ class StepCoordinator:
         self._heed_exit_signal()
         agreed = self._count_vote()
         self._observe(step, agreed)
+        if EXIT in agreed and is_urgent_for_some(agreed) and self._snapshots.are_on and not is_last:
+            # The vote below is unanimous, and has this step's snapshot written before the save.
+            agreed -= {SAVE, PAUSE, EXIT}
         if agreed & {PAUSE, EXIT} and self._awaits_own_files(step):
             agreed -= {PAUSE, EXIT}
+        if EXIT in agreed and not is_last:
+            sigterm.follows_last_save.set()
         if PAUSE in agreed and not (is_last or EXIT in agreed):
             # Either may turn snapshots off, and the pause then needs a checkpoint.
             self.commit_pending()
@@ -554,12 +565,14 @@ class StepCoordinator:
         """Let the snapshot reach the disk first, and return whether to save and exit now.
 
         A script's own handler may exit at once, or only ask its loop to. So it is called after the
-        save, and gets one more step.
+        save, and gets one more step if all ranks have one. SIGTERM would have ended the others.
         """
+        sigterm.follows_last_save.set()
         if self._saves.newest < step <= self._schedule.newest:
             self._saves.wait_for_snapshot(step)
-        ballot = [SAVE] if sigterm.awaits_delivery() else []
-        if SAVE not in self.votes.cast("handlers of SIGTERM", ballot).result().flags:
+        ballot = [SAVE if sigterm.awaits_delivery() else EXIT]
+        wishes = self.votes.cast("handlers of SIGTERM", ballot).result().flags
+        if SAVE not in wishes:
             return True
         if self._saves.newest < step:
             self._save_extra()
@@ -567,6 +580,8 @@ class StepCoordinator:
             self._finalize()
             self._saves.wait_for_reports()
         self._exchange_metrics("saved for SIGTERM")
+        if EXIT in wishes:
+            return True
         sigterm.deliver()
         return False
 
@@ -895,6 +910,9 @@ class StepCoordinator:
         # Without --save the last step is stored nowhere, so guests must stop before it is reported.
         self._guests.dismiss(pauses=False)
         self._exchange_metrics("end")
+        if self._saves.unfinalized and self._loop.is_saving:
+            # The script has left an asynchronous save unfinished.
+            self._saves.unfinalized.clear()
         self._report(self._done, is_saved=self._done in self._saves.unfinalized)
         if self._saves.unfinalized:
             self._finalize()

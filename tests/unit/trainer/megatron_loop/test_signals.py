@@ -40,8 +40,14 @@ def test_a_script_can_terminate_its_child_whose_handler_then_runs(ending):
     assert exit_code_of_child(ending, "lambda *_: sys.exit(7)") == 7
 
 
-def test_terminate_kills_a_child_whose_handler_does_not_exit():
-    assert exit_code_of_child("signals.GRACE_SECONDS = 0; child.terminate()", "lambda *_: 0") < 0
+def test_terminate_kills_a_child_whose_handler_leaves_the_exit_to_the_previous_one():
+    handler = "lambda *args, previous=signal.getsignal(signal.SIGTERM): previous(*args)"
+    assert exit_code_of_child("signals.GRACE_SECONDS = 0; child.terminate()", handler) < 0
+
+
+def test_terminate_neither_awaits_nor_kills_a_slow_handler():
+    ending = "signals.GRACE_SECONDS = 0; child.terminate(); child.join(0.5); ours.send(7)"
+    assert exit_code_of_child(ending, "lambda *_: sys.exit(theirs.recv())") == 7
 
 
 @pytest.mark.parametrize(
