@@ -46,6 +46,7 @@ MAY_DELETE = {
         elastic/store/etcd_members.py
         trainer/megatron_loop/checkpoints/loading.py
         trainer/megatron_loop/worker/command.py
+        trainer/megatron_loop/worker/gpu_check.py
         trainer/megatron_loop/worker/supervisor.py
         trainer/operations/upgrade.py
     """,

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from everstep.trainer.emulator import hardware
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 
 WRONG_MATMULS = {
@@ -91,3 +92,15 @@ def test_job_warns_and_trains_if_every_gpu_fails_the_burn_in(stock, tmp_path, ho
     (failure,) = job.entries("failure")
     assert failure["fault"] is not None
     assert (tmp_path / "burn-ins").read_text() == "xx", "the new worker must skip the burn-in"
+
+
+@pytest.mark.chaos
+def test_a_gpu_that_a_new_interpreter_cannot_use_either_is_kept_out(tmp_path, monkeypatch):
+    broken = tmp_path / "hardware"
+    broken.mkdir()
+    monkeypatch.setenv(hardware.FOLDER, str(broken))
+    hardware.Hardware(broken).kill_gpu(0)
+    job = run_job(tmp_path / "job", *TINY, gpus=2, spares=1)
+    assert job.run.exit_code == 0, job.run.output
+    assert "CUDA error" in job.entries("failure")[0]["evidence"]
+    assert [*job.entries("plan")[-1]["slots"].values()] == ["node0/1#1"]

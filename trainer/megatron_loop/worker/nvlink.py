@@ -13,6 +13,7 @@ from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
 
 VARIABLE = "EVERSTEP_NVLINK_DOMAIN"
+ADVICE = f"If NVLink connects this node to others, set {VARIABLE}."
 
 
 def domain_of(gpu: str) -> str:
@@ -20,5 +21,5 @@ def domain_of(gpu: str) -> str:
     try:
         return os.environ.get(VARIABLE) or (nvlink_domain(gpu) if gpu else "")
     except ProbeAbsent as error:
-        print(f"{error} If NVLink connects this node to others, set {VARIABLE}.", file=sys.stderr)
+        print(error, ADVICE, file=sys.stderr)
         return ""

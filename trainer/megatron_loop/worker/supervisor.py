@@ -23,11 +23,10 @@ from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 import psutil
-import torch
 from setproctitle import setproctitle
 
 from everstep.elastic.agent.processes import WorkerSpec
@@ -70,7 +69,7 @@ from everstep.health.classify import CRASH_SIGNALS, describe_exit
 from everstep.health.command_watch import CommandWatch
 from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.health.probes.process import read_error
-from everstep.trainer.burn_in.admission import accelerator_name, in_training
+from everstep.trainer.burn_in.admission import in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
@@ -83,7 +82,6 @@ from everstep.trainer.megatron_loop.base.children import (
 from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
 from everstep.trainer.megatron_loop.worker import early
-from everstep.trainer.megatron_loop.worker.burn_in import BurnInResult, await_burn_in, run_burn_in
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.worker.command_exits import (
     fatal_network_error,
@@ -91,27 +89,16 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
     status_behind_shell,
 )
 from everstep.trainer.megatron_loop.worker.command_probe import stopped_processes
-from everstep.trainer.megatron_loop.worker.numa import cpus_near
-from everstep.trainer.megatron_loop.worker.nvlink import domain_of
+from everstep.trainer.megatron_loop.worker.gpu_check import check_gpu
 from everstep.trainer.megatron_loop.worker.pair_tester import PairTester
 from everstep.trainer.megatron_loop.worker.stand_in import StandIn
 from everstep.trainer.megatron_loop.worker.standby import Standby
 from everstep.trainer.megatron_loop.worker.update_checker import UpdateChecker
-from everstep.trainer.process.accelerators import accelerator_of
-from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import code_archive
 
 STANDBY_DELAY_SECONDS: Final = 3.0
 """The time for which a failed worker's successor imports nothing, unless a plan needs it. If a
 spare has taken its rank, the imports would only compete with that recovery."""
-
-
-class _CheckedGpu(NamedTuple):
-    index_on_host: int
-    uuid: str
-    device: torch.device
-    cpus: set[int]
-    fabric: str
 
 
 class Supervisor:
@@ -168,7 +155,9 @@ class Supervisor:
         if first is not None:
             first.introduce(self._config.job, spec)
             self._standby = first.child
-        gpu, burn_in = self._check_gpu()
+        gpu = check_gpu(spec, self._config, self._connections)
+        if gpu.dying is not None:
+            self._dying.append(gpu.dying)
         self._gpu = gpu.index_on_host
         if first is not None and first.gpu != self._gpu:
             first.child.kill()
@@ -182,7 +171,7 @@ class Supervisor:
         standby_at = time.monotonic()
         if is_recovering:
             standby_at += STANDBY_DELAY_SECONDS
-        self._send(Ready(spec.member, gpu.uuid, burn_in.defect, gpu.fabric, burn_in.kind))
+        self._send(Ready(spec.member, gpu.uuid, gpu.burn_in.defect, gpu.fabric, gpu.burn_in.kind))
         beat_at = 0.0
         while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
             if (now := time.monotonic()) >= beat_at:
@@ -510,25 +499,6 @@ class Supervisor:
                 seconds += sum(process.cpu_times()[:2])
         return seconds
 
-    def _check_gpu(self) -> tuple[_CheckedGpu, BurnInResult]:
-        """Test this worker's GPU in a child."""
-
-        def main(connection: Connection) -> None:
-            with recording_errors(self._spec):
-                gpu = _checked_gpu(self._spec, self._config)
-            connection.send(gpu)
-            connection.send(run_burn_in(self._spec, self._config, gpu.device))
-
-        checking = Child(main, self._connections)
-        try:
-            found: _CheckedGpu = checking.connection.recv()
-        except EOFError:
-            exit_like_child(checking.join())
-        burn_in = await_burn_in(checking, self._spec, self._config)
-        if checking.is_killed:
-            self._dying.append(checking)
-        return found, burn_in
-
     def _send(self, *messages: WorkerMessage) -> None:
         self._agent.send_bytes(msgspec.msgpack.encode(messages))
 
@@ -545,17 +515,3 @@ def _take_error(record: Path) -> str:
     with suppress(OSError):
         record.unlink()
     return raised
-
-
-def _checked_gpu(spec: WorkerSpec, config: RunConfig) -> _CheckedGpu:
-    index = accelerator_of(spec.member.device, config.cluster, torch.cuda.device_count())
-    if index is None:
-        if not config.megatron.why_no_hooks:
-            raise RuntimeError("Megatron's loop needs GPUs, but torch sees none here.")
-        index = spec.member.device.index
-        device = torch.device("cpu")
-    else:
-        torch.cuda.set_device(device := torch.device("cuda", index))
-    cpus = cpus_near(index, config.script.numa_binding)
-    uuid = accelerator_name(device)
-    return _CheckedGpu(index, uuid, device, cpus, domain_of(uuid))
