@@ -76,6 +76,7 @@ class Votes:
         self._vouching = vouching
         self._node = node
         self._vouched: Future[object] | None = None
+        self._last: Future[VoteResult] | None = None
         self._store = store
         self._rank = rank
         self._world_size = world_size
@@ -95,8 +96,10 @@ class Votes:
 
         The last rank, which has the loss, also calls `metrics` and sends its bytes to all others.
         """
-        vouched = self._vouched = self._thread.submit(_in_turn, self._vouched, self._vouching())
-        return self._thread.submit(self._vote, vouched, name, tuple(flags), metrics, peak_memory)
+        vouched = self._vouched = self._thread.submit(_in_turn, self._last, self._vouching())
+        vote = self._thread.submit(self._vote, vouched, name, tuple(flags), metrics, peak_memory)
+        self._last = vote
+        return vote
 
     def then(self, work: Callable[[], None]) -> Future[None]:
         """Do `work` in the background, once the votes that were cast so far are over."""
@@ -199,8 +202,8 @@ def _merge(store: SignedStore, group: str, number: int, size: int) -> _Ballot:
     )
 
 
-def _in_turn(earlier: Future[object] | None, vouch: Callable[[], object]) -> object:
-    """Vouch for some work, unless that has failed for the work on which it builds."""
+def _in_turn(earlier: Future[VoteResult] | None, vouch: Callable[[], object]) -> object:
+    """Vouch for some work, unless the earlier vote has failed, in which the others still wait."""
     if earlier is not None:
         earlier.result()
     return vouch()

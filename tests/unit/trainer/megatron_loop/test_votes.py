@@ -160,3 +160,10 @@ def test_the_store_listens_only_on_the_given_address(host, family):
     store = serve_store(host)
     own = [each.laddr for each in psutil.Process().net_connections() if each.status == "LISTEN"]
     assert [ip for ip, port in own if port == store.port] == [host]
+
+
+def test_after_a_failed_vote_a_rank_raises_instead_of_waiting_in_the_next(server):
+    _, last = voters([connect(server), connect(server)])
+    last.cast("step", metrics=Mock(side_effect=RuntimeError("CUDA error: invalid argument")))
+    with pytest.raises(RuntimeError, match="CUDA error"):
+        last.cast("next").result(timeout=30)
