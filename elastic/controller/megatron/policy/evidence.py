@@ -167,6 +167,10 @@ class FailureEvidence:
             return True
         building = job.adoption.awaited_in(RecoveryPhase.REBUILD)
         unloaded = job.adoption.awaited_in(RecoveryPhase.RESHARD)
+        if error.kind is ErrorKind.CRASH and plan.megatron.restore.generation in job.plans:
+            # The ranks complete and verify the state after they have built their data loaders,
+            # which has worked before in this launch.
+            unloaded = job.adoption.awaited_in(RecoveryPhase.RESUME)
         if error.member is not None and error.kind not in OUTAGES:
             return error.member in unloaded and error.member not in building
         # A rank also waits in its load for one that is stuck in building the model.

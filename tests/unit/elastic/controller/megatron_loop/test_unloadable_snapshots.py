@@ -4,8 +4,9 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from builders import limits, stall
+from builders import failed, limits, stall
 from megatron_stage import SAVES, MegatronStage, shape_of
+from msgspec import structs
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.megatron.verdicts import judge_restore
@@ -21,7 +22,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.run_files.journal import Recorder
-from everstep.health.events import DeviceId
+from everstep.health.events import DeviceId, Severity
 from everstep.health.hangs import StackSnapshot, Wait
 from everstep.trainer.launch.megatron.history import History
 
@@ -263,3 +264,15 @@ def test_a_load_that_fails_on_fewer_replicas_waits_for_the_gpus(start):
     load_raises(stage)
     check_is_kept(stage)
     assert stage.entries("waiting_for_devices")
+
+
+def test_crashes_between_the_load_and_the_first_step_set_the_jobs_own_snapshot_aside(start):
+    stage = recovering(start())
+    for rank in 0, 2:
+        finish_phase(stage)
+        finish_phase(stage, RecoveryPhase.RESHARD)
+        report = failed(stage.ranks[rank], stage.now)
+        failure = replace(report.failure, crash="SIGSEGV", severity=Severity.TRANSIENT)
+        stage.replace(stage.fail(structs.replace(report, failure=failure), starting=True))
+        stage.answer_and_retry()
+    check_is_set_aside(stage)
