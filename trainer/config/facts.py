@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from everstep.elastic.config.base import CONTROL_CHARACTERS, LONGEST_TEXT
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
 from everstep.trainer.config.megatron import is_same_folder
@@ -24,7 +25,7 @@ def facts_without_hooks(
     If its --save is known, `resumes` says whether the command loads the newest checkpoint there.
     """
     megatron: dict[str, Any] = {
-        "why_no_hooks": why,
+        "why_no_hooks": _as_setting(why),
         "why_not_fewer": "everstep only restarts its command",
     }
     if save:
@@ -94,6 +95,13 @@ def relaunched(config: RunConfig, request: Relaunch) -> RunConfig:
     return _without_hooks(config, request.reason, "ranks", request.error)
 
 
+def _as_setting(reason: str) -> str:
+    """Fit a reason that quotes any error into a setting, and keep the remedy at its end."""
+    line = CONTROL_CHARACTERS.sub(" ", reason)
+    kept = LONGEST_TEXT // 3
+    return line if len(line) <= LONGEST_TEXT else f"{line[:kept]} ... {line[-kept:]}"
+
+
 def _without_hooks(config: RunConfig, why: str, source: str, error: str = "") -> RunConfig:
     save = config.megatron.plain_save
     resumes = config.megatron.resumes_by_itself
@@ -102,7 +110,7 @@ def _without_hooks(config: RunConfig, why: str, source: str, error: str = "") ->
         load = config.megatron.load
         resumes = is_same_folder(load.folder, save) and not (load.step or load.renumbers)
     facts = facts_without_hooks(config.parallel.devices, why, save, resumes=resumes)
-    facts["megatron"]["error_with_hooks"] = error or None
+    facts["megatron"]["error_with_hooks"] = _as_setting(error) or None
     return with_facts(config, facts, source)
 
 

@@ -106,6 +106,14 @@ def test_a_correction_serves_late_nodes_and_requeues_but_no_other_command():
     assert with_earlier_correction(other, all_settings(again)) == other
 
 
+@pytest.mark.parametrize("lines", [1, 1000])
+def test_an_error_with_several_lines_does_not_prevent_the_launch_without_hooks(lines):
+    reason = "CUDA error" + "\n\tsome advice" * lines + "; report it"
+    megatron = relaunched(config_of({}), Relaunch(reason, error=reason)).megatron
+    for text in megatron.why_no_hooks, megatron.error_with_hooks:
+        assert text.startswith("CUDA error") and text.endswith("; report it")
+
+
 def test_a_run_that_gives_up_its_hooks_keeps_its_directory_through_a_requeue(job):  # noqa: F811
     def start(config):
         return prepare(config, (), job.run_dir, Role.launcher(config, Existing.RESUME)).run
