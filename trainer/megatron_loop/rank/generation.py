@@ -220,7 +220,6 @@ class _InFullReplica(Generation):
             # The plan is over, and the other ranks may be gone.
             raise Paused
         self._watch.set_after_training(False)
-        torch.cuda.synchronize()
         self._steps.script_ended()
 
     def _end_script(self) -> None:
