@@ -3,7 +3,7 @@
 
 MEGATRON_AREAS := recoveries guests shrinking state operations scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
-CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run conformance combinations healthy \
+CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy \
 	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes slurm mounts simulation properties \
 	weights engine own-loop-units own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
@@ -15,6 +15,10 @@ $(MEGATRON_AREAS:%=chaos-%): chaos-%: $(STAMP) conda-setup $(CONDA)/packages/loa
 
 chaos-long-run: $(STAMP) conda-setup
 	$(call conda-pytest) -m chaos tests/megatron/long_run
+
+# EVERSTEP_SEED is the first of 60 seeds.
+chaos-planted: $(STAMP) conda-setup
+	$(call conda-pytest) -s -m chaos tests/megatron/planted
 
 # EVERSTEP_SEED chooses the troubles. Slurm needs root and `make system-tools`.
 MARATHON := tests/e2e/marathon
