@@ -458,7 +458,7 @@ class AgentMachine:
     def _ask_ranks_for_snapshot(self, *, is_urgent: bool) -> list[Effect]:
         """Ask at once, since there is no time for that when the leader turns out to be gone."""
         plan = self._plans.newest()
-        if plan is None or plan.megatron is None:
+        if plan is None or not self._snapshots:
             return []
         request = SnapshotRequested(plan.generation, is_urgent, is_node_leaving=True)
         return [self._send_to_ready(request)]

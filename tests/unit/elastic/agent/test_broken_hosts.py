@@ -15,7 +15,7 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.launch import broken_hosts
 from everstep.elastic.launch.broken_hosts import HostWatch
 from everstep.elastic.protocol.keys import encode, key_of
-from everstep.elastic.protocol.messages import AgentRecord, FaultFired, Ready
+from everstep.elastic.protocol.messages import AgentRecord, BurnInVerdict, FaultFired, Ready
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.classify import ProcessExited
@@ -88,6 +88,7 @@ def test_an_injected_error_is_no_outage(machine):
 def test_gpus_that_compute_wrong_results_stay_with_the_agent_that_knows_it(machine):
     for member in machine.devices.members:
         machine.handle(events.WorkerWrote(member, Ready(member, defect="wrong matmuls")))
+    machine.handle(BurnInVerdict(is_trusted=True))
     assert outage_once_workers_have_died(machine) is None
 
 

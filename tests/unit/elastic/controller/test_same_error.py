@@ -97,12 +97,19 @@ def test_a_software_error_halts_the_second_time_if_the_job_needs_the_gpu(start, 
 
 
 @pytest.mark.parametrize("error", [MEMORY, ASSERT, SIGABRT, SIGSEGV])
-def test_an_error_that_follows_its_rank_to_a_spare_halts(start, error):
+def test_an_error_that_follows_its_rank_to_a_spare_ends_the_launch(start, error):
     stage = start(spares=1)
     for device in GPU, GPU, SPARE:
         assert stage.ranks[2].device == device and not stage.plan.megatron.saves_first
         crash(stage, {2: error})
-    assert "first on node1/0#1" in saves_and_halts(stage)
+    if error in (MEMORY, ASSERT):
+        assert "first on node1/0#1" in saves_and_halts(stage)
+        return
+    assert "snapshots" in stage.plan.megatron.banned_features
+    crash(stage, {2: error})
+    stage.finalize(step := stage.plan.resume_step - 1)
+    stage.script_ends(step, is_early=True)
+    assert "first on node1/0#1" in stage.finish.relaunch.error
 
 
 def test_the_halt_names_the_real_error_and_not_the_aborts_that_it_caused(start):
