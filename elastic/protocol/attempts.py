@@ -60,6 +60,8 @@ class Error(msgspec.Struct, frozen=True, array_like=True):
     is_rerun: bool = False
     """Whether the ranks only stopped to rerun a step, which is no failed attempt."""
     is_in_read: bool = False
+    same_crashes: int = 0
+    """The number of GPUs whose workers have crashed with this very text."""
 
     @property
     def is_bug(self) -> bool:

@@ -109,7 +109,7 @@ def curves_are_trimmed(it):
 def sigterm_saves_first(it):
     """**After SIGTERM, the running iteration is [saved](resume.md#saving-when-a-job-ends) first**,
     or a later one if iterations are short. everstep then passes the signal on to the script's own
-    handler, which gets one more iteration to act if all ranks have one. The signal waits for a
+    handler, which gets one more iteration to act if all ranks have one. everstep waits for a
     save, but only 10 s for an iteration."""
     if it.kind == "last iteration" and "saves_on_sigterm" in it.scenario.habits:
         return it.start.is_stopped and it.ours == it.theirs + 1

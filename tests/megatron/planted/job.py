@@ -25,14 +25,12 @@ from tests.megatron.support.jobs import TINY, run_job
 from tests.megatron.support.mock_host import use_fake_driver
 from tests.support import forked
 
-FLAGS = *TINY, "--train-iters 8 --eval-iters 1 --hidden-dropout 0 --attention-dropout 0"
-SAVES = "--save saved --load saved --save-interval 4"
+FLAGS = *TINY, "--train-iters 10 --eval-iters 1"
+SAVES = "--save saved --load saved --save-interval 5"
 ENGINE = {"transformer_engine": True}
 """Without its Adam, stock Megatron cannot load a distributed optimizer."""
 LIMIT_SECONDS = 400
 RELAUNCHES = 2
-ROUNDING = 2e-3
-"""How far the losses may differ once an attempt has summed its gradients on fewer replicas."""
 PROLOGUE = """
 import os, signal
 
@@ -40,7 +38,7 @@ import os, signal
 def pretrain_with_a_kill(config, datasets, kind, forward_step, **options):
     def step(iterator, model):
         # --faults cannot name an iteration of a job that has lost its hooks.
-        is_due = global_vars.get_train_state().iteration == 6 and os.environ["RANK"] == "1"
+        is_due = global_vars.get_train_state().iteration == 9 and os.environ["RANK"] == "1"
         if is_due and os.system("mkdir killed 2> /dev/null") == 0:
             os.kill(os.getpid(), signal.SIGKILL)
         return forward_step(iterator, model)
@@ -74,7 +72,7 @@ def check(job, stock):
     output = job.run.output
     assert job.run.exit_code == 0, output
     assert (job.folder / "killed").exists(), output
-    # An attempt may leave out a GPU, to see whether the error goes with it.
+    # An attempt may leave out a GPU, to see whether the error goes with it, but must keep no step.
     replicas = [len(plan["degrees"]) for plan in job.entries("plan")]
     *_, last = (it for it in job.run.journal if it["event"] in ("start", "restart", "bans"))
     banned = [ban for ban in last.get("bans", ()) if ban.get("devices")]
@@ -83,7 +81,7 @@ def check(job, stock):
     losses = stock(*FLAGS, ranks=2, **ENGINE).losses
     expected = {number: float(f"{loss:.6E}") for number, loss in enumerate(losses, 1)}
     found = {int(number): float(loss) for number, loss in printed}
-    assert found == pytest.approx(expected, abs=ROUNDING if 1 in replicas else 0), output
+    assert found == expected, output
 
 
 def _plant(variables):

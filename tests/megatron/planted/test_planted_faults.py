@@ -41,6 +41,7 @@ def traced(stock, nvml, tmp_path_factory):
     assert counts.keys() == places.PROCESSES.keys()
     # A job that has fallen back would hide the places of snapshots and of a recovery in place.
     assert healthy.entries("plan")[-1]["state_source"] == "peers", healthy.run.output
+    assert healthy.entries("plan")[-1]["resume_step"] > 5, healthy.run.output
     assert healthy.processes[0][0] == healthy.processes[-1][0], healthy.run.output
     return reached
 

@@ -67,7 +67,7 @@ class Call:
         elif kwargs is None:
             result = self.function(*self._args, **self._kwargs)
         else:
-            result = self.function(*list(map(kwargs.pop, self._names)), **kwargs)
+            result = self.function(*tuple(map(kwargs.pop, self._names)), **kwargs)
         self._result_id = id(result)
         return result
 

@@ -87,26 +87,32 @@ class PinnedBuffers(Buffers):
                 self._thread = None
 
     def _pin(self, gpu: int, buffers: list[mmap.mmap]) -> None:
+        try:
+            self._register(gpu, buffers)
+        except Exception as error:  # Snapshots work without pinning.
+            self._give_up(f"raised {error!r}")
+
+    def _register(self, gpu: int, buffers: list[mmap.mmap]) -> None:
         torch.cuda.set_device(gpu)
         for memory in buffers:
             address = _address(memory)
             for start in range(self._pinned[memory], len(memory), PIECE_BYTES):
                 size = min(PIECE_BYTES, len(memory) - start)
                 if error := int(torch.cuda.cudart().cudaHostRegister(address + start, size, 0)):
-                    self._was_refused = True
-                    self._warn(error)
+                    self._give_up(f"returned {error}")
                     return
                 self._pinned[memory] += size
                 if self._must_pause:
                     return
 
-    def _warn(self, error: int) -> None:
+    def _give_up(self, how: str) -> None:
+        self._was_refused = True
         if not self._has_warned:
             self._has_warned = True
             print(
                 f"WARNING: CUDA pinned only {sum(self._pinned.values()):,} of the "
                 f"{sum(map(len, self._pinned)):,} bytes of this rank's snapshot buffers "
-                f"(cudaHostRegister returned {error}). Snapshots continue with pageable memory, "
+                f"(cudaHostRegister {how}). Snapshots continue with pageable memory, "
                 "which may slow down training. Pinning needs free host and GPU memory.",
                 file=sys.stderr,
                 flush=True,

@@ -96,6 +96,7 @@ class FailureEvidence:
         """Start over, because a new plan was published."""
         self.first: Error | None = None
         self._devices: defaultdict[ErrorKind, set[DeviceId]] = defaultdict(set)
+        self._crashed: defaultdict[str, set[DeviceId]] = defaultdict(set)
         self._fault_step: int | None = None
         self._has_aborted = False
         self._overtaken: Failed | None = None
@@ -133,6 +134,9 @@ class FailureEvidence:
         elif self.is_in_place and (is_symptom or error.kind in OF_SOFTWARE or error.is_bug):
             error = replace(error, kind=ErrorKind.IN_PLACE)
         self._devices[error.kind].update(error.devices)
+        # NCCL's watchdog aborts the peers of any rank that dies.
+        if error.kind is ErrorKind.CRASH and "SIGABRT" not in error.text:
+            self._crashed[without_numbers(error.text)].update(error.devices)
         if self.first is None or _order(error) < _order(self.first):
             self.first = error
             if self._is_in_load(error):
@@ -182,7 +186,8 @@ class FailureEvidence:
             return None
         devices = self._devices[self.first.kind]
         suspects = sorted(devices) if len(devices) <= MAX_SUSPECTS else []
-        return replace(self.first, devices=tuple(suspects))
+        crashes = len(self._crashed[without_numbers(self.first.text)])
+        return replace(self.first, devices=tuple(suspects), same_crashes=crashes)
 
     # Reports.
 

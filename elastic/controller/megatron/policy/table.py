@@ -383,6 +383,9 @@ def _set_snapshot_aside(case: Case) -> Decision | None:
         return _use_restarts(case) or Decision(Response.HALT, f"{reason}; {remedy}")
     if not case.job.loads_own_snapshot:
         return Decision(reason=reason, sets_snapshot_aside=True)
+    if case.latest.error.kind is ErrorKind.CRASH and (restart := _use_restarts(case)):
+        # The script builds its data loaders meanwhile, and may have crashed there.
+        return restart
     # Its next snapshots would fare no better, and a stop would write one instead of a checkpoint.
     ban = replace(
         case.new_ban(Subject.SNAPSHOTS, reason),
@@ -694,6 +697,9 @@ def _explanations(case: Case) -> Iterator[frozenset[DeviceId]]:
         for ban in case.bans.expired:
             if names and ban.source is Source.FAILURES and names.issubset(ban.devices):
                 yield frozenset(it for it in case.job.devices if str(it) in ban.devices)
+        return
+    if any(it.error.same_crashes > max(1, len(case.job.devices) / 2) for it in case.series):
+        # In the other attempts, the first rank to crash has only ended the rest sooner.
         return
     had_it = [frozenset(attempt.error.devices) for attempt in case.series]
     nodes = [{device.node for device in devices} for devices in had_it]

@@ -112,6 +112,14 @@ def test_an_error_that_follows_its_rank_to_a_spare_ends_the_launch(start, error)
     assert "first on node1/0#1" in stage.finish.relaunch.error
 
 
+def test_a_crash_that_all_gpus_have_had_bans_none_of_them():
+    stage = MegatronStage(spares=1)
+    stage.commit(4)
+    crash(stage, {2: SIGSEGV})
+    crash(stage, dict.fromkeys(range(6), SIGSEGV))
+    assert stage.ranks[2].device == GPU and "snapshots" in stage.plan.megatron.banned_features
+
+
 def test_the_halt_names_the_real_error_and_not_the_aborts_that_it_caused(start):
     stage = start()
     crash(stage, {0: SIGABRT, 2: ASSERT, 4: SIGABRT})
