@@ -65,7 +65,9 @@ class CrashingScript(Script):
         if plan.is_in_place:
             return
         gpus = tuple(str(each.device) for _, each in plan.placement)
-        failed = self._failed_in[len(gpus) if self.trouble == "layout" else gpus]
+        # The attempt without snapshots is another plan, even on the same GPUs.
+        key = gpus, *plan.megatron.banned_features
+        failed = self._failed_in[len(gpus) if self.trouble == "layout" else key]
         failed.add(plan.generation)
         failed -= self._hit
         self._failed_at.setdefault(plan.generation, self._world.clock.now)
