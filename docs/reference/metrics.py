@@ -68,7 +68,7 @@ RUN: tuple[JournalEntry | StepLine, ...] = (
     BansEntry(at=3.0, bans=[Ban(
         subject=Subject.GPUS, source=Source.WRONG_RESULTS, reason="", devices=("node0/0",),
         is_in_use=True, generation=1,
-    )]),
+    ), Ban(subject=Subject.FEATURE, source=Source.BUG, reason="", feature="reruns")]),
     HangEntry(at=3.0, cause="stuck", devices=[], step=1, reason="", workers={}),
     FailureEntry(
         at=3.0, id="1", kind="hang", severity="transient", device="node0/0", member=None,

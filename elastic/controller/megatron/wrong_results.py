@@ -232,8 +232,13 @@ class WrongResults:
             return count(self._seen(anomaly, plan), is_exact=True)
         if rerun is None or rerun.is_counted:
             return []
-        if is_redone and anomaly.step < rerun.step:
-            # The error on the way takes the place of this one, which nobody will look at again.
+        # An error on the way takes the place of this one, which nobody will look at again.
+        is_replaced = is_redone and anomaly.step < rerun.step
+        is_normal = anomaly.step == rerun.step and anomaly.seen is None and not is_redone
+        if is_repeatable is None and (is_replaced or is_normal) and not rerun.has_moved:
+            # Without a control it counts against no GPU, and only toward a close watch.
+            return count(rerun.seen._replace(sources=None), is_exact=False)
+        if is_replaced:
             return count(rerun.seen, is_exact=False) if is_repeatable else []
         if anomaly.diagnosis not in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT):
             return []

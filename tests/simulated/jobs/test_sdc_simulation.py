@@ -83,7 +83,8 @@ def test_spikes_that_vanish_with_hidden_state_cost_no_gpu():
         world.job.policy = world.job.policy or "continue"
         world.job.steps = min(world.job.steps, sorted(world.job.spikes)[:12][-1])
         figures += world.run()
-        assert world.job.hidden_state == "layout" or not world.journal.of(ErrorCountedEntry), seed
+        blamed = [error for error in world.journal.of(ErrorCountedEntry) if error.gpus]
+        assert world.job.hidden_state == "layout" or not blamed, seed
     assert figures["undecided, so continue"] or CHOSEN
 
 
@@ -92,5 +93,5 @@ def test_a_gpu_that_is_always_wrong_is_removed_although_no_control_passes():
         world = faulty_world(seed, rate=1.0)
         world.job.hidden_state = HIDDEN_STATES[seed % 2]
         world.run()
-        assert world.journal.of(ErrorCountedEntry), seed
+        assert any(error.gpus for error in world.journal.of(ErrorCountedEntry)), seed
         assert not str(world.oracle.miss).startswith("the faulty GPU"), world.oracle.miss

@@ -197,10 +197,8 @@ class _Case:
     @property
     def may_be_chance(self) -> bool:
         """Whether other samples have an ordinary spike too, on GPUs that are not always wrong."""
-        control = self.run.control
-        if self.run.is_huge or self.has_tried_to_move or control.is_at(self.rerun.step):
-            return False
-        return control.is_repeatable is False
+        has_failed_control = self.run.control.has_passed is False
+        return has_failed_control and not (self.run.is_huge or self.has_tried_to_move)
 
     @property
     def needs_third_run(self) -> bool:

@@ -67,7 +67,8 @@ class Job(MegatronStage):
             found = policy.at_first_sight(reading, can_repeat=True)
         which = self.plan.generation, self.ranks[0], step, 2, AnomalyKind.GRAD_NORM
         times = self.now, self.now
-        anomaly = Anomaly(*which, *found, *times, has_stopped=found.stops_ranks, seen=run.seen)
+        facts = {"has_stopped": found.stops_ranks, "seen": run.seen, "passed_control": True}
+        anomaly = Anomaly(*which, *found, *times, **facts)
         self.report(anomaly.member.device.node, anomaly)
         if not found.stops_ranks:
             self.commit(step)
