@@ -86,7 +86,11 @@ def stall_saves():
 
 
 def _is_announced():
-    return any("received sig" in it.read_text().lower() for it in probe.RECORD.glob("*.out"))
+    return _is_logged("received sig")
+
+
+def _is_logged(words):
+    return any(words in it.read_text().lower() for it in probe.RECORD.glob("*.out"))
 
 
 def cancel(number=signal.SIGTERM, has_effect=_is_announced):
@@ -94,6 +98,10 @@ def cancel(number=signal.SIGTERM, has_effect=_is_announced):
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     signal.set_wakeup_fd(writing)
+    # Another rank may have been so quick that torchrun's signal has come and gone already.
+    if _is_logged(f"sending process {os.getpid()} closing signal"):
+        select.select([reading], [], [], 1)
+        return
     _signal_launchers(number)
     while not has_effect():
         if select.select([reading], [], [], 0.05)[0] and number in os.read(reading, 100):
