@@ -28,7 +28,7 @@ class MemoryPolicy(NamedTuple):
     def within(self, nodes: frozenset[int]) -> MemoryPolicy:
         """Narrow this policy to `nodes`, as far as that keeps what the user has chosen."""
         if not self.nodes:
-            # Like the default, this takes the nearest node that has room.
+            # Like the default, this takes the nearest NUMA node with free memory.
             return MemoryPolicy(MPOL_BIND, nodes)
         if self.mode & MPOL_F_RELATIVE_NODES or self.nodes.isdisjoint(nodes):
             return self

@@ -166,14 +166,7 @@ def start(arguments: list[str], log: Path) -> int:
     os.setsid()
     os.dup2(output, 1)
     os.dup2(output, 2)
-    control, theirs = socket.socketpair()
-    launcher = os.getpid()
-    server = os.fork()
-    if server == 0:
-        os.dup2(theirs.fileno(), 3)
-        os.closerange(4, 1000)
-        fork_server.main(3, launcher, ())
-    theirs.close()
+    control, server = new_fork_server()
 
     in_subprocess._ask = reply_without_gpus
     torchrun.parse_command_line = _parse_in_this_process
@@ -185,7 +178,7 @@ def start(arguments: list[str], log: Path) -> int:
         spawn.ForkServer.__init__ = begin  # type: ignore[method-assign]
         adopt_orphans()
         self.early_workers, self.answers_due = {}, 1
-        self.control, self._process = control, Forked(server)  # type: ignore[assignment]
+        self.control, self._process = control, server  # type: ignore[assignment]
 
     spawn.ForkServer.__init__ = adopt  # type: ignore[method-assign]
     status = 1
@@ -198,10 +191,23 @@ def start(arguments: list[str], log: Path) -> int:
     finally:
         # A run that finds its job complete has no use for it, and does not end it.
         with contextlib.suppress(ProcessLookupError, ChildProcessError):
-            os.kill(server, signal.SIGKILL)
-            os.waitpid(server, 0)
+            server.kill()
+            server.wait()
         finish_logs()
         os._exit(status)
+
+
+def new_fork_server() -> tuple[socket.socket, Forked]:
+    """Fork a fork server with this process's imports, and return its socket and its process."""
+    control, theirs = socket.socketpair()
+    launcher = os.getpid()
+    server = os.fork()
+    if server == 0:
+        os.dup2(theirs.fileno(), 3)
+        os.closerange(4, 1000)
+        fork_server.main(3, launcher, ())
+    theirs.close()
+    return control, Forked(server)
 
 
 def reply_without_gpus(function: str, question: bytes, *_: str) -> bytes:

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.planner import RestorePoint, newest_state
+from everstep.elastic.planning.megatron.planner import RestorePoint, last_committed, newest_state
 from everstep.elastic.planning.megatron.repeated_steps import has_room_to_repeat, repeating
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
@@ -182,8 +182,7 @@ class RecoveryChecks:
         committed: int,
     ) -> tuple[Check, RestorePoint]:
         """Give `check` an uncommitted step to repeat, if any, and return the state before it."""
-        # A checkpoint commits its step too, even before the ranks have reported that.
-        committed = max([committed, *(it.step for it in loadable if it.is_on_disk)])
+        committed = last_committed(committed, loadable)
         origin = self._job.plans.get(state.snapshot.generation) if state.snapshot else None
         if origin is None or not state.holders or not self._is_reliable(origin):
             return check, state

@@ -20,7 +20,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.planner import RestorePoint, newest_state
+from everstep.elastic.planning.megatron.planner import RestorePoint, last_committed, newest_state
 from everstep.elastic.protocol.anomalies import KnownStep, Remedy
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
@@ -86,8 +86,7 @@ class RerunControls:
         latest = self._job.plan.megatron if self._job.plan else None
         if self.is_repeatable and latest and now < latest.watch_until:
             return newest
-        # A checkpoint commits its step too, even before the ranks have reported that.
-        committed = max([committed, *(it.step for it in loadable if it.is_on_disk)])
+        committed = last_committed(committed, loadable)
         usable = (it for it in loadable if it.holders and committed <= it.step <= newest.step)
         return newest_state(it for it in usable if it.step + 1 in self._known) or newest
 

@@ -111,6 +111,11 @@ def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[Resto
     ]
 
 
+def last_committed(reported: int, states: Iterable[RestorePoint]) -> int:
+    """Return the last committed step. A checkpoint commits its own before the ranks report that."""
+    return max([reported, *(it.step for it in states if it.is_on_disk)])
+
+
 def newest_state(states: Iterable[RestorePoint]) -> RestorePoint | None:
     """Return the snapshot or checkpoint that has the most training steps.
 

@@ -7,7 +7,6 @@ import os
 import re
 import runpy
 import signal
-import socket
 import sys
 import threading
 import traceback
@@ -17,7 +16,7 @@ from pathlib import Path, PosixPath
 import pytest
 
 from benchmarks.lib import fake_nvml
-from everstep.elastic.agent import fork_server, spawn
+from everstep.elastic.agent import spawn
 from tests.add_ons import add_on
 from tests.gpu.stock_megatron.oracle import FOCAL
 from tests.megatron.planted import places
@@ -103,7 +102,7 @@ def _share_imports():
     start_server = spawn.ForkServer.__init__
 
     def launch(arguments):
-        servers.extend(_fork_server() for _ in range(RELAUNCHES))
+        servers.extend(forked.new_fork_server() for _ in range(RELAUNCHES))
         limit = threading.Timer(LIMIT_SECONDS, os.kill, (os.getpid(), signal.SIGKILL))
         limit.daemon = True
         limit.start()
@@ -120,18 +119,6 @@ def _share_imports():
     forked.app = launch
     spawn.ForkServer.__init__ = adopt
     os.posix_spawnp = _fork_command
-
-
-def _fork_server():
-    control, theirs = socket.socketpair()
-    launcher = os.getpid()
-    server = os.fork()
-    if server == 0:
-        os.dup2(theirs.fileno(), 3)
-        os.closerange(4, 1000)
-        fork_server.main(3, launcher, ())
-    theirs.close()
-    return control, forked.Forked(server)
 
 
 def _fork_command(_python, command, _variables, setsigdef):

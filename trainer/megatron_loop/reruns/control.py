@@ -2,7 +2,7 @@
 
 A recovery resets whatever state everstep cannot see, such as a private random generator or a
 shuffle buffer. A spike of the data then vanishes in its rerun just as the error of a GPU does. Only
-a job that reproduces a known step may therefore hold that against a GPU.
+a job that reproduces a known step may therefore blame a GPU for that.
 `elastic.controller.megatron.rerun_controls` chooses the step.
 """
 
