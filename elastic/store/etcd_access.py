@@ -1,12 +1,13 @@
 """The addresses, certificates and credentials for etcd, and the gRPC channels that use them.
 
-gRPC's defaults do not suit a control plane, so three of them are changed:
+gRPC's defaults do not suit a control plane, so these are changed:
 
 - The reconnect backoff is capped at half a second. By default it grows to two minutes, which is
   longer than any lease.
 - Keepalive pings detect connections that broke silently. etcd closes connections that ping more
   often than every 5 s, or that ping without an active call.
 - Responses may have any size, because a prefix holds megabytes in a large cluster.
+- `https_proxy` is ignored. A site's proxy leads to the internet, and not to its nodes.
 
 Certificates are rotated while a job runs for months, but a gRPC channel keeps the certificates that
 it was created with. So a client that stops getting responses rereads them and reconnects.
@@ -40,6 +41,7 @@ CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
     ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),  # a new pod has a new address
     ("grpc.max_receive_message_length", -1),
+    ("grpc.enable_http_proxy", 0),
 )
 
 
@@ -102,9 +104,6 @@ class EtcdAccess:
 
     def _options(self) -> list[tuple[str, str | int]]:
         options = list(CHANNEL_OPTIONS)
-        if all(address.startswith(("127.", "localhost:", "[::1]:")) for address in self.endpoints):
-            # gRPC would send loopback traffic to the environment's HTTP proxy, on another host.
-            options.append(("grpc.enable_http_proxy", 0))
         if self.server_name is not None:
             options.append(("grpc.ssl_target_name_override", self.server_name))
         return options
