@@ -340,7 +340,7 @@ include tests/chaos.mk
 system-tools: ## Install g++, Slurm, libfuse, Prometheus and Chromium, without which some tests are skipped (Debian)
 	$(SUDO) apt-get update -q
 	$(APT_INSTALL) $(if $(shell command -v g++),,g++) slurmctld slurmd slurm-client munge \
-		libfuse3-dev pkg-config iproute2 prometheus prometheus-alertmanager chromium
+		libfuse3-dev pkg-config iproute2 nftables prometheus prometheus-alertmanager chromium
 
 conda-install: $(COMMIT_STAMP) ## Install the last commit into .venv-conda (needs micromamba)
 
