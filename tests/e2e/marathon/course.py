@@ -11,9 +11,14 @@ schedule.
 import json
 import os
 import random
+import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple, Protocol
+
+import psutil
 
 from everstep.elastic.run_files.tail import Tail
 from tests.e2e.marathon.job import END, NODES, START
@@ -67,12 +72,13 @@ class Course:
         """The highest iteration that a rank has begun."""
         self.ranks = 0
         self.pids = {}
-        """The process that each rank last had."""
+        """The process that each rank last had, by its ID on its own host or in its container."""
         self.kept = START
         """A trouble that gives notice sets this to the iteration that the job must have saved."""
         self.lost_despite_notice = set()
         self.dropped = set()
         """Ranks that the job has gone on without, but that may yet wake and note a microbatch."""
+        self._pid_namespaces = {}
         self._late_passes = []
         self._begun = set()
         self._passes = Tail(job.passes)
@@ -123,6 +129,16 @@ class Course:
         for each in range(self.iteration + 1, goal + 1):
             self.until(f"iteration {each}", lambda each=each: self.iteration >= each)
 
+    def process_of(self, rank):
+        """Find a rank's process, which has another ID here if it runs in a container."""
+        for pid in psutil.pids():
+            with suppress(OSError):
+                if Path(f"/proc/{pid}/ns/pid").stat().st_ino == self._pid_namespaces[rank]:
+                    status = Path(f"/proc/{pid}/status").read_text()
+                    if re.search(rf"^NSpid:.*\t{self.pids[rank]}$", status, re.MULTILINE):
+                        return psutil.Process(pid)
+        return self._fail(f"The process of rank {rank} is gone")
+
     def _await_recovery(self):
         self._read_passes()
         # The ranks that survive a trouble may still finish their iteration, and begin another.
@@ -143,6 +159,7 @@ class Course:
             if line["is_training"] and line["iteration"] <= self.kept:
                 self.lost_despite_notice.add(line["iteration"])
             self.pids[line["rank"]] = line["pid"]
+            self._pid_namespaces[line["rank"]] = line["pid_namespace"]
             if line["ranks"] != self.ranks:
                 self.ranks = line["ranks"]
                 self.say(f"  Iteration {line['iteration']} runs on {self.ranks} of {NODES} GPUs.")

@@ -26,6 +26,7 @@ def forward_step(iterator, model):
         "rank": torch.distributed.get_rank(),
         "ranks": torch.distributed.get_world_size(),
         "pid": os.getpid(),
+        "pid_namespace": Path("/proc/self/ns/pid").stat().st_ino,
     }
     with (folder / "passes.jsonl").open("a") as file:
         file.write(json.dumps(line) + "\n")

@@ -4,16 +4,13 @@ A trouble is a function of the `Course` and a random generator. It begins while 
 returns once the harm is done. The course then waits for the recovery.
 """
 
-import os
-import signal
-
 from tests.e2e.marathon.course import SLOW_PACE_SECONDS
 from tests.e2e.marathon.job import SAVE_INTERVAL
 
 
 def kill_rank(course, rng):
     rank = rng.randrange(course.ranks)
-    os.kill(course.pids[rank], signal.SIGKILL)
+    course.process_of(rank).kill()
     course.say(f"  Killed rank {rank}.")
 
 
