@@ -213,9 +213,12 @@ class Agent:
         """Write the node's snapshots to disk, which ends training. Return whether it has any."""
         return self._snapshots is not None and await self._snapshots.save()
 
-    async def run(self) -> Departure:
-        """Serve the node until the job ends or the agent leaves, registering again if needed."""
-        tasks = [asyncio.create_task(self._serve())]
+    async def run(self, before_rejoining: Callable[[], Awaitable[None]] | None = None) -> Departure:
+        """Serve the node until the job ends or the agent leaves, registering again if needed.
+
+        `before_rejoining` is awaited once the store answers again. It may call `drain`.
+        """
+        tasks = [asyncio.create_task(self._serve(before_rejoining))]
         if self._spec.save:
             tasks.append(asyncio.create_task(self._save_without_leader()))
         try:
@@ -251,7 +254,7 @@ class Agent:
                 has_asked_ranks = True
                 life.deliver(Notice.LEADER_SILENT)
 
-    async def _serve(self) -> Departure:
+    async def _serve(self, before_rejoining: Callable[[], Awaitable[None]] | None) -> Departure:
         hardware: HardwareHealth | None = None
         life: _Life | None = None
         while not self._asked_to_leave.is_set():
@@ -260,6 +263,10 @@ class Agent:
             spec = replace(self._spec, token=token)
             if life is not None:
                 await life.report_last_steps(token)
+            if life is not None and before_rejoining is not None:
+                await before_rejoining()
+                if self._asked_to_leave.is_set():
+                    break
             disk = self._make_disk(spec.checkpoints, token)
             make = self._make_processes, self._make_hardware
             snapshots = await self._snapshots_for(spec)

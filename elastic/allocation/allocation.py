@@ -38,8 +38,10 @@ class Allocation:
 
     def is_requeue_of(self, name: str) -> bool:
         """Return whether `name` is an earlier start of this Slurm job, which Slurm has ended."""
-        step = self.name.partition("(start ")[0]
-        return self.is_slurm and name != self.name and name.startswith(step)
+        # A script that starts two steps at once may get their numbers in either order.
+        job = self.name.partition(".")[0]
+        start = self.name.rpartition("(")[2]
+        return self.is_slurm and name.startswith(f"{job}.") and not name.endswith(f"({start}")
 
     def fit(
         self, cluster: ClusterConfig, parallel: ParallelConfig, *, keeps_replicas: bool = False

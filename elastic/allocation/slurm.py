@@ -23,6 +23,8 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.drains import SlurmNode, Spares
+from everstep.elastic.allocation.host_shell import host_shell
+from everstep.elastic.allocation.removals import JobStatus
 from everstep.elastic.allocation.requeues import Partition
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.controller.takeover import read_snapshot
@@ -112,11 +114,12 @@ def node_states() -> dict[str, SlurmNode] | None:
 
 def missing_commands() -> Iterator[str]:
     """Yield a warning if Slurm's commands are not installed, as in a container."""
-    if missing := [command for command in COMMANDS if shutil.which(command) is None]:
+    missing = [command for command in COMMANDS if shutil.which(command) is None]
+    if missing and host_shell() is None:
         yield (
             f"PATH lacks Slurm's {', '.join(missing)}. The job may not get nodes back, notice "
             "drains, or requeue after losing its first node. See "
-            "docs/slurm-reference.md#slurms-commands-in-a-container."
+            "docs/slurm.md#containers."
         )
 
 
@@ -260,24 +263,51 @@ def _fields(shown: str | None) -> dict[str, str]:
     return {name: value for name, value in pairs if value != "(null)"}
 
 
+def job_status(environment: Mapping[str, str]) -> JobStatus | None:
+    """Return the status of this process's job, or None if Slurm does not answer."""
+    job = environment["SLURM_JOB_ID"]
+    # The ID of an array or a heterogeneous job also shows its other parts.
+    records = map(_fields, (_ask("scontrol", "show", "job", job) or "").split("\n\n"))
+    fields = next((record for record in records if record.get("JobId") == job), None)
+    if fields is None:
+        return None
+    # A step may span several parts of a heterogeneous job.
+    nodes = "" if "HetJobId" in fields else fields.get("NodeList", "")
+    return JobStatus(
+        state=fields.get("JobState", ""),
+        reason=fields.get("Reason", ""),
+        is_requeued=int(fields.get("Restarts", 0)) > int(environment.get("SLURM_RESTART_COUNT", 0)),
+        nodes=frozenset(hosts_in(nodes)),
+        script_node="" if fields.get("BatchFlag") == "0" else fields.get("BatchHost", ""),
+    )
+
+
 def end_if_script_is_lost(
     environment: Mapping[str, str], *, again: bool, changes: Sequence[str] = ()
 ) -> None:
-    """Requeue the job with these `changes` for `scontrol update`, or cancel it, if srun is gone.
+    """Requeue the job with these `changes` for `scontrol update`, or cancel it, if no script will.
 
-    With --no-kill, Slurm 22.05 keeps a job allocated until its time limit even after the node with
-    the batch script is lost. Only a pending job can be changed, so the caller must ignore SIGTERM.
+    With --no-kill, Slurm keeps a job allocated until its time limit even after the node with the
+    batch script is lost. Only a pending job can be changed, so the caller must ignore SIGTERM.
     """
     job = environment["SLURM_JOB_ID"]
-    host = environment["SLURM_SRUN_COMM_HOST"]
-    try:
-        socket.create_connection((host, int(environment["SLURM_SRUN_COMM_PORT"])), 10.0).close()
-    except OSError:
-        shown = _ask("scontrol", "show", "job", job) or ""
-        if "JobState=RUNNING" not in shown or "BatchFlag=0" in shown:
-            return
-        if not again or not requeue(job, changes):
-            _ask("scancel", job)
+    has_srun = _reaches_srun(environment)
+    status = job_status(environment)
+    if status is None or not status.script_node:
+        return
+    is_orphaned = status.is_running and not (has_srun and status.has_script_node)
+    may_requeue = again and (is_orphaned or status.has_failed_with_script_node)
+    is_requeued = may_requeue and requeue(job, changes)
+    if is_orphaned and not is_requeued:
+        _ask("scancel", job)
+
+
+def _reaches_srun(environment: Mapping[str, str]) -> bool:
+    address = environment["SLURM_SRUN_COMM_HOST"], int(environment["SLURM_SRUN_COMM_PORT"])
+    with suppress(OSError):
+        socket.create_connection(address, 10.0).close()
+        return True
+    return False
 
 
 async def follow_drains(
@@ -365,9 +395,12 @@ async def report_broken(agent: Agent, name: str, seconds: float) -> None:
 
 
 def _ask(*command: str) -> str | None:
-    if shutil.which(command[0]) is None:
+    shell = host_shell()
+    if shell is None and shutil.which(command[0]) is None:
         return None
     try:
+        if shell is not None:
+            return shell.run(("env", "SLURM_TIME_FORMAT=%s", *command), COMMAND_SECONDS)
         return subprocess.run(
             command,
             capture_output=True,

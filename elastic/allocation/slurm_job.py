@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.elastic.allocation import requeues, slurm
+from everstep.elastic.allocation.removals import KILL_RETRY_SECONDS
 from everstep.elastic.allocation.requeues import Requeue, RequeueRecord, Training
 from everstep.elastic.allocation.time_limit import UNKNOWN, TimeLimit
 from everstep.elastic.config.limits import LimitExceeded
@@ -109,6 +110,8 @@ class SlurmJob:
         self._clock = JobClock(clocks, clocks.wall() - clocks.monotonic())
         self._asked_at = -math.inf
         self._start_seconds = 0.0
+        self._back_at: dict[str, float] = {}
+        """When each node that Slurm has removed from this allocation was first seen up again."""
         self._node_timeout = cache(slurm.node_timeout)
 
     @cached_property
@@ -132,6 +135,16 @@ class SlurmJob:
         self.limit.refresh()
         if not self.limit.is_known:
             yield UNKNOWN
+
+    def why_removed(self) -> str:
+        """Return a sentence if Slurm says that it has removed this node from the job, or ""."""
+        name = self._environment["SLURMD_NODENAME"]
+        status = slurm.job_status(self._environment)
+        if status is None or not status.has_removed(name):
+            return ""
+        return (
+            f"{name} does not rejoin, because Slurm has removed it from the job and will kill it."
+        )
 
     def record(self) -> RequeueRecord:
         """Read the run's record. One that is missing or unreadable counts as empty."""
@@ -198,6 +211,10 @@ class SlurmJob:
         for host in health.silent.keys() & partition.held & partition.up:
             if self._clock.now() < health.silent[host] + 2 * self._node_timeout():
                 # Slurm may not have noticed yet that it is dead, and a requeue would wait for it.
+                return ""
+        for host in (self._hosts - partition.held) & partition.up:
+            back_at = self._back_at.setdefault(host, self.limit.used)
+            if self.limit.used < back_at + KILL_RETRY_SECONDS:
                 return ""
         job = Training(
             healthy=frozenset(health.healthy),
@@ -285,6 +302,12 @@ class SlurmJob:
     def requeue_now(self, changes: Sequence[str]) -> bool:
         """Requeue the job in the batch script's place, and return whether Slurm has agreed."""
         return slurm.is_running(self._id) and slurm.requeue(self._id, changes)
+
+    def requeue_if_script_was_killed(self) -> None:
+        """Requeue a job that has got SIGTERM because Slurm has killed its removed first node."""
+        status = slurm.job_status(self._environment)
+        if status is not None and status.has_failed_with_script_node and self.can_requeue:
+            slurm.requeue(self._id)
 
     def requeue_before_timeout(self) -> None:
         """Requeue a job that is still saving at its limit, which would otherwise be its end."""

@@ -19,7 +19,7 @@ from everstep.elastic.protocol.keys import encode, key_of, stop_key
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.polling import Changes
 from everstep.elastic.run_files.run_dir import JOURNAL
-from everstep.elastic.store.port import AlreadyExists, Store
+from everstep.elastic.store.port import AlreadyExists, Store, StoreUnavailable
 
 LOOK_SECONDS = 5.0
 """The time between two looks at the journal, on the leader's node."""
@@ -29,6 +29,8 @@ URGENT_FRACTION = 0.25
 """The last part of the notice, in which a job that has not saved yet acts as after SIGTERM."""
 LAST_SECONDS = 3.0
 """The time before the limit at which it is requeued, with the same SIGTERM as at the limit."""
+STORE_SECONDS = 5.0
+"""How long a requeue waits for etcd, which SIGTERM has restarted, or left without a quorum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,15 @@ class SlurmStops:
         is_saving = await self.store.get(stop_key(run.job)) is None
         if is_saving and not by_user and await self._leads():
             await in_thread(self.slurm_job.requeue_before_timeout)
+
+    async def on_sigterm(self, is_terminated: asyncio.Event) -> None:
+        """Requeue a job that has failed with its first node. The save may outlast KillWait."""
+        await is_terminated.wait()
+        with suppress(TimeoutError, StoreUnavailable):
+            async with asyncio.timeout(STORE_SECONDS):
+                if await is_stopped_by_user(self.store, self.run.job):
+                    return
+        await in_thread(self.slurm_job.requeue_if_script_was_killed)
 
     async def to_grow(
         self, has_trained: Callable[[], bool], forecast: Callable[[int], float]

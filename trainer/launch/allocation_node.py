@@ -23,6 +23,7 @@ import yaml
 from msgspec.structs import replace
 
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.host_shell import host_shell
 from everstep.elastic.allocation.launch_facts import LaunchFacts, standing_requests
 from everstep.elastic.allocation.node import JobOver, NodeWork, serve_node
 from everstep.elastic.allocation.node_membership import (
@@ -30,6 +31,7 @@ from everstep.elastic.allocation.node_membership import (
     End,
 )
 from everstep.elastic.allocation.node_numbers import NodeNumbers
+from everstep.elastic.allocation.removals import ANSWER_SECONDS
 from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port
 from everstep.elastic.allocation.slurm_job import AllocationOutcome, SlurmJob
@@ -42,6 +44,7 @@ from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.file_systems import outage_in, raising_only_outages
 from everstep.elastic.linux.spool import flush_logs, open_spool
 from everstep.elastic.linux.system_calls import as_child
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import LaunchedNodes
 from everstep.elastic.protocol.plan import NoPlan
@@ -100,6 +103,7 @@ def run_node(
     """
     outlive_terminal()
     forget_pty_port(os.environ)
+    host_shell()  # From now on, it outlives the job's signals.
     run_dir = run_dir.absolute()
     with (
         os.fdopen(os.dup(STDERR), "wb") as output,
@@ -257,6 +261,8 @@ class _Participant:
         with self._watch.watching():
             meeting = rendezvous.meet()
         while True:
+            if meeting.is_late and (left := self._leave_if_removed()):
+                return left, True
             self._meetings.append(meeting)
             is_newcomer = meeting.is_late and meeting.folder.read(End) is not None
             end, tells = self._launch(meeting)
@@ -269,11 +275,20 @@ class _Participant:
             seconds = meeting.job.config.checkpoint.timeout_seconds
             try:
                 with self._raising_on_signals():
+                    if end.exit_code == NODES_LOST and (left := self._leave_if_removed()):
+                        return left, True
                     new_etcd = f"{end.cause} The nodes meet again to start a new etcd."
                     _say(end.says if end.relaunch else new_etcd)
                     meeting = retried(meet, "Meeting the other nodes", seconds, lambda _: True)
             except (_Signaled, OSError):
                 return end, meeting.folder.claim_report()
+
+    def _leave_if_removed(self) -> _NodeLeft | None:
+        with suppress(TimeoutError):
+            why = self._slurm and Threads().submit(self._slurm.why_removed).result(ANSWER_SECONDS)
+            if why:
+                return _NodeLeft(ExitCode.UNDRAINED, why)
+        return None
 
     @contextmanager
     def _raising_on_signals(self) -> Iterator[None]:

@@ -1,0 +1,107 @@
+"""What a job does about a node that Slurm has set DOWN. tests/e2e/slurm has the real Slurm."""
+
+from dataclasses import replace
+
+import pytest
+
+from everstep.elastic.allocation import slurm
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
+from everstep.elastic.store.job_clock import HostClocks
+
+ENVIRONMENT = {
+    "SLURM_JOB_ID": "7",
+    "SLURM_STEP_NUM_NODES": "3",
+    "SLURMD_NODENAME": "n1",
+    END_FILE: "",
+}
+JOB = "JobId=7 JobState=RUNNING Reason=None Restarts=0 BatchFlag=1 NodeList=n0,n1,n2 BatchHost=n0"
+WITHOUT_FIRST = "NodeList=n1,n2"
+KILLED = "JobState=COMPLETING Reason=RaisedSignal:9(Killed)"
+
+
+def answer(monkeypatch, fields):
+    """Have Slurm show the job with these fields changed. Return a list for the other commands."""
+    requests = []
+
+    def ask(*command):
+        if command[1] != "show":
+            requests.append(" ".join(command))
+            return ""
+        if fields is None:
+            return None
+        return f"{JOB} {fields}" if command[2] == "job" else command[3].replace(",", "\n")
+
+    monkeypatch.setattr(slurm, "_ask", ask)
+    return requests
+
+
+@pytest.mark.parametrize(
+    ("fields", "leaves"),
+    [
+        ("", False),
+        ("NodeList=n0,n2", True),
+        ("Restarts=1", True),
+        ("JobState=PENDING Restarts=1 NodeList=(null)", True),
+        # The nodes are still saving, and Slurm lists only those that have not finished.
+        ("JobState=COMPLETING Restarts=1 NodeList=n2", False),
+        ("HetJobId=7 NodeList=n0", False),
+        ("\n\nJobId=8 JobState=RUNNING NodeList=n5", False),
+        (None, False),
+    ],
+)
+def test_node_leaves_only_if_slurm_says_that_it_is_removed(monkeypatch, tmp_path, fields, leaves):
+    answer(monkeypatch, fields)
+    assert bool(SlurmJob(ENVIRONMENT, tmp_path, HostClocks("")).why_removed()) == leaves
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_requeued"),
+    [
+        (f"{KILLED} {WITHOUT_FIRST}", True),
+        (f"JobState=COMPLETING Reason=JobLaunchFailure {WITHOUT_FIRST}", True),
+        # scancel, scancel --batch, and a requeue by another node.
+        (f"JobState=COMPLETING {WITHOUT_FIRST}", False),
+        (KILLED, False),
+        (f"{KILLED} {WITHOUT_FIRST} Restarts=1", False),
+        (None, False),
+    ],
+)
+def test_sigterm_requeues_only_a_job_that_has_failed_with_its_first_node(
+    monkeypatch, tmp_path, fields, is_requeued
+):
+    requests = answer(monkeypatch, fields)
+    job = SlurmJob(ENVIRONMENT, tmp_path, HostClocks(""))
+    job.requeue_if_script_was_killed()
+    assert requests == ["scontrol requeue 7"] * is_requeued
+
+
+@pytest.mark.parametrize(
+    ("fields", "reaches_srun", "again", "expected"),
+    [
+        ("", True, True, []),
+        ("", False, True, ["scontrol requeue 7"]),
+        (WITHOUT_FIRST, True, True, ["scontrol requeue 7"]),
+        (WITHOUT_FIRST, True, False, ["scancel 7"]),
+        (f"{KILLED} {WITHOUT_FIRST}", False, True, ["scontrol requeue 7"]),
+        (f"{KILLED} {WITHOUT_FIRST}", False, False, []),
+        (f"JobState=COMPLETING {WITHOUT_FIRST}", False, True, []),
+        ("BatchFlag=0", False, False, []),
+        ("Restarts=1", False, False, []),
+    ],
+)
+def test_another_node_ends_the_job_only_if_its_batch_script_cannot(
+    monkeypatch, fields, reaches_srun, again, expected
+):
+    requests = answer(monkeypatch, fields)
+    monkeypatch.setattr(slurm, "_reaches_srun", lambda _: reaches_srun)
+    slurm.end_if_script_is_lost(ENVIRONMENT, again=again)
+    assert requests == expected
+
+
+def test_requeue_is_recognized_under_another_step_number():
+    allocation = Allocation("Slurm job 7.0 (start 1)", 3, 0, "n0", 1, "n0", is_slurm=True)
+    assert allocation.is_requeue_of("Slurm job 7.1 (start 0)")
+    assert not allocation.is_requeue_of("Slurm job 7.1 (start 1)")
+    assert not allocation.is_requeue_of("Slurm job 71.0 (start 0)")
+    assert not replace(allocation, is_slurm=False).is_requeue_of("Slurm job 7.0 (start 0)")
