@@ -32,6 +32,7 @@ from everstep.elastic.allocation.launch_facts import LaunchFacts
 from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
+from everstep.elastic.allocation.removals import ANSWER_SECONDS
 from everstep.elastic.allocation.slurm import follow_drains, report_broken
 from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.allocation.slurm_stops import SlurmStops
@@ -55,7 +56,7 @@ from everstep.elastic.launch.stored_job import (
     request_stop,
 )
 from everstep.elastic.leader.last_resort import LastResort
-from everstep.elastic.linux.threads import Threads
+from everstep.elastic.linux.threads import Threads, in_thread
 from everstep.elastic.protocol.keys import encode, key_of, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested, StoreMessage
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
@@ -216,7 +217,7 @@ class _Node:
             if work.allocation.is_slurm and work.slurm.report_broken:
                 report = partial(report_broken, agent, work.allocation.node_name, LOOK_SECONDS)
                 self._start_side_job("Reporting failed GPUs to Slurm", report)
-            departure = await agent.run()
+            departure = await agent.run(partial(self._before_rejoining, agent))
             is_over = departure in (Departure.JOB_OVER, Departure.SAVED)
             if is_over and run.metrics.agent_port:
                 await self._ask_if_member_leaves(store)
@@ -249,6 +250,18 @@ class _Node:
         self._meets_again |= stop.relaunch is not None
         was_stopped = stop.outcome in ("saved", "interrupted") and not by_user
         self._end(JobOver(stop, by_user, meets_again=self._meets_again and was_stopped))
+
+    async def _before_rejoining(self, agent: Agent) -> None:
+        """Have the agent leave if Slurm has given up on the node while it was away."""
+
+        async def ask(slurm_job: SlurmJob) -> None:
+            if why := await in_thread(slurm_job.why_removed):
+                self._notify(why)
+                agent.drain()
+
+        if self._work.slurm_job is not None:
+            # An answer that comes later still counts.
+            await asyncio.wait([self._start(ask(self._work.slurm_job))], timeout=ANSWER_SECONDS)
 
     async def _ask_if_member_leaves(self, store: Store) -> None:
         with suppress(TimeoutError):
@@ -302,6 +315,8 @@ class _Node:
             self._start_side_job("Watching Slurm's drains", follow)
             stops = SlurmStops(work.slurm_job, work.run, work.slurm, store, name, self._notify)
             self._start_side_job("Watching the time limit", stops.at_time_limit)
+            on_sigterm = partial(stops.on_sigterm, self._is_terminated)
+            self._start_side_job("Watching the batch script", on_sigterm)
             if work.forecast is not None:
                 grow = partial(stops.to_grow, work.has_trained, work.forecast)
                 self._start_side_job("Watching the nodes", grow)
