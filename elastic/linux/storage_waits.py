@@ -37,6 +37,11 @@ _BY_NAME: Final = {
 }.get(platform.machine(), set())
 """The forms of stat, access, mkdir, rename, unlink and utime. `open` and `close` are missing, as
 they may wait for a GPU's driver."""
+_OPEN_CLOSE_OR_FAULT: Final = {
+    "x86_64": {-1, 2, 3, 257, 437},
+    "aarch64": {-1, 56, 57, 437},
+}.get(platform.machine(), set())
+"""In these calls, `wait_woken` is Lustre 2.15.5 or later. In others, it is a socket or terminal."""
 _NO_STORAGE: Final = ("/dev/", "/proc/", "/sys/", "/memfd:")
 
 
@@ -82,7 +87,8 @@ def _awaited(thread: str) -> str:
             path = os.readlink(f"{thread}/fd/{int(words[1], 16)}")  # noqa: PTH115
             is_file = path.startswith("/") and not path.startswith(_NO_STORAGE)
             return path.encode(errors="replace").decode() if is_file else ""
-    if call in _BY_NAME or _OF_STORAGE.match(function):
+    is_lustre = function == "wait_woken" and call in _OPEN_CLOSE_OR_FAULT
+    if call in _BY_NAME or is_lustre or _OF_STORAGE.match(function):
         return "a page of a mapped file" if call == -1 else "a file system call"
     return ""
 

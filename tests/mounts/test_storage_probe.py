@@ -1,6 +1,7 @@
 """The kernel tells a process that waits for storage from one that waits for anything else."""
 
 import itertools
+import platform
 
 import psutil
 import pytest
@@ -12,6 +13,7 @@ from tests.e2e.torchrun.jobs import until
 from tests.mounts.storage import SharedStorage, next_line
 
 GPU = DeviceId(0, 0)
+OPENAT, RECVFROM = {"x86_64": (257, 45), "aarch64": (56, 207)}[platform.machine()]
 PROLOGUE = """
 import mmap, os, socket, subprocess, threading, time
 file = os.open("data", os.O_RDWR)
@@ -79,6 +81,9 @@ def test_other_waits_are_not_taken_for_storage(storage, code):
     [
         ("rpc_wait_bit_killable", "", True),
         ("ptlrpc_set_wait", "", True),
+        ("wait_woken", "-1 0x0 0x0", True),
+        ("wait_woken", f"{OPENAT} 0x0 0x0", True),
+        ("wait_woken", f"{RECVFROM} 0x0 0x0", False),
         ("cl_sync_io_wait", "-1 0x0 0x0", True),
         ("uvm_va_space_cpu_fault", "-1 0x0 0x0", False),
         ("os_acquire_rwlock_write", "257 0x0 0x0", False),
