@@ -8,6 +8,7 @@ on which these respond, since an interface's nominal speed says nothing about th
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Sequence
@@ -29,7 +30,7 @@ MAX_MEASURED = 3
 MAIN_WEIGHT = 0.8
 """The factor on the main network's rate, by which snapshots avoid the leases in a near tie."""
 RETRY_SECONDS = 300.0
-"""The time after which a new connection looks again for something better than the main network."""
+"""The time after which a new connection measures again, since a network may have been busy."""
 
 _log = logging.getLogger(__name__)
 
@@ -49,8 +50,10 @@ class Routes:
         self._main_until: dict[str, float] = {}
         self._measuring = threading.Lock()
         self._rates: dict[str, float] = {}
-        """The measured bytes per second, by this node's address in each network."""
+        """The most bytes per second that each network has had, by this node's address in it."""
+        self._measured_at: dict[str, float] = {}
         self._fastest = ""
+        self._fastest_since = 0.0
 
     def to(self, server: str) -> str:
         """Return the best address that responds of the server whose main address is `server`."""
@@ -71,10 +74,13 @@ class Routes:
 
     def _choose(self, server: str) -> str:
         candidates = self._candidates(server)
+        known = candidates.get(self._fastest)
+        others = list(candidates.values())
         # A recovery changes the buddies, and should not wait for networks that are known to lose.
-        if (known := candidates.get(self._fastest)) and self._reaches(known, server):
-            return known
-        others = [address for address in candidates.values() if address != known]
+        if known and not self._needs_confirming:
+            if self._reaches(known, server):
+                return known
+            others.remove(known)
         with ThreadPoolExecutor(max(len(others), 1)) as pool:
             answers = pool.map(lambda address: self._reaches(address, server), others)
             reached = [address for address, works in zip(others, answers, strict=True) if works]
@@ -92,8 +98,17 @@ class Routes:
         with self._measuring:
             rates = {address: self._rate(address) for address in reached[:MAX_MEASURED]}
             rates = {server: MAIN_WEIGHT * self._rate(server)} | rates
-            self._fastest = max(self._rates, key=self._rates.__getitem__, default="")
+            fastest = max(self._rates, key=self._rates.__getitem__, default="")
+            if fastest != self._fastest:
+                self._fastest = fastest
+                self._fastest_since = self._measured_at.get(fastest, 0.0)
         return max(rates, key=rates.__getitem__)
+
+    @property
+    def _needs_confirming(self) -> bool:
+        """Whether the fastest network has won only one measurement, and that long ago."""
+        has_won_again = self._measured_at[self._fastest] > self._fastest_since
+        return not has_won_again and time.monotonic() > self._fastest_since + RETRY_SECONDS
 
     def _candidates(self, server: str) -> dict[str, str]:
         """Return the server's further addresses, by the address from which this node gets there.
@@ -113,11 +128,14 @@ class Routes:
 
     def _rate(self, address: str) -> float:
         """Return the bytes per second of the network that leads to `address`, or 0 if it fails."""
-        if (source := _source(address)) not in self._rates:
-            began = time.monotonic()
+        source = _source(address)
+        began = time.monotonic()
+        if began > self._measured_at.get(source, -math.inf) + RETRY_SECONDS:
             with suppress(OSError), ThreadPoolExecutor(STREAMS) as pool:
                 received = sum(pool.map(self._download, [address] * STREAMS))
-                rate = self._rates[source] = received / (time.monotonic() - began)
+                rate = received / (time.monotonic() - began)
+                self._rates[source] = max(rate, self._rates.get(source, 0.0))
+                self._measured_at[source] = began
                 _log.info("Measured %.3g Gbit/s on %s.", rate * 8e-9, interface_of(source))
         return self._rates.get(source, 0.0)
 

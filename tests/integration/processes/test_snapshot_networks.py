@@ -2,16 +2,18 @@
 
 import random
 import socket
+import time
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
-from benchmarks.lib.linked_nodes import TOKEN, LinkedNodes
+from benchmarks.lib.linked_nodes import ROUTER, TOKEN, LinkedNodes
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.linux.addresses import interface_of, snapshot_hosts
 from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
-from everstep.elastic.snapshots import send_window
+from everstep.elastic.snapshots import routes, send_window
 from everstep.elastic.snapshots.client import SnapshotReader, copy_rate_of
 
 SHARD = random.Random(0).randbytes(1 << 20)
@@ -70,6 +72,20 @@ def test_the_next_plan_avoids_a_link_that_has_failed(stack, caplog, named):
     nodes.run(1, "ip link set ib0 down")
     assert link_of_snapshot(nodes, generation=2) == "eth0"
     assert "does not respond on ib0" in caplog.text
+
+
+@pytest.mark.parametrize(("fast", "slow"), [("ib0", "eth0"), ("eth0", "ib0")])
+def test_a_later_plan_takes_the_fast_link_that_was_busy_at_first(stack, monkeypatch, fast, slow):
+    nodes = LinkedNodes(stack, **dict(sorted({fast: SLOW // 4, slow: SLOW}.items())))
+    nodes.start()
+    assert link_of_snapshot(nodes) == slow
+    for node in 0, 1:
+        nodes.run(ROUTER, f"tc qdisc delete dev {fast}-{node} root")
+    assert link_of_snapshot(nodes, generation=2) == slow
+
+    later = SimpleNamespace(monotonic=lambda: time.monotonic() + routes.RETRY_SECONDS)
+    monkeypatch.setattr(routes, "time", later)
+    assert link_of_snapshot(nodes, generation=3) == fast
 
 
 def test_a_public_address_is_used_only_if_named(stack):
