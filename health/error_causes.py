@@ -55,6 +55,15 @@ _OF_CONNECTION: Final = re.compile(
     "|NCCL communicator was aborted|NCCL operation timed out|collective operation timeout"
     r"|Aborting process on rank \d+ due to timeout"
 )
+OF_CONNECTING: Final = re.compile(
+    "connectFullMesh|Connection refused|No route to host|is unreachable|while trying to connect"
+    "|Cannot reach the rendezvous store"
+)
+"""The errors of a connection between ranks that has never come about."""
+_PEER: Final = re.compile(
+    r"(?:remote=\[|[Cc]onnect(?:ing)? to \(?\[?|store at )"
+    r"(\d+(?:\.\d+){3}|[\da-f]*:[\da-f:]*[\da-f](?=[],<]|:\d+: ))"
+)
 OF_TIMEOUT: Final = re.compile(
     r"Timed out waiting (\d+)ms|collective operation timeout(?:.*?Timeout\(ms\)=(\d+))?"
 )
@@ -123,6 +132,12 @@ def signs_in(text: str) -> tuple[object, ...]:
     """Return all that a reported error's text says about its cause, for comparing two texts."""
     patterns = OF_BACKEND, OF_DEVICE
     return cause_in(text), cause_of_crash(text), *(bool(it.search(text)) for it in patterns)
+
+
+def peer_in(text: str) -> str:
+    """Return the address that gloo, NCCL or a store has failed to connect to, or ""."""
+    found = _PEER.search(text)
+    return found[1] if found else ""
 
 
 def nccl_reason(text: str) -> str:

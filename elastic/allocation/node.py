@@ -140,6 +140,7 @@ class _Node:
         self._held = AsyncExitStack()
         self._is_terminated = asyncio.Event()
         self._agent: Agent | None = None
+        self._has_connected = False
         self._joined: asyncio.Future[Store] = self._loop.create_future()
         self._leaves_now = asyncio.Event()
         # Servers time out first, so that thousands of nodes do not all try to end the job.
@@ -197,9 +198,10 @@ class _Node:
         work = self._work
         run = self._work.run
         keeper = self._start_controller() if work.controller else None
-        lost = self._loop.call_later(self._patience, self._lose_store)
-        opening = reached(work.store, run.logs / "etcd.log", self._notify)
+        lost = self._start(self._give_up_connecting())
+        opening = reached(work.store, run.logs / "etcd.log", self._tell_of_wait)
         store = await self._held.enter_async_context(opening)
+        self._has_connected = True
         await self._await_start(store)
         lost.cancel()
         self._watch.has_store = True
@@ -250,6 +252,37 @@ class _Node:
         self._meets_again |= stop.relaunch is not None
         was_stopped = stop.outcome in ("saved", "interrupted") and not by_user
         self._end(JobOver(stop, by_user, meets_again=self._meets_again and was_stopped))
+
+    def _tell_of_wait(self, sentence: str) -> None:
+        why = self._why_unconnected
+        self._notify(f"{why} Still waiting for etcd." if why else sentence)
+
+    async def _give_up_connecting(self) -> None:
+        work = self._work
+        await asyncio.sleep(self._patience)
+        why = self._why_unconnected
+        if not why or work.is_late:
+            self._lose_store()
+        elif await in_thread(work.has_trained):
+            # The others do well without this node, so only it leaves.
+            raise StoreUnavailable(why)
+        else:
+            again = work.may_meet_again
+            self._end(End(NODES_LOST, f"failed: {why}", meets_again=again, is_unconnected=True))
+
+    @property
+    def _why_unconnected(self) -> str:
+        """What to say if the job's own etcd has never answered, unless it runs only here."""
+        work = self._work
+        others = [it for it in work.membership.members if it.node != work.allocation.node]
+        if self._has_connected or not (work.is_private and others):
+            return ""
+        where = " or ".join(f"{member.name} ({member.host})" for member in others)
+        return (
+            f"{work.allocation.node_name} ({work.host}) cannot connect to the job's etcd on "
+            f"{where}. Set cluster.network to an interface or subnet on which all ports are open "
+            f"between the nodes, or see etcd's logs in {work.run.logs}."
+        )
 
     async def _before_rejoining(self, agent: Agent) -> None:
         """Have the agent leave if Slurm has given up on the node while it was away."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
-from ipaddress import ip_address, ip_interface
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from operator import attrgetter
 from statistics import median_low
 from typing import Any
@@ -22,6 +22,8 @@ SERVERS = 3
 MAX_SKEW_SECONDS = 10.0
 REFUSED = 2
 """The exit code of a job that was refused."""
+HALTED = 3
+"""The exit code of a job that cannot train until somebody acts."""
 NODES_LOST = 5
 """The exit code of a job that lost too many nodes."""
 SAME_RUN_DIR = (
@@ -70,6 +72,8 @@ class End(msgspec.Struct, frozen=True):
     is_final: bool = False
     """Whether no other allocation can help, as after `everstep stop` or with a misspelled flag."""
     relaunch: Relaunch | None = None
+    is_unconnected: bool = False
+    """Whether a node has never reached the job's own etcd on the others."""
 
     @property
     def cause(self) -> str:
@@ -160,6 +164,17 @@ def has_majority(present: Set[int], nodes: int, launched: Set[int]) -> bool:
     return 2 * len(present) > nodes or 2 * len(present & launched) > len(launched)
 
 
+def halt_if_unconnected(end: End, launched: Set[int], infos: Sequence[NodeInfo]) -> End | None:
+    """Return the end of a new run whose `launched` nodes are all alive, yet could not connect.
+
+    A run that has trained knows its network to work, and so tries again.
+    """
+    are_alive = launched <= {info.node for info in infos}
+    if not end.is_unconnected or not are_alive or _has_run(infos):
+        return None
+    return End(HALTED, f"halted: {end.cause}", is_final=True)
+
+
 def with_read_problems(infos: Sequence[NodeInfo]) -> list[NodeInfo]:
     """Blame the nodes that could not read the script, if they disagree with those that could."""
     read = {info.settings for info in infos if not (info.is_unread or info.problem)}
@@ -217,18 +232,37 @@ def _has_run(infos: Sequence[NodeInfo]) -> bool:
 
 
 def reachable(infos: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
-    """Replace loopback addresses with addresses that the other nodes can reach.
+    """Give all nodes addresses that the others can reach, in the family that most have chosen.
 
-    A node that derived its address from the route to itself may have found loopback. It gets its
-    address in the other nodes' subnet instead.
+    A node that derived its address from the route to its own name may have found loopback, or
+    another family than the others. That is usually the first node, so the last one breaks a tie.
     """
-    others = [ip_address(peer.host) for peer in infos if peer.host and not _is_loopback(peer)]
-    found = []
-    for info in infos:
-        own = map(ip_interface, info.addresses if _is_loopback(info) else ())
-        near = (str(nic.ip) for nic in own if any(other in nic.network for other in others))
-        found.append(replace(info, host=next(near, info.host)))
-    return tuple(found)
+    hosts = [ip_address(info.host) for info in infos if info.host and not _is_loopback(info)]
+    if not hosts:
+        return tuple(infos)
+    ((version, _),) = Counter(host.version for host in reversed(hosts)).most_common(1)
+    agreed = {host for host in hosts if host.version == version}
+    return tuple(
+        _moved_towards(agreed, info, infos)
+        if info.host and ip_address(info.host) not in agreed
+        else info
+        for info in infos
+    )
+
+
+def _moved_towards(
+    peers: Set[IPv4Address | IPv6Address], info: NodeInfo, infos: Sequence[NodeInfo]
+) -> NodeInfo:
+    """Give a node its address in a subnet of the `peers`, or else the only one that can be it."""
+    version = next(iter(peers)).version
+    own = [nic for nic in map(ip_interface, info.addresses) if nic.version == version]
+    near = [nic for nic in own if any(peer in nic.network for peer in peers)]
+    if near:
+        return replace(info, host=str(near[0].ip))
+    # Loopback and Docker's bridge have the same address on every node.
+    of_others = {cidr for other in infos if other.node != info.node for cidr in other.addresses}
+    unique = [nic for nic in own if not (str(nic) in of_others or nic.ip.is_loopback)]
+    return replace(info, host=str(unique[0].ip)) if len(unique) == 1 else info
 
 
 def _problems(infos: Sequence[NodeInfo], settings_of: SettingsOf = lambda _: None) -> Iterator[str]:
@@ -249,6 +283,9 @@ def _problems(infos: Sequence[NodeInfo], settings_of: SettingsOf = lambda _: Non
         yield "\n  ".join([summary, *few(_first_differences(infos, settings_of))])
     elif 0 < len(alone := [info.name for info in infos if _is_loopback(info)]) < len(infos):
         yield f"Only a loopback address was found on {', '.join(few(alone))}. Set cluster.network."
+    elif len(families := {":" in info.host: info for info in infos if info.host}) > 1:
+        both = " and ".join(f"{info.name} has {info.host}" for info in families.values())
+        yield f"The nodes do not agree on IPv4 or IPv6: {both}. Set cluster.network to a subnet."
     behind, ahead = (pick(infos, key=attrgetter("ahead")) for pick in (min, max))
     if (skew := ahead.ahead - behind.ahead) > MAX_SKEW_SECONDS:
         yield (

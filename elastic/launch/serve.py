@@ -50,7 +50,7 @@ from everstep.elastic.launch.signals import (
 )
 from everstep.elastic.launch.stored_job import Notify, read_agents, tell_if_over
 from everstep.elastic.launch.upgrade import await_own_protocol
-from everstep.elastic.linux.addresses import interface_of, is_loopback
+from everstep.elastic.linux.addresses import interface_variables
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.keys import (
@@ -245,20 +245,14 @@ async def run_while_usable(
     return departure
 
 
-def set_nccl_interface(host: str, network: str | None) -> None:
-    """Point NCCL at the interface of `host`, if that is loopback or the user named a `network`."""
-    # Otherwise NCCL chooses as under torchrun, and prefers InfiniBand to the route to etcd.
-    if (network or is_loopback(host)) and (interface := interface_of(host)):
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
-
-
 @asynccontextmanager
 async def joined_agent(
     run: RunSpec, store: Store, node: int, host: str, notify: Notify, kube_node: str
 ) -> AsyncIterator[tuple[Agent, ProcessMetrics]]:
     """Join the job, and yield an agent that is ready to run. Raises as `serve_agent` does."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    set_nccl_interface(host, run.cluster.network)
+    for name, value in interface_variables(host, run.cluster.network).items():
+        os.environ.setdefault(name, value)
     await await_own_protocol(store, run.job, run.lease_seconds, notify)
     await check_code(store, run, with_files=False)
     await check_settings(store, run)

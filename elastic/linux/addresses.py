@@ -1,12 +1,13 @@
 """Finding the addresses at which other nodes reach this host.
 
-An address is never derived from the host name, which often resolves to loopback or to the slow
-management network.
+A node has one address, which gloo shares. It is never derived from the host name, which often
+resolves to loopback or to the slow management network.
 """
 
 from __future__ import annotations
 
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_address, ip_interface, ip_network
 from pathlib import Path
@@ -29,6 +30,35 @@ def interfaces() -> dict[str, str]:
 def interface_of(host: str) -> str | None:
     """Return the name of the network interface that has the address `host`, or None."""
     return next((name for at, name in interfaces().items() if at.startswith(f"{host}/")), None)
+
+
+def node_address(network: str | None, peer: str, environment: Mapping[str, str]) -> str:
+    """Return this node's address in `network`, or else on gloo's interface, or else towards `peer`.
+
+    Whoever names an interface for gloo has found that all ports are open there. Raises ValueError.
+    """
+    of_gloo = environment.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
+    if network is None and of_gloo in interfaces().values():
+        address = own_address(of_gloo, peer)
+        if not is_loopback(address):
+            return address
+    return own_address(network, peer)
+
+
+def interface_variables(host: str, network: str | None) -> dict[str, str]:
+    """Return the defaults that point gloo and NCCL at a node's address, which is `host`."""
+    address = resolved(host)
+    interface = interface_of(address)
+    if interface is None:
+        return {}
+    variables = {}
+    # Otherwise NCCL chooses as under torchrun, and prefers InfiniBand to the route to etcd.
+    if network or is_loopback(address):
+        variables["NCCL_SOCKET_IFNAME"] = f"={interface}"
+    # gloo would listen at the address of the host's name. It can take only an interface's first.
+    if not is_loopback(address) and own_address(interface, host) == address:
+        variables["GLOO_SOCKET_IFNAME"] = interface
+    return variables
 
 
 def own_address(network: str | None, peer: str, setting: str = "cluster.network") -> str:
@@ -61,7 +91,7 @@ def snapshot_hosts(host: str, network: str | None, snapshot_network: str | None)
     if snapshot_network:
         named = own_address(snapshot_network, host, "cluster.snapshot_network")
         return () if named == host else (named,)
-    main = interface_of(_resolved(host))
+    main = interface_of(resolved(host))
     found: dict[str, str] = {}
     for cidr, name in interfaces().items():
         address = ip_interface(cidr).ip
@@ -74,14 +104,21 @@ def snapshot_hosts(host: str, network: str | None, snapshot_network: str | None)
 def is_loopback(host: str) -> bool:
     """Return whether only this machine can reach `host`, which is an address or a name."""
     with suppress(ValueError):
-        return ip_address(_resolved(host)).is_loopback
+        return ip_address(resolved(host)).is_loopback
     return False
 
 
-def _resolved(host: str) -> str:
+def resolved(host: str) -> str:
+    """Return the address of `host`, or `host` itself if it has none."""
     with suppress(OSError):
-        return str(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][4][0])
+        return _addresses_of(host)[0]
     return host
+
+
+def _addresses_of(host: str) -> list[str]:
+    """IPv4 comes first, since a host may know an IPv6 address of its name that others do not."""
+    found = socket.getaddrinfo(host.strip("[]"), 0, type=socket.SOCK_STREAM)
+    return sorted((str(address[0]) for *_, address in found), key=lambda address: ":" in address)
 
 
 def _megabits(interface: str) -> int:
@@ -92,13 +129,21 @@ def _megabits(interface: str) -> int:
 
 def _towards(peer: str) -> str:
     try:
-        *kind, _, address = socket.getaddrinfo(peer.strip("[]"), 1, type=socket.SOCK_DGRAM)[0]
-        # Connecting a datagram socket sends nothing; it only chooses the route.
-        with socket.socket(*kind) as probe:
-            probe.connect(address)
-            return str(probe.getsockname()[0])
+        *preferred, last = _addresses_of(peer)
+        for address in preferred:
+            with suppress(OSError):
+                return _source_of_route(address)
+        return _source_of_route(last)
     except OSError as error:
         raise ValueError(
             f"Cannot determine this host's address, because there is no route to {peer} "
             f"({error.strerror}). Set cluster.network to an interface or a subnet."
         ) from None
+
+
+def _source_of_route(address: str) -> str:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        # Connecting a datagram socket sends nothing; it only chooses the route.
+        probe.connect((address, 1))
+        return str(probe.getsockname()[0])

@@ -33,6 +33,7 @@ from everstep.elastic.allocation.node_membership import (
     NodeInfo,
     NodeMembership,
     able_to_continue,
+    halt_if_unconnected,
     has_majority,
     lacks_only_nodes,
     reachable,
@@ -49,7 +50,7 @@ from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.agreed_settings import agreed_in, public
 from everstep.elastic.launch.start_watch import StartWatch
-from everstep.elastic.linux.addresses import interfaces, own_address, snapshot_hosts
+from everstep.elastic.linux.addresses import interfaces, node_address, resolved, snapshot_hosts
 from everstep.elastic.linux.file_systems import has_hard_links
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -300,6 +301,7 @@ class Rendezvous:
                     why = f"{fruitless} launches in a row have trained nothing"
                 says = f"{end.says} The job must stop, because {why}. Its next launch resumes it."
                 last = self._already_done() or (End(end.exit_code, says) if why else None)
+                last = halt_if_unconnected(end, before.membership.nodes, infos) or last
                 going_on = infos if last else reachable(able_to_continue(infos, survivors))
                 proposal = self._membership(folder, going_on, last, may_be_fewer=True)
                 return replace(proposal, has_met_again=True)
@@ -413,7 +415,7 @@ class Rendezvous:
             peer = endpoints[0].rpartition(":")[0] if endpoints else _resolvable(allocation.peer)
             # The peer may be the node that was lost, whose name need not resolve any more.
             known = self._info.host if self._job else allocation.host
-            host = known or own_address(config.cluster.network, peer)
+            host = known or node_address(config.cluster.network, peer, os.environ)
             # A wrong name is reported here, once for all nodes.
             snapshot_hosts(host, config.cluster.network, config.cluster.snapshot_network)
             reads_run = self._watch.read(partial(_may_be_done, self._run_dir))
@@ -422,7 +424,7 @@ class Rendezvous:
             if not endpoints:
                 find_etcd()
                 check_programs()
-            address = str(socket.getaddrinfo(host, 0)[0][4][0])
+            address = resolved(host)
             self._info = replace(
                 info,
                 is_unread=bool(config.megatron.why_no_hooks or code_archive.is_guessed()),

@@ -120,7 +120,7 @@ def run_agent(
     node.
     """
     from everstep.elastic.launch.serve import serve_agent
-    from everstep.elastic.linux.addresses import own_address, snapshot_hosts
+    from everstep.elastic.linux.addresses import node_address, snapshot_hosts
 
     is_launched = _end_with_parent()
     outlive_terminal()
@@ -137,9 +137,8 @@ def run_agent(
             return asyncio.run(_until_signal())
         run = watch.read(partial(prepare, config, faults, run_dir, role)).run
         run = replace(run, file=started.shared) if joins else run
-        own = host or own_address(
-            config.cluster.network, config.store.endpoints[0].rpartition(":")[0]
-        )
+        etcd = config.store.endpoints[0].rpartition(":")[0]
+        own = host or node_address(config.cluster.network, etcd, os.environ)
         # A wrong name must fail before the job's settings are stored.
         snapshot_hosts(own, config.cluster.network, config.cluster.snapshot_network)
         kube_node = os.environ.get(KUBE_NODE, "")

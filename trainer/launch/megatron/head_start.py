@@ -38,6 +38,7 @@ PRELOAD: Final = ("everstep.trainer.megatron_loop.preload", "everstep.trainer.cl
 LATE_VARIABLES: Final = {
     code_archive.ARCHIVE,
     "EVERSTEP_STORE_PASSWORD",
+    "GLOO_SOCKET_IFNAME",
     "NCCL_SOCKET_IFNAME",
     "SLURM_PTY_PORT",
 }

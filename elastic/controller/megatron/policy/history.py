@@ -5,7 +5,7 @@ Errors that differ only in numbers, such as ranks, count as the same error.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import takewhile
@@ -47,6 +47,8 @@ class Circumstances:
     most_when_shrunken: int
     """The largest number of replicas that is below the job's size."""
     devices: Collection[DeviceId]
+    addresses: Mapping[int, str]
+    """The address of each node that has an agent."""
     throughput_without: Callable[[frozenset[DeviceId]], float]
     """Returns the job's relative throughput without these GPUs, or 0 if it cannot train."""
     sees_steps: bool
@@ -167,6 +169,12 @@ class History:
         follows_storage = any(it.error.kind is ErrorKind.STORAGE for it in self.stuck[-2:])
         is_blamed = bool(latest.error.devices) and not self.series
         return latest.error.kind is ErrorKind.HANG and not (follows_storage or is_blamed)
+
+    @property
+    def has_never_trained(self) -> bool:
+        """Whether nothing shows that this run's setup can work."""
+        has_trained = any(it.has_trained or it.trained > it.committed for it in self.attempts)
+        return self.job.is_at_start_of_run and not has_trained
 
     @property
     def is_repeated(self) -> bool:

@@ -270,6 +270,10 @@ class FailurePolicy:
             recoveries=self.record.recoveries,
             most_when_shrunken=job.shape.replicas - rules.replicas_together,
             devices=job.members.devices,
+            addresses={
+                node: agent.rendezvous.rpartition(":")[0]
+                for node, agent in job.members.agents.items()
+            },
             throughput_without=cache(
                 lambda gpus: throughput_without(job, job.situation(now), gpus)
             ),

@@ -5,7 +5,7 @@ The first row of `TABLE` that applies decides. docs/recovery.md is generated fro
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -29,9 +29,9 @@ from everstep.elastic.controller.megatron.policy.network import (
 from everstep.elastic.controller.megatron.policy.plain_command import reason_to_halt
 from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.attempts import Attempt, Decision, ErrorKind, Response
+from everstep.elastic.protocol.attempts import Attempt, Decision, Error, ErrorKind, Response
 from everstep.elastic.protocol.bans import REPORT_BUG, Ban, Source, Subject
-from everstep.health.error_causes import OF_PEER_MEMORY
+from everstep.health.error_causes import OF_CONNECTING, OF_PEER_MEMORY, peer_in
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
 
@@ -283,14 +283,27 @@ def _leave_bad_nodes(case: Case) -> Decision | None:
 
 
 def _halt_for_setup(case: Case) -> Decision | None:
-    has_trained = any(it.has_trained or it.trained > it.committed for it in case.attempts)
-    if has_trained or not case.job.is_at_start_of_run or case.job.bad_nodes:
+    if not (case.has_never_trained and case.is_repeated) or case.job.bad_nodes:
         return None
-    if not (case.latest.error.is_of_nccl and case.is_repeated):
+    remedy = _remedy_for_setup(case.latest.error, case.job.addresses)
+    if not remedy:
         return None
-    remedy = "the run has never trained, so check NCCL's setup, if need be with NCCL_DEBUG=INFO"
-    reason = f"{case.describe(case.alike)}; {remedy}"
+    reason = f"{case.describe(case.alike)}; the run has never trained, {remedy}"
     return _use_restarts(case) or Decision(Response.HALT, reason, drops_hooks=case.suspects_hooks)
+
+
+def _remedy_for_setup(error: Error, addresses: Mapping[int, str]) -> str:
+    """Return what to do about an error that a wrong setup would cause, or else ""."""
+    cannot_connect = error.kind is ErrorKind.CONNECTION and OF_CONNECTING.search(error.text)
+    if not cannot_connect or error.member is None:
+        return "so check NCCL's setup, if need be with NCCL_DEBUG=INFO" if error.is_of_nccl else ""
+    node = error.member.device.node
+    own = f"node{node} ({addresses[node]})" if node in addresses else f"node{node}"
+    return (
+        f"and {own} cannot connect to {peer_in(error.text) or 'the others'}, so set "
+        "cluster.network to an interface or subnet on which all ports are open between the nodes, "
+        "and make GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME agree with it if you set them"
+    )
 
 
 def _ban_microbatch_group(case: Case) -> Decision | None:
@@ -411,6 +424,9 @@ def _try_without_nodes(case: Case) -> Decision | None:
     job = case.job
     latest = case.latest
     if not case.may_be_network or case.is_explained or (case.is_hopeless and case.is_fruitless):
+        return None
+    if case.has_never_trained:
+        # With a wrong setup, one node alone may well train, and hide the mistake.
         return None
     usual = usual_gap(job.network)
     calm = calm_seconds(job.network)
@@ -577,8 +593,9 @@ TABLE: Final = (
         _leave_bad_nodes,
     ),
     Row(
-        "An error of NCCL came back, the pair test names no node, and the run has never trained.",
-        "After `--max-restarts` restarts, try without hooks, and then halt with NCCL's reason.",
+        "The run has never trained, its ranks keep failing to connect or with an error of NCCL, "
+        "and the pair test names no node.",
+        "After `--max-restarts` restarts, try without hooks, and then halt with the reason.",
         _halt_for_setup,
     ),
     Row(
@@ -619,7 +636,8 @@ TABLE: Final = (
         _set_snapshot_aside,
     ),
     Row(
-        "Hangs or lost connections keep coming back, and the pair test passes or cannot run.",
+        "The run has trained, hangs or lost connections keep coming back, and the pair test passes "
+        "or cannot run.",
         "Train [without the suspects in turn](recovery.md#a-link-fails-now-and-then).",
         _try_without_nodes,
     ),

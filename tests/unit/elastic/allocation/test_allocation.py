@@ -16,6 +16,7 @@ from everstep.elastic.allocation.node_membership import (
     End,
     NodeInfo,
     NodeMembership,
+    halt_if_unconnected,
     lacks_only_nodes,
     reachable,
     verdict,
@@ -86,6 +87,7 @@ def node_infos(**last):
         ({"problem": "port 9400 is taken"}, "On n2: port 9400 is taken"),
         ({"settings": "other"}, "differ between n0, n1 and n2"),
         ({"host": "127.0.1.1"}, "loopback address was found on n2"),
+        ({"host": "fd00::2"}, "IPv4 or IPv6: n1 has 10.0.0.1 and n2 has fd00::2"),
     ],
 )
 def test_a_node_that_differs_is_named(last, words):
@@ -126,9 +128,35 @@ def test_a_batch_script_is_held_against_its_options():
         planned(job, large, ["-N3", "--gpus-per-node", "4"])
 
 
-def test_addresses():
-    own = ("127.0.0.1/8", "192.168.0.3/24", "10.0.7.3/16")
-    assert reachable(node_infos(host="127.0.0.1", addresses=own))[2].host == "10.0.7.3"
+@pytest.mark.parametrize(
+    ("host", "own", "expected"),
+    [
+        ("127.0.0.1", ("192.168.0.3/24", "10.0.7.3/16"), "10.0.7.3"),
+        ("fd00::2", ("fd00::2/64", "10.0.7.3/16"), "10.0.7.3"),
+        ("fd00::2", ("fd00::2/128", "10.9.0.3/32"), "10.9.0.3"),
+        ("127.0.0.1", ("192.168.0.3/24", "10.9.0.3/32"), "127.0.0.1"),
+        ("127.0.0.1", (), "127.0.0.1"),
+    ],
+)
+def test_a_node_on_loopback_or_in_another_family_gets_an_address_like_the_others(
+    host, own, expected
+):
+    everywhere = "127.0.0.1/8", "172.17.0.1/16"
+    first = NodeInfo(0, "n0", "1", host, (*everywhere, *own))
+    second = NodeInfo(1, "n1", "1", "10.0.0.1", (*everywhere, "10.0.0.1/16"))
+    assert [info.host for info in reachable([first, second])] == [expected, "10.0.0.1"]
+
+
+def test_only_a_new_run_whose_nodes_are_all_alive_halts_if_they_cannot_connect():
+    end = End(5, "failed: n1 cannot connect.", meets_again=True, is_unconnected=True)
+    halt = halt_if_unconnected(end, {0, 1, 2}, node_infos())
+    assert halt == End(3, "halted: n1 cannot connect.", is_final=True)
+    assert not halt_if_unconnected(end, {0, 1, 2}, node_infos(saved=7))
+    assert not halt_if_unconnected(end, {0, 1, 2, 3}, node_infos())
+    assert not halt_if_unconnected(End(5, "failed: etcd is lost."), {0, 1, 2}, node_infos())
+
+
+def test_own_address_is_found_by_interface_subnet_or_route():
     assert {own_address(each, "127.0.0.1") for each in ("lo", "127.0.0.0/8", None)} == {"127.0.0.1"}
     assert interface_of("127.0.0.1") == "lo"
     with pytest.raises(ValueError, match=r"no address in ib9\. Choose one of .*lo \(127"):

@@ -4,6 +4,7 @@ The transcripts have whole recoveries for each row of its table.
 """
 
 import asyncio
+import re
 from dataclasses import replace
 
 import pytest
@@ -266,15 +267,43 @@ def test_a_ranks_refusal_halts_the_job_at_once():
     assert stage.entries("halt")[-1]["reason"] == "use RANK"
 
 
-@pytest.mark.parametrize("cause", [ErrorCause.NCCL, ErrorCause.CONNECTION])
-@pytest.mark.parametrize("is_new_run", [True, False])
-def test_only_nccl_errors_of_a_new_run_are_setup_errors(cause, is_new_run):
+def after_lost_connections(count, text, cause=ErrorCause.CONNECTION, *, is_new_run=True):
     shape = shape_of()
     shape = replace(shape, megatron=replace(shape.megatron, is_new_run=is_new_run))
     stage = MegatronStage(shape, runs=False)
-    for _ in range(2):
-        stage.report(0, ConnectionLost(stage.plan.generation, stage.ranks[0], "/dev/shm", cause))
+    for _ in range(count):
+        stage.report(0, ConnectionLost(stage.plan.generation, stage.ranks[0], text, cause))
         stage.wait(LIMITS.corroboration_seconds)
         stage.answer_and_retry()
+    return stage
+
+
+@pytest.mark.parametrize(
+    ("text", "peer"),
+    [
+        ("Gloo connectFullMesh failed: Connection refused, remote=[127.0.1.1]:4021", "127.0.1.1"),
+        ("Gloo connectFullMesh failed: timed out, remote=[fd00::12]:4021", "fd00::12"),
+        ("socketStartConnect: Connect to 10.2.0.7<40211> failed : No route to host", "10.2.0.7"),
+        ("timed out after 60000ms while trying to connect to (10.1.0.7, 29500).", "10.1.0.7"),
+        ("Cannot reach the rendezvous store at fd00::12:4021: timed out", "fd00::12"),
+        ("Gloo connectFullMesh failed", "the others"),
+    ],
+)
+def test_a_new_run_whose_ranks_cannot_connect_names_both_addresses(text, peer):
+    error = after_lost_connections(2, text).finish.relaunch.error
+    assert re.search(rf"node0 \(\S+\) cannot connect to {peer}, so set cluster.network", error)
+    assert after_lost_connections(2, text, is_new_run=False).finish is None
+
+
+@pytest.mark.parametrize("is_new_run", [True, False])
+def test_only_a_run_that_has_trained_tries_without_some_nodes(is_new_run):
+    stage = after_lost_connections(5, "Connection closed by peer", is_new_run=is_new_run)
+    assert bool(stage.sent(FailureRecord)[-1].bans) != is_new_run
+
+
+@pytest.mark.parametrize("cause", [ErrorCause.NCCL, ErrorCause.CONNECTION])
+@pytest.mark.parametrize("is_new_run", [True, False])
+def test_a_new_run_gives_up_on_errors_of_nccl_but_waits_out_others(cause, is_new_run):
+    stage = after_lost_connections(2, "/dev/shm", cause, is_new_run=is_new_run)
     gives_up = stage.finish is not None and "/dev/shm" in stage.finish.relaunch.error
     assert gives_up == (is_new_run and cause is ErrorCause.NCCL)
