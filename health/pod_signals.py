@@ -77,11 +77,18 @@ class Owner(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class PodMetadata(Metadata, frozen=True, rename="camel"):
-    """The metadata of a pod."""
+    """The metadata of a pod, or of its StatefulSet."""
 
     uid: str = ""
     deletion_timestamp: str | None = None
+    """The time at which the grace period of a deleted pod ends."""
     owners: list[Owner] = msgspec.field(name="ownerReferences", default_factory=list)
+    creation_timestamp: str = ""
+    deletion_grace_period_seconds: int = 0
+
+
+class _Placement(msgspec.Struct, frozen=True, rename="camel"):
+    node_name: str = ""
 
 
 class Pod(msgspec.Struct, frozen=True, rename="camel"):
@@ -102,6 +109,26 @@ class Pod(msgspec.Struct, frozen=True, rename="camel"):
         reasons = (it.reason for it in self.status.conditions if it.type == "PodScheduled")
         return "Unschedulable" in reasons and not self.status.nominated_node_name
 
+    @property
+    def node_name(self) -> str:
+        """The pod's Kubernetes node, or an empty string if it has none yet."""
+        return msgspec.json.decode(self.spec, type=_Placement).node_name
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether Kubernetes has marked the pod because its node has stopped reporting.
+
+        It then clears Ready alone. A kubelet also clears ContainersReady, or names a gate.
+        """
+        found = {it.type: (it.status, it.reason) for it in self.status.conditions}
+        return (found.get("Ready"), found.get("ContainersReady")) == (("False", ""), ("True", ""))
+
+    @property
+    def is_evicted_by_taint(self) -> bool:
+        """Whether a taint of its node, such as `unreachable`, has had the pod deleted."""
+        reasons = (it.reason for it in self.status.conditions if it.status == "True")
+        return "DeletionByTaintManager" in reasons and self.metadata.deletion_timestamp is not None
+
 
 def node_of_pod(pod: Pod) -> int | None:
     """Return the number of the node that the pod's agent serves, or None if it is unknown."""
@@ -115,6 +142,10 @@ def node_of_pod(pod: Pod) -> int | None:
 def pod_trouble(pod: Pod) -> str:
     """Return why the pod does not work, or an empty string if Kubernetes reports no problem."""
     status = pod.status
+    if pod.is_unreachable:
+        return f"Unreachable: Kubernetes has lost contact with {pod.node_name}"
+    if pod.is_evicted_by_taint:
+        return f"Terminating: a taint has evicted it from {pod.node_name}"
     if status.reason:
         return _sentence(status.reason, status.message)
     for condition in status.conditions:

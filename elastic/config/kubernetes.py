@@ -40,9 +40,10 @@ class KubernetesConfig(Settings):
     """Drain a node when it is cordoned. This is off by default, because the pods of a cordoned node
     may often keep running."""
     replace_lost_pods_after_seconds: Seconds | None = None
-    """Delete the pod of a lost agent after its Kubernetes node has been unreachable for this many
-    seconds. The agent's lease has expired by then, so the agent has stopped working. If null,
-    Kubernetes replaces the pod only when its node returns or is deleted."""
+    """Seconds after which the pod of an agent without a lease is deleted by force, if its
+    Kubernetes node is unreachable. If null, that happens 30 s after Kubernetes has evicted the pod.
+    With this setting, the Helm chart permits the controllers to delete any pod in the namespace,
+    which they need for the pods of a Job or JobSet."""
     namespace: Text = "default"
     """Namespace of the agents' pods."""
     pods: Text | None = None

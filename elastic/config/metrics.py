@@ -20,7 +20,8 @@ class MetricsConfig(Settings):
     the agents' metrics on this port too.
 
     `/healthz` answers while the process is alive, unless it is an agent that has left the job for
-    lack of usable GPUs. `/readyz` answers once the process is working. When a job ends, `/metrics`
+    lack of usable GPUs. `/readyz` answers once the process is working. An agent is ready from the
+    time its workers can train, until the job ends or no GPU is usable. When a job ends, `/metrics`
     stays up until a regular scraper has read it once more."""
     agent_port: Port = 0
     """Port on which each agent of a multi-node job serves Prometheus metrics, or 0 for none. In a

@@ -10,7 +10,6 @@ import queue
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from datetime import UTC, datetime
 from importlib.util import find_spec
 
 from everstep.elastic.launch.kube_pods import AgentPods
@@ -100,6 +99,8 @@ class _Events:
         try:
             if self._workload is None:
                 pods = list_pods(namespace, self._pods.selector)
+                # A pod that is being deleted may belong to an earlier install.
+                pods.sort(key=lambda pod: pod.metadata.deletion_timestamp is not None)
                 owners = (it for pod in pods if not pod.fallback_gpus for it in pod.metadata.owners)
                 self._workload = next(owners, None)
             if self._workload is not None:
@@ -109,7 +110,7 @@ class _Events:
                     kind="Warning" if is_warning else "Normal",
                     reason=REASONS[type(entry)],
                     message=text,
-                    when=datetime.fromtimestamp(entry.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
+                    at=entry.at,
                     source=self._controller,
                 )
             self._problem = ""

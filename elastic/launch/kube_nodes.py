@@ -5,13 +5,10 @@ store, and withdraws the request when the signal is gone. It leaves drain reques
 sources alone. The requests therefore survive a change of leader. The controller makes the decision,
 so a job that needs the node keeps running on it.
 
-Nothing terminates an agent's pod on an unreachable Kubernetes node, so the pod is never replaced.
-If the settings allow it, the leader deletes the pod once the agent's lease has ended and the node
-has been unreachable for long enough.
-
 While any node lacks an agent, the leader periodically asks Kubernetes why the pod is pending or was
-killed, and records the answer in the journal. It also deletes the pods of agents that have left for
-lack of usable GPUs (`broken_hosts`). Neither needs access to nodes (`kube_pods`).
+killed, and records the answer in the journal. It also deletes the pods that are stuck on
+unreachable nodes (`health.lost_pods`), and those of agents that have left for lack of usable GPUs
+(`broken_hosts`). None of this needs access to nodes (`kube_pods`).
 
 everstep does not cordon or annotate nodes. That is the task of tools that see all jobs, and two
 tools that cordon would need a shared limit. Draining the agent instead would end its pod, which
@@ -33,6 +30,7 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.controller.events import DomainLabels, PodTrouble
 from everstep.elastic.launch.broken_hosts import BrokenHost
 from everstep.elastic.launch.kube_pods import AgentPods
+from everstep.elastic.launch.stored_job import read_agents
 from everstep.elastic.protocol.keys import (
     BROKEN_HOSTS,
     decode,
@@ -45,12 +43,15 @@ from everstep.elastic.protocol.keys import (
 from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, DrainSource
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.store.port import Change, Store
+from everstep.health.lost_pods import LostPods
 from everstep.health.node_signals import AllListed, NodeState, Unreachable
 
 LOOK_SECONDS = 60.0
 """The longest interval between checks on missing agents' pods."""
 FIRST_LOOK_SECONDS = 2.0
 """The first such interval, which then doubles."""
+LOST_LOOK_SECONDS = 15.0
+"""The longest such interval while a pod is on an unreachable node."""
 
 Notify = Callable[[str], None]
 
@@ -103,7 +104,10 @@ class KubeNodes:
         self._pods = pods
         self._look_seconds = FIRST_LOOK_SECONDS
         self._problem = ""
-        self._nodes = range(nodes)
+        self._nodes = set(range(nodes))
+        # The nodes that have joined, even beyond `nodes`, for as long as they have a pod.
+        self._joined: set[int] = set()
+        self._lost = LostPods(settings.replace_lost_pods_after_seconds)
         self._tell = tell
         self._told: dict[int, str] = {}
         self._look_at = 0.0
@@ -116,8 +120,6 @@ class KubeNodes:
         self._kube_nodes: dict[int, str] = {}
         self._asked: dict[int, DrainRequested] = {}
         self._states: dict[str, NodeState] = {}
-        # The time at which to delete the pods of lost agents, by Kubernetes node.
-        self._deletions: dict[str, float] = {}
         # The hosts without usable GPUs, by the UID of a pod that may still have to be deleted.
         self._broken: dict[str, str] = {}
         self._domains: dict[str, str] = {}
@@ -163,7 +165,6 @@ class KubeNodes:
                     watch = None
                     self._all_known = False
                     self._states.clear()
-                    self._deletions.clear()
                 if self._leads:
                     await self._act()
         finally:
@@ -186,7 +187,7 @@ class KubeNodes:
     async def _learn_news(self) -> None:
         """Wait for a Kubernetes node event or the next deadline, then apply all queued events."""
         loop = asyncio.get_running_loop()
-        due = min((self._look_at, *self._deletions.values())) if self._leads else math.inf
+        due = self._look_at if self._leads else math.inf
         with suppress(TimeoutError):
             async with asyncio.timeout_at(None if due == math.inf else due):
                 self._learn(await self._news.get(), loop.time())
@@ -199,7 +200,6 @@ class KubeNodes:
             return
         if isinstance(news, NodeState):
             self._states[news.name] = news
-            self._expect_deletion(news, now)
             # A label may vanish for a while, as during an upgrade of the GPU Operator.
             if news.nvlink_domain not in ("", self._domains.get(news.name)):
                 self._domains[news.name] = news.nvlink_domain
@@ -217,6 +217,7 @@ class KubeNodes:
         match message:
             case AgentRecord(node=node, kube_node=kube_node):
                 self._kube_nodes[node] = kube_node
+                self._joined.add(node)
                 self._told.pop(node, None)
             case DrainRequested(node):
                 self._asked[node] = message
@@ -225,13 +226,6 @@ class KubeNodes:
                     self._kube_nodes.pop(gone, None)
                     self._look_seconds = FIRST_LOOK_SECONDS
                     self._look_at = min(self._look_at, now + FIRST_LOOK_SECONDS)
-
-    def _expect_deletion(self, state: NodeState, now: float) -> None:
-        seconds = self._settings.replace_lost_pods_after_seconds
-        if not state.is_unreachable:
-            self._deletions.pop(state.name, None)
-        elif seconds is not None:
-            self._deletions.setdefault(state.name, now + seconds)
 
     async def _act(self) -> None:
         if self._all_known and self._has_new_domains:
@@ -242,14 +236,7 @@ class KubeNodes:
         ):
             self._asked[request.node] = request
             await self._store.put(key_of(self._job, request), encode(request))
-        now = asyncio.get_running_loop().time()
-        seconds = self._settings.replace_lost_pods_after_seconds or math.inf
-        for kube_node in [name for name, due in self._deletions.items() if due <= now]:
-            # Check again later, for a replacement pod on this node or an agent that is still alive.
-            self._deletions[kube_node] = now + seconds
-            if kube_node not in self._kube_nodes.values():
-                await asyncio.to_thread(self._delete_pods, kube_node)
-        if self._look_at <= now:
+        if self._look_at <= asyncio.get_running_loop().time():
             await self._look_at_pods()
 
     async def _look_at_pods(self) -> None:
@@ -258,10 +245,12 @@ class KubeNodes:
         if self._pods is None:
             return
         loop = asyncio.get_running_loop()
-        missing = self._nodes - self._kube_nodes.keys()
+        # A pod is deleted by force only on the store's own word that its agent has no lease.
+        agents = await read_agents(self._store, self._job)
+        missing = (self._nodes | self._joined) - {agent.node for agent in agents}
         self._look_seconds = min(2 * self._look_seconds, LOOK_SECONDS)
         try:
-            troubles, has_fallbacks, has_created = await asyncio.to_thread(self._pods.check)
+            checked = await asyncio.to_thread(self._pods.check, agents, self._lost, loop.time())
         except Unreachable as error:
             if error.problem != self._problem:
                 await asyncio.to_thread(self._notify, f"Cannot check the agents' pods: {error}.")
@@ -269,10 +258,14 @@ class KubeNodes:
             self._look_at = loop.time() + self._look_seconds
             return
         self._problem = ""
-        if has_created:
-            self._look_at = loop.time() + FIRST_LOOK_SECONDS
-        elif missing or has_fallbacks:
+        self._joined -= missing - checked.nodes
+        if checked.is_changing:
+            self._look_seconds = FIRST_LOOK_SECONDS
+        elif checked.has_lost:
+            self._look_seconds = min(self._look_seconds, LOST_LOOK_SECONDS)
+        if missing or checked.has_fallbacks or checked.is_changing or checked.has_lost:
             self._look_at = loop.time() + self._look_seconds
+        troubles = checked.troubles
         for node in sorted(missing & troubles.keys()):
             if self._told.get(node) != troubles[node]:
                 self._told[node] = troubles[node]
@@ -291,20 +284,3 @@ class KubeNodes:
         self._broken.clear()
         for node, reason in deleted.items():
             self._tell(PodTrouble(node, reason))
-
-    def _delete_pods(self, kube_node: str) -> None:
-        """Force-delete this job's pods on an unreachable node, which cannot confirm a deletion."""
-        from everstep.health.probes.kubernetes import delete_pods
-
-        seconds = self._settings.replace_lost_pods_after_seconds
-        try:
-            for pod in delete_pods(self._settings.namespace, self._settings.pods, kube_node):
-                self._notify(
-                    f"Deleted pod {pod}, because its agent is gone and {kube_node} was unreachable "
-                    f"for {seconds:g} s."
-                )
-        except Unreachable as error:
-            self._notify(
-                f"Could not delete the pods on the lost node {kube_node}, because {error}. "
-                f"Retrying in {seconds:g} s."
-            )

@@ -6,13 +6,15 @@ settings, these can change while the job runs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
+from everstep.elastic.protocol.messages import AgentRecord
 from everstep.health.fallback_pods import Create, changes, manifest
 from everstep.health.formatting import counted
+from everstep.health.lost_pods import LostPods, how_to_delete
 from everstep.health.node_signals import Unreachable
 from everstep.health.pod_signals import Pod, node_of_pod, pod_trouble
 
@@ -23,7 +25,12 @@ class Checked(NamedTuple):
     troubles: dict[int, str]
     """Why pods do not work, by node number."""
     has_fallbacks: bool
-    has_created: bool
+    is_changing: bool
+    """Whether pods were just created or deleted."""
+    has_lost: bool = False
+    """Whether a pod is waiting to be deleted by force."""
+    nodes: frozenset[int | None] = frozenset()
+    """The nodes that have a pod."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +53,14 @@ class AgentPods:
                 environment.get("EVERSTEP_KUBE_GPU_RESOURCE", ""),
                 int(environment.get("EVERSTEP_KUBE_MIN_GPUS", 0)),
             )
-        return cls(settings.namespace, settings.pods) if settings.watch and settings.pods else None
+        is_wanted = settings.watch or settings.replace_lost_pods_after_seconds
+        return cls(settings.namespace, settings.pods) if is_wanted and settings.pods else None
 
-    def check(self) -> Checked:
-        """List the pods, and create or delete fallback pods. Blocks, and raises Unreachable."""
+    def check(self, agents: Sequence[AgentRecord], lost: LostPods, now: float) -> Checked:
+        """List the pods, delete those that are lost, and create or delete fallback pods.
+
+        `agents` are those that have a lease. Blocks, and raises Unreachable.
+        """
         from everstep.health.probes.kubernetes import create_pod, delete_pod, list_pods
 
         pods = list_pods(self.namespace, self.selector)
@@ -57,14 +68,28 @@ class AgentPods:
         for pod in pods:
             if pod.fallback_gpus and not pod.is_unschedulable and (own := pod_trouble(pod)):
                 troubles |= {it.uid: f"{pod.metadata.name}: {own}" for it in pod.metadata.owners}
-        has_created = False
+        # An agent whose host is unknown may be in any pod of its node.
+        leased = {(agent.node, agent.kube_node) for agent in agents}
+        idle = [
+            pod
+            for pod in pods
+            if leased.isdisjoint((node_of_pod(pod), host) for host in (pod.node_name, ""))
+        ]
+        due = lost.due(idle, now)
+        refusals = self._delete_lost(due)
+        for pod in due:
+            deleted = f"Deleted by force: it was stuck on the unreachable node {pod.node_name}"
+            trouble = refusals.get(pod.metadata.uid, deleted)
+            for it in pod.metadata.owners if pod.fallback_gpus else [pod.metadata]:
+                troubles[it.uid] = trouble
+        is_changing = len(refusals) < len(due)
         for change in changes(pods, self.gpu_resource, self.min_gpus) if self.min_gpus else ():
             if not isinstance(change, Create):
                 delete_pod(self.namespace, change.name)
                 continue
             try:
                 create_pod(self.namespace, manifest(change.pending, self.gpu_resource, change.gpus))
-                has_created = True
+                is_changing = True
             except Unreachable as error:
                 troubles[change.pending.metadata.uid] += f" That failed, because {error}"
         by_node = {
@@ -73,7 +98,27 @@ class AgentPods:
             if troubles[pod.metadata.uid] and not pod.fallback_gpus
             if (node := node_of_pod(pod)) is not None
         }
-        return Checked(by_node, any(pod.fallback_gpus for pod in pods), has_created)
+        has_fallbacks = any(pod.fallback_gpus for pod in pods)
+        has_lost = any(it.is_unreachable or it.is_evicted_by_taint for it in idle if it not in due)
+        nodes = frozenset(map(node_of_pod, pods))
+        return Checked(by_node, has_fallbacks, is_changing, has_lost, nodes)
+
+    def _delete_lost(self, pods: Iterable[Pod]) -> dict[str, str]:
+        """Delete pods by force, and return what to say of those that remain, by UID."""
+        from everstep.health.probes.kubernetes import delete_pod
+
+        refusals = {}
+        for pod in pods:
+            try:
+                delete_pod(self.namespace, pod.metadata.name, pod.metadata.uid, by_force=True)
+            except Unreachable as error:
+                refusals[pod.metadata.uid] = (
+                    f"Terminating: it is stuck on the unreachable node {pod.node_name}, and the "
+                    f"controller cannot delete it, because {error.problem}. "
+                    f"{how_to_delete(pod, self.namespace)} The chart permits controllers to do "
+                    "that if you set job.kubernetes.replace_lost_pods_after_seconds."
+                )
+        return refusals
 
     def delete_broken(self, hosts: Mapping[str, str]) -> dict[int, str]:
         """Delete the pods whose agents have given up these `hosts`, which are keyed by pod UID.

@@ -63,6 +63,7 @@ from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.run_files.time_breakdown import StepLine
+from everstep.elastic.store.etcd_services import member_services
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import LeaseLost, Store, StoreUnavailable
@@ -71,6 +72,8 @@ from everstep.health.formatting import duration
 Result = TypeVar("Result")
 SAY_SECONDS = 60.0
 """The interval between the log lines of a process that is waiting for the store."""
+CHART_ETCD_SECONDS = 180.0
+"""The time that the Helm chart's etcd may take to get its volumes and start, without an alarm."""
 STORE_SECONDS = 10.0
 """The time for which a leader that is shutting down waits for the store."""
 REPLACEMENT_SECONDS = 180.0
@@ -290,6 +293,8 @@ async def reached(config: StoreConfig, log: Path, notify: Notify) -> AsyncIterat
     """Open the store, retrying until it responds."""
     async with AsyncExitStack() as held:
         said_at = -math.inf
+        is_of_chart = bool(member_services(config.endpoints))
+        starts_until = time.monotonic() + (CHART_ETCD_SECONDS if is_of_chart else 0.0)
         while True:
             try:
                 store = await held.enter_async_context(open_store(config, log))
@@ -297,7 +302,10 @@ async def reached(config: StoreConfig, log: Path, notify: Notify) -> AsyncIterat
             except StoreUnavailable as error:
                 if time.monotonic() - said_at > SAY_SECONDS:
                     said_at = time.monotonic()
-                    notify(f"{error} Still waiting for etcd.")
+                    if said_at < starts_until:
+                        notify("Waiting for etcd's pods to start.")
+                    else:
+                        notify(f"{error} Still waiting for etcd.")
         yield store
 
 

@@ -13,8 +13,9 @@ from pathlib import Path
 
 from prometheus_client import Metric
 
-from everstep.elastic.agent.agent import Agent
-from everstep.elastic.metrics.agent_metrics import StoreProbe, agent_families
+from everstep.elastic.agent.agent import Agent, AgentStats
+from everstep.elastic.agent.machine import DeviceState
+from everstep.elastic.metrics.agent_metrics import WORKING, StoreProbe, agent_families
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.series import gauge
 from everstep.elastic.run_files.own_errors import ErrorLog, one_line
@@ -108,6 +109,7 @@ class ProcessPage:
         self._leads = leads
         self._agents = agents
         self._store = store
+        self._has_been_ready = False
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics of the process."""
@@ -131,6 +133,9 @@ class ProcessPage:
         """Return why the process is not ready, or None if it is."""
         if self._is_over():
             return "The job has ended."
+        if self._feed is None and self._agents:
+            (agent,) = self._agents
+            return self._agent_unready(agent.stats())
         if self._feed is not None and self._feed.problem is not None:
             return self._feed.problem
         if self._store is not None and self._store.waits > STORE_SECONDS:
@@ -138,9 +143,24 @@ class ProcessPage:
         for stats in map(Agent.stats, self._agents):
             if stats.state is None:
                 return f"The agent of node {stats.node} is not registered."
-            # A process with a controller still serves the job's other nodes.
-            if stats.outage is not None and self._feed is None:
-                return f"Node {stats.node} has no usable GPU, because {stats.outage}."
+        return None
+
+    def _agent_unready(self, stats: AgentStats) -> str | None:
+        """Return why an agent in a process of its own is not ready, or None if it is.
+
+        A disruption budget admits the next eviction once a new pod is ready, and protects no pod
+        that is not. So an agent stays ready through recoveries and outages of the store.
+        """
+        if stats.outage is not None:
+            return f"Node {stats.node} has no usable GPU, because {stats.outage}."
+        if self._has_been_ready:
+            return None
+        if stats.state is None:
+            return f"The agent of node {stats.node} is not registered."
+        states = set(stats.devices.values())
+        if DeviceState.STARTING in states or states.isdisjoint(WORKING):
+            return f"The workers of node {stats.node} are starting."
+        self._has_been_ready = True
         return None
 
     def unhealthy(self) -> str | None:

@@ -187,6 +187,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The slow, degraded or quarantined GPUs in which an injected fault has fired."""
     watch_until: float | None = None
     """The Unix time until which every step gets a snapshot, to trace the next transient error."""
+    warnings: tuple[str, ...] = ()
+    """What the controllers have found wrong with the cluster, such as the places of etcd's pods."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:

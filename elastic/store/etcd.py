@@ -67,9 +67,13 @@ class EtcdStore:
         except TimeoutError as error:
             reason = store._calls.outage.reason
             await store.close()
+            remedy = (
+                "Check that etcd is running, and that store.endpoints and store.ca are correct."
+            )
+            if access.services:
+                remedy = "Check etcd's pods and their volumes with `kubectl get pods,pvc`."
             raise StoreUnavailable(
-                f"{access} did not respond within {timeout_seconds:g} s ({reason}). Check that "
-                "etcd is running, and that store.endpoints and store.ca are correct."
+                f"{access} did not respond within {timeout_seconds:g} s ({reason}). {remedy}"
             ) from error
         except BaseException:
             await store.close()

@@ -10,15 +10,18 @@ gRPC's defaults do not suit a control plane, so these are changed:
 - `https_proxy` is ignored. A site's proxy leads to the internet, and not to its nodes.
 
 Certificates are rotated while a job runs for months, but a gRPC channel keeps the certificates that
-it was created with. So a client that stops getting responses rereads them and reconnects.
+it was created with. So a client that stops getting responses rereads them and reconnects. It
+also looks up the Services of the Helm chart's etcd again (`etcd_services`), which a rollback to an
+earlier chart removes.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -28,7 +31,10 @@ import grpc.aio
 from everstep.elastic.config.limits import LimitExceeded, read_limited
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.linux.threads import Threads
+from everstep.elastic.store.etcd_services import look_up, member_services
 
+LOOK_UP_SECONDS = 5.0
+"""The shortest time between two look-ups by one client, as thousands lose etcd together."""
 CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
     ("grpc.lb_policy_name", "round_robin"),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -63,18 +69,30 @@ class EtcdAccess:
     """The name to expect in the servers' certificates, instead of the host."""
     source: StoreConfig | None = field(default=None, repr=False, compare=False)
     """The settings that name the files from which the certificates were read."""
+    services: tuple[str, ...] = ()
+    """The Service of each member, if this is the Helm chart's etcd."""
+    addresses: tuple[str, ...] = ()
+    """The addresses of the `services`, if they are known. They take the place of `endpoints`."""
 
     def __str__(self) -> str:
         return f"etcd at {', '.join(self.endpoints)}"
 
+    @property
+    def may_change(self) -> bool:
+        """Whether there are certificates or addresses to reread."""
+        return self.authority is not None or bool(self.services)
+
     def renewed(self) -> EtcdAccess | None:
-        """Reread the certificate files. Returns None if they are unchanged or unreadable."""
-        if self.source is None or self.authority is None:
+        """Reread certificates and addresses. Returns None if they are unchanged or unreadable."""
+        if self.source is None or not self.may_change:
             return None
         try:
             found = read_access(self.source)
         except ValueError:
             return None
+        # DNS may be down together with etcd. The Services are gone only if it knows other names.
+        if self.addresses and not found.addresses and not look_up(self.endpoints):
+            found = replace(found, addresses=self.addresses)
         return found if found != self else None
 
     def channel(self) -> grpc.aio.Channel:
@@ -93,19 +111,23 @@ class EtcdAccess:
 
     def _target(self) -> str:
         """Return the endpoints as a gRPC target: a list of IP addresses, or one DNS name."""
-        hosts = [endpoint.rpartition(":")[0].strip("[]") for endpoint in self.endpoints]
+        endpoints = self.addresses or self.endpoints
+        hosts = [endpoint.rpartition(":")[0].strip("[]") for endpoint in endpoints]
         try:
             versions = {ip_address(host).version for host in hosts}
         except ValueError:
-            assert len(self.endpoints) == 1, self.endpoints
-            return f"dns:///{self.endpoints[0]}"
-        assert len(versions) == 1, self.endpoints
-        return f"ipv{versions.pop()}:{','.join(self.endpoints)}"
+            assert len(endpoints) == 1, endpoints
+            return f"dns:///{endpoints[0]}"
+        assert len(versions) == 1, endpoints
+        return f"ipv{versions.pop()}:{','.join(endpoints)}"
 
     def _options(self) -> list[tuple[str, str | int]]:
         options = list(CHANNEL_OPTIONS)
-        if self.server_name is not None:
-            options.append(("grpc.ssl_target_name_override", self.server_name))
+        name = self.server_name
+        if name is None and self.addresses and self.authority is not None:
+            name = self.endpoints[0].rpartition(":")[0]
+        if name is not None:
+            options.append(("grpc.ssl_target_name_override", name))
         return options
 
     def _credentials(self) -> grpc.ChannelCredentials | None:
@@ -115,18 +137,20 @@ class EtcdAccess:
 
 
 class Rereading:
-    """Rereads one client's certificates in a thread, since they may be on storage that hangs."""
+    """Rereads one client's certificates and addresses in a thread, as storage or DNS may hang."""
 
     def __init__(self) -> None:
         self._reading: Future[EtcdAccess | None] | None = None
+        self._next_at = 0.0
 
     def renewed(self, access: EtcdAccess) -> EtcdAccess | None:
-        """Return the new certificates that an earlier call has found, or look for some."""
-        if access.authority is None or (self._reading is not None and not self._reading.done()):
+        """Return the change that an earlier call has found, or look for one."""
+        if not access.may_change or (self._reading is not None and not self._reading.done()):
             return None
         found = self._reading.result() if self._reading is not None else None
         self._reading = None
-        if found is None:
+        if found is None and time.monotonic() >= self._next_at:
+            self._next_at = time.monotonic() + (LOOK_UP_SECONDS if access.services else 0.0)
             with suppress(RuntimeError):  # No thread can be started now.
                 self._reading = Threads().submit(access.renewed)
         return found
@@ -138,6 +162,7 @@ def read_access(config: StoreConfig) -> EtcdAccess:
     Raises:
         ValueError: A file is unreadable or empty, or the password's variable is not set.
     """
+    services = member_services(config.endpoints)
     access = EtcdAccess(
         endpoints=config.endpoints,
         user=config.user,
@@ -147,6 +172,8 @@ def read_access(config: StoreConfig) -> EtcdAccess:
         key=_read("store.key", config.key),
         server_name=config.server_name,
         source=config,
+        services=services,
+        addresses=look_up(services),
     )
     # gRPC aborts the process if it gets only one of the two, as while a file is being rewritten.
     if access.certificate and not access.key:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import threading
 import time
@@ -62,11 +63,11 @@ class Outage:
     """A thread-safe tracker that logs one line when etcd stops responding, and one when it is
     back."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, starting_seconds: float) -> None:
         self._name = name
         self._lock = threading.Lock()
         self._since: float | None = None
-        self._quiet_until = time.monotonic() + STARTING_SECONDS
+        self._quiet_until = time.monotonic() + starting_seconds
         self.reason = "the first attempt is still pending"
 
     @property
@@ -110,7 +111,8 @@ class EtcdCalls:
     """One client's connection to etcd. `revision` is the highest revision in any response."""
 
     def __init__(self, access: EtcdAccess) -> None:
-        self.outage = Outage(str(access))
+        # The Helm chart's etcd may take minutes to get its volumes. Whoever connects says why.
+        self.outage = Outage(str(access), math.inf if access.services else STARTING_SECONDS)
         self.revision = 0
         self.closed = False
         self._channels: list[grpc.aio.Channel] = []
@@ -163,7 +165,9 @@ class EtcdCalls:
                     case _Verdict.WAIT:
                         self.outage.failed(_reason_to_wait(error))
                         if (access := self._rereading.renewed(self._access)) is not None:
-                            logger.warning("Reconnecting to %s with new certificates.", access)
+                            is_moved = access.addresses != self._access.addresses
+                            news = "addresses" if is_moved else "certificates"
+                            logger.warning("Reconnecting to %s with new %s.", access, news)
                             self._connect(access)
                         await asyncio.sleep(pause * random.uniform(0.5, 1.0))
                         pause = min(2 * pause, self.outage.longest_pause)

@@ -13,6 +13,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from functools import partial
 from http import HTTPStatus
 from random import Random
@@ -31,7 +32,7 @@ from everstep.health.node_signals import (
     Unreachable,
     node_state,
 )
-from everstep.health.pod_signals import Owner, Pod
+from everstep.health.pod_signals import Owner, Pod, PodMetadata
 
 Listed = TypeVar("Listed")
 PAGE_OBJECTS = 500
@@ -55,6 +56,10 @@ class _PageMetadata(msgspec.Struct, frozen=True, rename={"version": "resourceVer
 class _Page(msgspec.Struct, Generic[Listed], frozen=True):
     metadata: _PageMetadata
     items: list[Listed] = []
+
+
+class _Object(msgspec.Struct, frozen=True):
+    metadata: PodMetadata
 
 
 class _Change(msgspec.Struct, frozen=True):
@@ -201,26 +206,48 @@ def create_pod(namespace: str, manifest: Any) -> None:
             raise
 
 
-def delete_pod(namespace: str, name: str, uid: str | None = None) -> None:
-    """Delete a pod with its usual grace period, if it still exists. Raises Unreachable.
+def delete_pod(
+    namespace: str, name: str, uid: str | None = None, *, by_force: bool = False
+) -> bool:
+    """Delete a pod, and return whether it still existed. Raises Unreachable.
 
-    With `uid`, a new pod of the same name is left alone.
+    With `uid`, a new pod of the same name is left alone. `by_force` frees the name at once, without
+    a grace period or the kubelet's confirmation.
     """
-    only = client.V1DeleteOptions(preconditions=client.V1Preconditions(uid=uid))
+    options = client.V1DeleteOptions(
+        preconditions=client.V1Preconditions(uid=uid), grace_period_seconds=0 if by_force else None
+    )
     with _asking(f"delete pods in {namespace}"):
         try:
             _connected().delete_namespaced_pod(
-                name, namespace, body=only, _request_timeout=ANSWER_SECONDS
+                name, namespace, body=options, _request_timeout=ANSWER_SECONDS
             )
         except client.ApiException as error:
             if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
                 raise
+            return False
+    return True
+
+
+def read_statefulset(namespace: str, name: str) -> PodMetadata | None:
+    """Return the metadata of a StatefulSet, or None if there is none. Raises Unreachable."""
+    with _asking(f"get statefulsets in {namespace}"):
+        try:
+            response: Any = client.AppsV1Api(_api_client()).read_namespaced_stateful_set(
+                name, namespace, _preload_content=False, _request_timeout=ANSWER_SECONDS
+            )
+        except client.ApiException as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return None
+        return msgspec.json.decode(response.data, type=_Object).metadata
 
 
 def create_event(
-    namespace: str, about: Owner, *, kind: str, reason: str, message: str, when: str, source: str
+    namespace: str, about: Owner, *, kind: str, reason: str, message: str, at: float, source: str
 ) -> None:
-    """Create an Event. `when` is its time in the format of RFC 3339. Raises Unreachable."""
+    """Create an Event. `at` is its Unix time. Raises Unreachable."""
+    when = datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
     if len(message) > EVENT_CHARACTERS:
         # A traceback has its error at the end.
         message = f"{message[: EVENT_CHARACTERS // 2]} ... {message[-EVENT_CHARACTERS // 2 :]}"
@@ -238,32 +265,6 @@ def create_event(
     }
     with _asking(f"create events in {namespace}"):
         _connected().create_namespaced_event(namespace, event, _request_timeout=ANSWER_SECONDS)
-
-
-def delete_pods(namespace: str, selector: str | None, kube_node: str) -> Iterator[str]:
-    """Force-delete the selected pods of an unreachable node, and yield their names.
-
-    The node's kubelet cannot confirm the deletion. Raises Unreachable.
-    """
-    with _asking(f"list and delete pods in {namespace}"):
-        pods = _connected()
-        found: Any = pods.list_namespaced_pod(
-            namespace,
-            label_selector=selector,
-            field_selector=f"spec.nodeName={kube_node}",
-            _request_timeout=ANSWER_SECONDS,
-        )
-        for pod in found.items:
-            name = pod.metadata.name
-            try:
-                pods.delete_namespaced_pod(
-                    name, namespace, grace_period_seconds=0, _request_timeout=ANSWER_SECONDS
-                )
-            except client.ApiException as error:
-                if error.status != HTTPStatus.NOT_FOUND:
-                    raise
-            else:
-                yield name
 
 
 def pod_images(namespace: str, selector: str) -> dict[str, str]:
@@ -313,12 +314,19 @@ def _pages(ask: Callable[..., Any], kind: type[_Page[Listed]]) -> Iterator[_Page
 
 
 def _connected() -> client.CoreV1Api:
+    return client.CoreV1Api(_api_client())
+
+
+def _api_client() -> client.ApiClient:
     """Return a client for the cluster in which this process runs, or that KUBECONFIG names."""
+    settings = client.Configuration()
+    # It has read https_proxy, but a site's proxy leads to the internet, and not to its API server.
+    settings.proxy = None
     if "KUBERNETES_SERVICE_HOST" in os.environ and "KUBECONFIG" not in os.environ:
-        config.load_incluster_config()
+        config.load_incluster_config(client_configuration=settings)
     else:
-        config.load_config()
-    return client.CoreV1Api()
+        config.load_config(client_configuration=settings)
+    return client.ApiClient(settings)
 
 
 @contextmanager

@@ -76,10 +76,10 @@ runDirectory:
 controller:
   # -- Number of controllers. One is the leader, and the others are standbys.
   replicas: 2
-  # -- Let the controllers create Events, list pods to explain why one is Pending, and delete an
-  # agent's pod that has no usable GPU, which takes a Role: true, false, or auto (with `script`,
-  # upgradeHook, minGpusPerNode or job.kubernetes.watch). Agents get no API token. Events are
-  # dropped while the API server is down, but the journal has everything.
+  # -- Let the controllers create Events, list pods to explain why one is Pending, and delete the
+  # release's pods that are stuck on a dead node or have no usable GPU, which takes a Role: true,
+  # false, or auto (with `script`, or another value that needs it). Agents get no API token. Events
+  # are dropped while the API server is down, but the journal has everything.
   apiAccess: auto
   # -- Resources of each controller pod.
   resources:

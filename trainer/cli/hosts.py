@@ -83,6 +83,7 @@ def controller(
     exits with 0.
     """
     from everstep.elastic.allocation.launch_facts import VARIABLE
+    from everstep.elastic.launch.kube_etcd import watching_etcd_pods
     from everstep.trainer.launch.ahead import load_ahead
     from everstep.trainer.launch.roles import read_job_file, run_controller
 
@@ -90,7 +91,10 @@ def controller(
         load_ahead(has_etcd=True)
         # Its node says when etcd is up, and free of an earlier launch's keys.
         sys.stdin.readline()
-    with refusing(ValueError, RuntimeError, OSError):
+    with (
+        refusing(ValueError, RuntimeError, OSError),
+        watching_etcd_pods(os.environ, run_dir, name or "", typer.echo),
+    ):
         file = read_job_file(config, with_new_stage(overrides, new_stage))
         finish = run_controller(file, faults, run_dir, name, typer.echo, lingers=linger, joins=join)
     if finish is not None:

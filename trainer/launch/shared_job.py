@@ -20,12 +20,13 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.launch.agreed_settings import agreed
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.refusals import describe_refusals, read_refusals
-from everstep.elastic.launch.stored_job import NoJob, Notify
+from everstep.elastic.launch.stored_job import NoJob, Notify, read_agents
 from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.protocol.keys import settings_key
 from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import Store, StoreUnavailable
+from everstep.health.lost_pods import LostPods
 from everstep.health.node_signals import Unreachable
 from everstep.trainer.config.facts import with_earlier_correction
 from everstep.trainer.config.file import ConfigError
@@ -82,13 +83,14 @@ def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:
             if not (stored := await _stored(store, short.job)):
                 notify(page.why)
             explained_at = time.monotonic()
+            lost = LostPods()
             while not stored:
                 await asyncio.sleep(LOOK_SECONDS)
                 with suppress(StoreUnavailable, Unreachable):
                     stored = await _stored(store, short.job)
                     if not stored and time.monotonic() > explained_at + EXPLAIN_SECONDS:
                         explained_at = time.monotonic()
-                        show(await _why_no_agent(store, short.job))
+                        show(await _why_no_agent(store, short.job, lost))
             show("")
             return stored
 
@@ -99,15 +101,17 @@ def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:
     return short.as_running(stored) if is_corrected else short.completed_by(stored)
 
 
-async def _why_no_agent(store: Store, job: str) -> str:
-    """Return the agents' own error, or else Kubernetes' explanation, or ""."""
+async def _why_no_agent(store: Store, job: str, lost: LostPods) -> str:
+    """Return the agents' own error, or else Kubernetes' explanation, or "". Deletes lost pods."""
     if refusals := await read_refusals(store, job):
         return describe_refusals(refusals)
     pods = AgentPods.find(KubernetesConfig(), os.environ)
     if pods is None or find_spec("kubernetes") is None:
         return ""
     # Only a leader may create fallback pods.
-    troubles = (await asyncio.to_thread(AgentPods(pods.namespace, pods.selector).check)).troubles
+    check = AgentPods(pods.namespace, pods.selector).check
+    agents = await read_agents(store, job)
+    troubles = (await asyncio.to_thread(check, agents, lost, time.monotonic())).troubles
     if not troubles:
         return ""
     return f"The pod of node{min(troubles)} does not run: {troubles[min(troubles)]}"

@@ -19,6 +19,7 @@ from rich.text import Text
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.cached_stats import CachedStats
+from everstep.elastic.run_files.cluster_warnings import read_warnings
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.not_started import why_not_started
@@ -140,6 +141,7 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     is_down = status.condition in (*ENDED, Condition.SILENT, Condition.STARTING)
     why = why_not_started(run_dir) if is_down else ""
     status = replace(status, fewest_replicas=groups * together, not_started=why or None)
+    status = replace(status, warnings=read_warnings(run_dir, HostClocks("").wall()))
     secrets = secrets_of_config(config) | secrets_of_config(stats.updated)
     return without_secrets(status, secrets)
 

@@ -93,6 +93,8 @@ def _trouble_rows(status: JobStatus, now: float) -> Rows:
     yield from (("lost GPU", text) for text in _lost_gpus(status, now))
     for trouble in status.pods:
         yield "pod", trouble
+    for warning in status.warnings:
+        yield "warning", warning
     for gpu in status.quarantined:
         left = duration(max(0.0, gpu.release_at - now))
         yield "quarantined", f"{gpu.device} for another {left}: {gpu.reason}"

@@ -117,6 +117,7 @@ spec:
       ports:
         - {name: metrics, containerPort: 9401, protocol: TCP}
       {{- include "everstep.probes" . | nindent 6 }}
+      terminationMessagePolicy: FallbackToLogsOnError
       {{- include "everstep.containerSecurity" . | nindent 6 }}
       {{- $resources := include "everstep.agentResources" . | fromYaml }}
       {{- with .Values.agent.deviceResource }}

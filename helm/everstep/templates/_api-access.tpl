@@ -1,22 +1,26 @@
 {{/* Whether controllers use the API server. With --reuse-values, apiAccess may be absent. */}}
 {{- define "everstep.hasApiAccess" -}}
 {{- $access := dig "apiAccess" "auto" .Values.controller | toString -}}
-{{- $needed := or .Values.minGpusPerNode (include "everstep.watches" .) -}}
+{{- $needed := or .Values.minGpusPerNode (include "everstep.watches" .) (include "everstep.replacesLostPods" .) -}}
 {{- if eq $access "auto" -}}
 {{- if or $needed .Values.script (include "everstep.hasUpgradeHook" .) }}true{{ end -}}
 {{- else if eq $access "true" -}}
 true
 {{- else if $needed -}}
-{{- fail "minGpusPerNode and job.kubernetes.watch need the API server. Remove them, or set controller.apiAccess to true." -}}
+{{- fail "minGpusPerNode, job.kubernetes.watch and job.kubernetes.replace_lost_pods_after_seconds need the API server. Remove them, or set controller.apiAccess to true." -}}
 {{- end -}}
 {{- end -}}
 
-{{/* Tells controllers which pods the agents have. Unlike job.yaml, this may change while the job runs. */}}
+{{/* Tells controllers which pods the agents and etcd have. Unlike job.yaml, this may change while the job runs. */}}
 {{- define "everstep.agentPodVariables" -}}
 - name: EVERSTEP_KUBE_NAMESPACE
   value: {{ .Release.Namespace | quote }}
 - name: EVERSTEP_KUBE_PODS
   value: {{ include "everstep.selector" (list . "agent") | replace ": " "=" | replace "\n" "," }}
+{{- if eq .Values.etcd.mode "bundled" }}
+- name: EVERSTEP_KUBE_ETCD_PODS
+  value: {{ include "everstep.selector" (list . "etcd") | replace ": " "=" | replace "\n" "," }}
+{{- end }}
 {{- with .Values.agent.deviceResource }}
 - name: EVERSTEP_KUBE_GPU_RESOURCE
   value: {{ . }}

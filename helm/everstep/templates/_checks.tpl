@@ -21,10 +21,6 @@
 {{- fail (printf "Agents cannot write checkpoints to a %s volume. Set job.checkpoint.location to storage that all nodes can reach, or runDirectory.accessMode to ReadWriteMany." .Values.runDirectory.accessMode) -}}
 {{- end -}}
 {{- end -}}
-{{- $signals := .Values.job.kubernetes | default dict -}}
-{{- if and $signals.replace_lost_pods_after_seconds (not $signals.watch) -}}
-{{- fail "job.kubernetes.replace_lost_pods_after_seconds works only if the controllers watch the nodes. Set job.kubernetes.watch to true." -}}
-{{- end -}}
 {{- if and (eq .Values.etcd.mode "external") (not .Values.etcd.endpoints) -}}
 {{- fail "etcd.mode is external, but etcd.endpoints is empty. List the host:port of each etcd member, or set etcd.mode to bundled." -}}
 {{- end -}}

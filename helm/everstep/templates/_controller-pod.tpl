@@ -54,6 +54,7 @@ spec:
       ports:
         - {name: metrics, containerPort: 9400, protocol: TCP}
       {{- include "everstep.probes" . | nindent 6 }}
+      terminationMessagePolicy: FallbackToLogsOnError
       {{- include "everstep.containerSecurity" . | nindent 6 }}
       resources: {{- toYaml .Values.controller.resources | nindent 8 }}
       volumeMounts: {{- include "everstep.mounts" . | nindent 8 }}

@@ -97,6 +97,10 @@ securityContext:
 {{- if dig "kubernetes" "watch" false .Values.job }}true{{ end -}}
 {{- end -}}
 
+{{- define "everstep.replacesLostPods" -}}
+{{- if dig "kubernetes" "replace_lost_pods_after_seconds" 0 .Values.job }}true{{ end -}}
+{{- end -}}
+
 {{/* The volumes of all everstep pods, and their mount points. */}}
 {{- define "everstep.volumes" -}}
 - name: job
@@ -149,6 +153,12 @@ securityContext:
 {{- if include "everstep.hasUpgradeHook" . }}
 - {name: EVERSTEP_JOIN, value: "1"}
 - {name: EVERSTEP_IMAGE, value: {{ include "everstep.image" . | quote }}}
+{{- end }}
+{{- if eq .Values.etcd.mode "bundled" }}
+{{- $members := list }}
+{{- range until 3 }}{{ $members = append $members (printf "%s-etcd-%d.%s.svc" (include "everstep.name" $) . $.Release.Namespace) }}{{ end }}
+- name: EVERSTEP_ETCD_MEMBERS
+  value: {{ include "everstep.etcdEndpoints" . | fromJsonArray | first }}={{ join "," $members }}
 {{- end }}
 {{- with .Values.etcd.authSecret }}
 - name: EVERSTEP_STORE_PASSWORD

@@ -57,7 +57,7 @@
 {{- $_ := set $job "job" ($job.job | default (include "everstep.name" .)) -}}
 {{- $_ := set $job "store" $store -}}
 {{- $_ := set $job "metrics" (dict "port" 9400 "agent_port" 9401) -}}
-{{- if include "everstep.watches" . -}}
+{{- if or (include "everstep.watches" .) (include "everstep.replacesLostPods" .) -}}
 {{- $agents := include "everstep.selector" (list . "agent") | fromYaml -}}
 {{- $labels := list -}}
 {{- range $name, $value := $agents }}{{ $labels = append $labels (printf "%s=%s" $name $value) }}{{ end -}}

@@ -11,7 +11,23 @@ server refuses to switch a running etcd, even for tools in which `lookup` finds 
 {{- range $number := until 3 }}
 {{- $members = append $members (printf "%s-%d=%s://%s-%d.%s-peers.%s.svc:2380" $name $number $scheme $name $number $name $.Release.Namespace) }}
 {{- end }}
-# This Service is headless, so that a client connects to every member, and can retry on another.
+{{- range until 3 }}
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-{{ . }}
+  labels: {{- include "everstep.labels" (list $ "etcd") | nindent 4 }}
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $name }}-{{ . }}
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+{{- end }}
+# This is the name in store.endpoints and in certificates. Earlier images connect through it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -117,6 +133,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # Some clusters give every pod a proxy, through which members cannot reach each other.
+            - {name: NO_PROXY, value: "*"}
           ports:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
@@ -129,6 +147,7 @@ spec:
           {{- end }}
           readinessProbe:
             httpGet: {path: /health, port: metrics}
+          terminationMessagePolicy: FallbackToLogsOnError
           {{- include "everstep.containerSecurity" . | nindent 10 }}
           resources: {{- toYaml .Values.etcd.resources | nindent 12 }}
           volumeMounts:

@@ -27,18 +27,26 @@ metadata:
   name: {{ $name }}-controller
   labels: {{- $labels | nindent 4 }}
 rules:
-  {{- $deletes := or .Values.minGpusPerNode (dig "kubernetes" "replace_lost_pods_after_seconds" 0 .Values.job) }}
+  {{- $deletes := or .Values.minGpusPerNode (include "everstep.replacesLostPods" .) }}
   - {apiGroups: [""], resources: [pods], verbs: [list{{ if $deletes }}, delete{{ end }}{{ if .Values.minGpusPerNode }}, create{{ end }}]}
-  {{- if and (not $deletes) (eq .Values.agent.workload "statefulset") }}
-  # The container of a pod without usable GPUs would restart on the same ones.
+  {{- $pods := list }}
+  {{- if eq .Values.agent.workload "statefulset" }}
+  {{- range until (max (.Values.agent.pods | default 0) (include "everstep.nodes" .) | int) }}
+  {{- $pods = append $pods (printf "%s-agent-%d" $name .) }}
+  {{- end }}
+  {{- end }}
+  {{- if eq .Values.etcd.mode "bundled" }}
+  {{- range until 3 }}{{ $pods = append $pods (printf "%s-etcd-%d" $name .) }}{{ end }}
+  # Their UIDs tell this install's pods from those of an earlier one.
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $name }}-agent, {{ $name }}-etcd]}
+  {{- end }}
+  {{- /* An empty list would mean all pods. */}}
+  {{- if and $pods (not $deletes) }}
+  # Kubernetes replaces neither a pod on an unreachable node, nor one without usable GPUs.
   - apiGroups: [""]
     resources: [pods]
     verbs: [delete]
-    resourceNames:
-      {{- /* An empty list would mean all pods. */}}
-      {{- range until (max 1 (.Values.agent.pods | default 0) (include "everstep.nodes" .) | int) }}
-      - {{ $name }}-agent-{{ . }}
-      {{- end }}
+    resourceNames: {{- toYaml $pods | nindent 6 }}
   {{- end }}
   - {apiGroups: [""], resources: [events], verbs: [create]}
 ---

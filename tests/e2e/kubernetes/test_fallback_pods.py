@@ -11,6 +11,7 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.launch.announcements import announced
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.protocol.journal.requests import DrainedEntry
+from everstep.health.lost_pods import LostPods
 from everstep.health.probes import kubernetes
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.torchrun.jobs import until
@@ -52,17 +53,21 @@ def pods(cluster, kubelet, tmp_path, monkeypatch):
     return AgentPods.find(KubernetesConfig(), variables)
 
 
+def check(pods):
+    return pods.check((), LostPods(), 0.0)
+
+
 @pytest.mark.chaos
 def test_pods_take_all_gpus_that_damaged_nodes_have_left(cluster, kubelet, pods):
     kubectl = partial(cluster.kubectl, "-n", NAMESPACE)
 
     def gpus_after_check():
-        pods.check()
+        check(pods)
         limits = (it.spec["resources"]["limits"] for it in kubelet.containers("run1-agent"))
         return sorted(int(each["nvidia.com/gpu"]) for each in limits)
 
     def explained():
-        return "".join(replace(pods, min_gpus=0).check().troubles.values())
+        return "".join(check(replace(pods, min_gpus=0)).troubles.values())
 
     wait_until(lambda: explained().count("set the chart's minGpusPerNode") == 2)
     assert "Insufficient nvidia.com/gpu" in explained()
@@ -82,7 +87,7 @@ def test_pods_take_all_gpus_that_damaged_nodes_have_left(cluster, kubelet, pods)
     # The node with five GPUs is below the minimum.
     kubectl("drain", "six", "--delete-emptydir-data", "--timeout=120s")
     wait_until(lambda: gpus_after_check() == [7, 8])
-    wait_until(lambda: not pods.check().has_created)
+    wait_until(lambda: not check(pods).is_changing)
     assert gpus_after_check() == [7, 8]
     kubectl("uncordon", "six")
     wait_until(lambda: gpus_after_check() == [6, 7, 8])

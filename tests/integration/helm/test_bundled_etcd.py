@@ -9,6 +9,7 @@ import ssl
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from socket import create_connection
 
@@ -59,12 +60,13 @@ def test_etcd_serves_the_job_and_no_client_without_a_certificate(
 ) -> None:
     job = find(found, "ConfigMap", "-job")["data"]["job.yaml"].replace(MOUNT, str(tmp_path))
     settings = yaml.safe_load(job)["store"]
-    settings["server_name"] = settings["endpoints"][0].removesuffix(":2379")
 
     async def write_to_each_member() -> None:
         for number, ports in enumerate(members):
-            config = StoreConfig(**settings | {"endpoints": [f"{HOST}:{ports['2379']}"]})
-            store = await EtcdStore.connect(read_access(config), timeout_seconds=120)
+            # This is what a pod has once it has looked up the members' Services.
+            access = read_access(StoreConfig(**settings))
+            access = replace(access, addresses=(f"{HOST}:{ports['2379']}",), source=None)
+            store = await EtcdStore.connect(access, timeout_seconds=120)
             await store.create(f"/everstep/{number}", b"written")
             assert await store.get("/everstep/0") == b"written"
             await store.close()

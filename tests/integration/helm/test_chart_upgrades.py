@@ -7,6 +7,7 @@ import pytest
 import yaml
 from charts import CHART, example, merged, objects, pods
 
+from everstep.elastic.store.etcd_services import VARIABLE
 from tests.e2e.kubernetes.programs import run
 
 
@@ -26,7 +27,13 @@ def test_released_values_keep_their_objects_agents_and_settings(workload, tmp_pa
         {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
         for text in texts
     )
-    assert old.keys() == new.keys()
+    added = {("Service", f"run1-etcd-{number}") for number in range(3)}
+    assert new.keys() == old.keys() | added
+    # An older image ignores these two.
+    for pod in pods(list(new.values())):
+        for container in pod["containers"]:
+            del container["terminationMessagePolicy"]
+            container["env"] = [it for it in container["env"] if it["name"] != VARIABLE]
     # Only the rule that fails a Job is new. A Job is replaced anyway for each new version's labels.
     for key in new.keys() & {("Job", "run1-agent"), ("JobSet", "run1-agent")}:
         spec = new[key]["spec"]
@@ -39,6 +46,21 @@ def test_released_values_keep_their_objects_agents_and_settings(workload, tmp_pa
     changed = {key for key in old if old[key] != new[key]}
     assert changed <= {("Deployment", "run1-controller"), ("StatefulSet", "run1-etcd")}
     assert "--client-cert-auth" not in texts[1] and "installed without TLS" in texts[1]
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_pods_of_the_last_release_get_the_same_job_file(has_tls, tmp_path):
+    packed = tmp_path / "everstep.tgz"
+    pack = ["git", "archive", f"--output={packed}", "5db56e1:helm"]
+    if subprocess.run(pack, cwd=CHART.parents[1], check=False).returncode:
+        pytest.skip("this checkout lacks the commit 5db56e1")
+    values = json.dumps(merged(example("values-megatron"), {"agent": {"hostNetwork": has_tls}}))
+    only = "--show-only=templates/job-config.yaml"
+    texts = (
+        run("helm", "template", "run1", it, only, "-f-", input=values) for it in (packed, CHART)
+    )
+    old, new = (yaml.safe_load(text)["data"] for text in texts)
+    assert new == old
 
 
 def hook_arguments(**changes):

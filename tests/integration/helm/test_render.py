@@ -27,6 +27,7 @@ from charts import (
 
 from deploy.chart import readme, rules, schema
 from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.store.etcd_services import VARIABLE, member_services
 from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
@@ -199,8 +200,11 @@ FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "
             "controller.replicas is 2, but a ReadWriteOnce volume serves only one controller",
         ),
         (
-            {"job": {"kubernetes": {"replace_lost_pods_after_seconds": 60}}},
-            "Set job.kubernetes.watch to true",
+            {
+                "job": {"kubernetes": {"replace_lost_pods_after_seconds": 60}},
+                "controller": {"apiAccess": False},
+            },
+            "set controller.apiAccess to true",
         ),
         ({"agent": {"pods": 99}}, "agent.pods is 99, .* raise job.parallel.max_replicas"),
         ({"agent": {"pods": 1, "workload": "job"}}, "a job workload has a fixed number of pods"),
@@ -279,6 +283,42 @@ def test_clients_reach_each_member_of_etcd_and_the_released_service_keeps_its_ad
     assert job["store"]["endpoints"] == ["run1-etcd-ready.prod.svc:2379"]
     assert find(found, "Service", "-etcd-ready")["spec"]["clusterIP"] == "None"
     assert "clusterIP" not in find(found, "Service", "-etcd")["spec"]
+
+
+def test_every_pod_knows_a_service_with_a_fixed_address_for_each_member(monkeypatch) -> None:
+    found = objects(example("values-megatron"))
+    job = yaml.safe_load(find(found, "ConfigMap", "-job")["data"]["job.yaml"])
+    for number in range(3):
+        spec = find(found, "Service", f"-etcd-{number}")["spec"]
+        assert spec["publishNotReadyAddresses"] and "clusterIP" not in spec
+        assert [*spec["selector"].values()] == [f"run1-etcd-{number}"]
+    for container in (each for pod in pods(found) for each in pod["containers"]):
+        assert container["terminationMessagePolicy"] == "FallbackToLogsOnError"
+        variables = {each["name"]: each.get("value") for each in container["env"]}
+        if container["name"] == "etcd":
+            assert variables["NO_PROXY"] == "*"
+            continue
+        monkeypatch.setenv(VARIABLE, variables[VARIABLE])
+        services = member_services(job["store"]["endpoints"])
+        assert services == tuple(f"run1-etcd-{number}.prod.svc:2379" for number in range(3))
+
+
+ETCD_PODS = [f"run1-etcd-{number}" for number in range(3)]
+JOB = {"agent": {"workload": "job"}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "names"),
+    [
+        ({"nodes": 2}, [["run1-agent-0", "run1-agent-1", *ETCD_PODS]]),
+        (JOB, [ETCD_PODS]),
+        (JOB | {"etcd": {"mode": "external", "endpoints": ["a:1"]}}, []),
+        (JOB | {"job": {"kubernetes": {"replace_lost_pods_after_seconds": 60}}}, ["any"]),
+    ],
+)
+def test_controllers_may_delete_other_pods_than_the_releases_only_if_asked(changes, names) -> None:
+    rules = find(objects(example("values-megatron") | changes), "Role", "-controller")["rules"]
+    assert [it.get("resourceNames", "any") for it in rules if "delete" in it["verbs"]] == names
 
 
 def test_min_gpus_per_node_lets_the_controllers_create_fallback_pods():

@@ -100,7 +100,7 @@ def test_the_leading_controller_asks_for_the_node_and_takes_that_back(
 
     monkeypatch.setattr(kubernetes, "KubeNodeWatch", Watch)
     known = {0: "ImagePullBackOff", 1: "OOMKilled"}
-    monkeypatch.setattr(AgentPods, "check", lambda _: Checked(known, False, False))
+    monkeypatch.setattr(AgentPods, "check", lambda *_: Checked(known, False, False))
 
     async def lead() -> None:
         store = MemoryStore()

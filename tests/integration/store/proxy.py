@@ -11,17 +11,18 @@ CHUNK_BYTES = 65536
 class Proxy:
     """Forwards connections to `target` (host:port). Used as a context manager."""
 
-    def __init__(self, target: str) -> None:
-        self._host, _, port = target.rpartition(":")
-        self._port = int(port)
+    def __init__(self, target: str, host: str = "127.0.0.1", port: int = 0) -> None:
+        self._own = host, port
+        self._host, _, its_port = target.rpartition(":")
+        self._port = int(its_port)
         self._lines: set[asyncio.Task[None]] = set()
         self._whole = True
         self._answers = asyncio.Event()
         self._answers.set()
 
     async def __aenter__(self) -> Proxy:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
-        self.endpoint = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        self._server = await asyncio.start_server(self._serve, *self._own)
+        self.endpoint = f"{self._own[0]}:{self._server.sockets[0].getsockname()[1]}"
         return self
 
     async def __aexit__(self, *error: object) -> None:

@@ -287,10 +287,9 @@ def test_silence_at_the_first_contact_is_an_error() -> None:
 
 @pytest.mark.parametrize(("seconds", "warns"), [(600.0, False), (0.0, True)])
 def test_a_starting_etcd_causes_a_warning_only_if_it_is_late(
-    seconds: float, warns: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    seconds: float, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(etcd_client, "STARTING_SECONDS", seconds)
-    outage = etcd_client.Outage("etcd")
+    outage = etcd_client.Outage("etcd", seconds)
     outage.failed("not yet listening")
     outage.answered()
     assert bool(caplog.messages) == warns

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import queue
+import socket
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -71,10 +72,8 @@ class ApiServer:
         self._thread.start()
         address = f"http://127.0.0.1:{self._server.server_port}"
 
-        def load_config() -> None:
-            settings = client.Configuration()
-            settings.host = address
-            monkeypatch.setattr(client.Configuration, "_default", settings)
+        def load_config(client_configuration: client.Configuration) -> None:
+            client_configuration.host = address
 
         monkeypatch.setattr(kubernetes.config, "load_config", load_config)
         monkeypatch.setattr(kubernetes, "FIRST_DELAY_SECONDS", 0.01)
@@ -174,6 +173,20 @@ def test_a_server_that_fails_behind_the_first_list_is_named_once(
     complaint, *others = watched.next(4)
     assert "the API server returned an error (503" in str(complaint)
     assert others == [NodeState("b", f"taint {TAINT}"), NodeState("a"), AllListed()]
+
+
+def test_the_api_server_is_not_asked_through_the_sites_proxy(
+    server: ApiServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        for name in ("http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"):
+            monkeypatch.setenv(name, f"http://127.0.0.1:{refusing.getsockname()[1]}")
+        for name in ("no_proxy", "NO_PROXY"):
+            monkeypatch.delenv(name, raising=False)
+        server.answers.put(page(5, {"metadata": {"name": "run1-agent-0"}}))
+        (pod,) = kubernetes.list_pods("prod", "app=x")
+    assert pod.metadata.name == "run1-agent-0"
 
 
 def test_a_silent_watch_is_replaced(

@@ -21,6 +21,7 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         {{- include "everstep.environment" . | nindent 8 }}
+      terminationMessagePolicy: FallbackToLogsOnError
       {{- include "everstep.containerSecurity" . | nindent 6 }}
       resources:
         requests: {cpu: 100m, memory: 256Mi}

@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 9a43908a9ad2c38bdf35674259c99b31fe36f20e8ed74966bcce1300f9fed9e9
+    everstep/pods: e98f325581a6df3ff48ba654905f3ee4093f5be432d658b2eacb62e201548807
 spec:
   replicatedJobs:
     - name: nodes
@@ -146,6 +146,7 @@ spec:
                     httpGet: {path: /readyz, port: metrics}
                     periodSeconds: 10
                     timeoutSeconds: 5
+                  terminationMessagePolicy: FallbackToLogsOnError
                   securityContext:
                     allowPrivilegeEscalation: false
                     readOnlyRootFilesystem: true
@@ -270,6 +271,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -575,6 +577,7 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
+      terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

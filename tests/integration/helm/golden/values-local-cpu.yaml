@@ -114,6 +114,8 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
             - {name: HOME, value: /tmp}
+            - name: EVERSTEP_ETCD_MEMBERS
+              value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
           ports:
             - {name: metrics, containerPort: 9401, protocol: TCP}
           startupProbe:
@@ -129,6 +131,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -230,6 +233,8 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - {name: HOME, value: /tmp}
+            - name: EVERSTEP_ETCD_MEMBERS
+              value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
           ports:
             - {name: metrics, containerPort: 9400, protocol: TCP}
           startupProbe:
@@ -245,6 +250,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -335,7 +341,67 @@ spec:
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
 # etcd.yaml
-# This Service is headless, so that a client connects to every member, and can retry on another.
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-0
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-0
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-1
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-1
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-2
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-2
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# This is the name in store.endpoints and in certificates. Earlier images connect through it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -474,6 +540,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # Some clusters give every pod a proxy, through which members cannot reach each other.
+            - {name: NO_PROXY, value: "*"}
           ports:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
@@ -484,6 +552,7 @@ spec:
               sleep: {seconds: 25}
           readinessProbe:
             httpGet: {path: /health, port: metrics}
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -653,6 +722,9 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
+        - name: EVERSTEP_ETCD_MEMBERS
+          value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
+      terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

@@ -128,6 +128,8 @@ spec:
             - {name: HOME, value: /tmp}
             - {name: EVERSTEP_JOIN, value: "1"}
             - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
+            - name: EVERSTEP_ETCD_MEMBERS
+              value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
             - name: CUDA_DEVICE_MAX_CONNECTIONS
               value: "1"
           ports:
@@ -145,6 +147,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -247,11 +250,15 @@ spec:
               value: "prod"
             - name: EVERSTEP_KUBE_PODS
               value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+            - name: EVERSTEP_KUBE_ETCD_PODS
+              value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=etcd
             - name: EVERSTEP_KUBE_GPU_RESOURCE
               value: nvidia.com/gpu
             - {name: HOME, value: /tmp}
             - {name: EVERSTEP_JOIN, value: "1"}
             - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
+            - name: EVERSTEP_ETCD_MEMBERS
+              value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
             - name: CUDA_DEVICE_MAX_CONNECTIONS
               value: "1"
           ports:
@@ -269,6 +276,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -359,7 +367,67 @@ spec:
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
 # etcd.yaml
-# This Service is headless, so that a client connects to every member, and can retry on another.
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-0
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-0
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-1
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-1
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-2
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-2
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# This is the name in store.endpoints and in certificates. Earlier images connect through it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -498,6 +566,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # Some clusters give every pod a proxy, through which members cannot reach each other.
+            - {name: NO_PROXY, value: "*"}
           ports:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
@@ -508,6 +578,7 @@ spec:
               sleep: {seconds: 25}
           readinessProbe:
             httpGet: {path: /health, port: metrics}
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -609,7 +680,9 @@ metadata:
     app.kubernetes.io/component: controller
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [list]}
-  # The container of a pod without usable GPUs would restart on the same ones.
+  # Their UIDs tell this install's pods from those of an earlier one.
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [run1-agent, run1-etcd]}
+  # Kubernetes replaces neither a pod on an unreachable node, nor one without usable GPUs.
   - apiGroups: [""]
     resources: [pods]
     verbs: [delete]
@@ -618,6 +691,9 @@ rules:
       - run1-agent-1
       - run1-agent-2
       - run1-agent-3
+      - run1-etcd-0
+      - run1-etcd-1
+      - run1-etcd-2
   - {apiGroups: [""], resources: [events], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -693,8 +769,11 @@ spec:
         - {name: HOME, value: /tmp}
         - {name: EVERSTEP_JOIN, value: "1"}
         - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
+        - name: EVERSTEP_ETCD_MEMBERS
+          value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
         - name: CUDA_DEVICE_MAX_CONNECTIONS
           value: "1"
+      terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
@@ -766,7 +845,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-fa7607ad
+  name: run1-upgrade-3835d54d
   labels:
     helm.sh/chart: everstep-0.8.0
     app.kubernetes.io/version: "0.8.0"
@@ -810,7 +889,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=95e185991936dbe2379b7a56c9df00fc6718531745249140e79d6111a6db6b5e
+        - --checksum=f661dcc350cdbd99ab12334471b7291fd106a6e42bef2e7038baebae707e4042
         command:
         - everstep
         - upgrade
@@ -824,6 +903,8 @@ spec:
           value: prod
         - name: EVERSTEP_KUBE_PODS
           value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+        - name: EVERSTEP_KUBE_ETCD_PODS
+          value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=etcd
         - name: EVERSTEP_KUBE_GPU_RESOURCE
           value: nvidia.com/gpu
         - name: HOME
@@ -832,6 +913,8 @@ spec:
           value: "1"
         - name: EVERSTEP_IMAGE
           value: registry.example.com/megatron:1
+        - name: EVERSTEP_ETCD_MEMBERS
+          value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
         - name: CUDA_DEVICE_MAX_CONNECTIONS
           value: "1"
         image: registry.example.com/megatron:1
@@ -849,6 +932,7 @@ spec:
             drop:
             - ALL
           readOnlyRootFilesystem: true
+        terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /etc/everstep
           name: job

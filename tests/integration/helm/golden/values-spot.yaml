@@ -29,7 +29,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: 4279fe9f371f57ea435562ad8dca88fbe3a8437837dcd33f9085c1080c92e6ed
+    everstep/pods: e2efcd9eb5d1bf39ee042413a8885a9a6ffcbca1a46366d7348f8f4e5c7c0fea
 spec:
   completionMode: Indexed
   completions: 17
@@ -120,6 +120,8 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
             - {name: HOME, value: /tmp}
+            - name: EVERSTEP_ETCD_MEMBERS
+              value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
           ports:
             - {name: metrics, containerPort: 9401, protocol: TCP}
           startupProbe:
@@ -135,6 +137,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -240,9 +243,13 @@ spec:
               value: "prod"
             - name: EVERSTEP_KUBE_PODS
               value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+            - name: EVERSTEP_KUBE_ETCD_PODS
+              value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=etcd
             - name: EVERSTEP_KUBE_GPU_RESOURCE
               value: nvidia.com/gpu
             - {name: HOME, value: /tmp}
+            - name: EVERSTEP_ETCD_MEMBERS
+              value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
           ports:
             - {name: metrics, containerPort: 9400, protocol: TCP}
           startupProbe:
@@ -258,6 +265,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 10
             timeoutSeconds: 5
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -348,7 +356,67 @@ spec:
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
 # etcd.yaml
-# This Service is headless, so that a client connects to every member, and can retry on another.
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-0
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-0
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-1
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-1
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# A member keeps this address when its pod restarts, so clients reconnect without waiting for DNS.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-2
+  labels:
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  # Leases run again as soon as the members have a leader, which is before a probe finds them ready.
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: run1-etcd-2
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# This is the name in store.endpoints and in certificates. Earlier images connect through it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -487,6 +555,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # Some clusters give every pod a proxy, through which members cannot reach each other.
+            - {name: NO_PROXY, value: "*"}
           ports:
             - {name: client, containerPort: 2379, protocol: TCP}
             - {name: peer, containerPort: 2380, protocol: TCP}
@@ -497,6 +567,7 @@ spec:
               sleep: {seconds: 25}
           readinessProbe:
             httpGet: {path: /health, port: metrics}
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -645,6 +716,8 @@ metadata:
     app.kubernetes.io/component: controller
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
+  # Their UIDs tell this install's pods from those of an earlier one.
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [run1-agent, run1-etcd]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -741,6 +814,9 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
+        - name: EVERSTEP_ETCD_MEMBERS
+          value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
+      terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
