@@ -35,6 +35,7 @@ STAMP := $(VENV)/.test-$(REQUIREMENTS)
 DEV_STAMP := $(VENV)/.dev-$(REQUIREMENTS)
 KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
 KUBE_PROGRAMS := $(VENV)/packages/kubernetes/.kubernetes-$(KUBERNETES)-helm-$(HELM)
+CLUSTER_PROGRAMS := $(VENV)/packages/cluster/.installed-$(firstword $(shell echo $(CLUSTER_PACKAGES) | cksum))
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
 VENDOR_STAMP := $(VENDOR)/.python-$(VENDOR_PYTHON)-torch-$(VENDOR_TORCH)-megatron-$(NEWEST_MEGATRON)-$(REQUIREMENTS)
 # Suites inherit this, so that a new commit does not reinstall everstep under running tests.
@@ -135,8 +136,8 @@ $(WHEELS)/unpacked:
 
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the simulation takes whatever time is still idle.
-SUITES := test-megatron-failures test-megatron-loop test-kubernetes test-conformance test-real-nccl test-services \
-	test-slurm test-rest test-own-loop test-bridge-and-verify test-other-units
+SUITES := test-megatron-failures test-megatron-loop test-cluster test-kubernetes test-conformance test-real-nccl \
+	test-services test-slurm test-rest test-own-loop test-bridge-and-verify test-other-units
 CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-installed
 SUITES += $(if $(CONDA_SUITES_HAVE_RUN),,$(CONDA_SUITES)) check-workflows
 IDLE_SUITES := test-simulation test-planted-bugs
@@ -155,6 +156,13 @@ test-real-nccl: setup-real-nccl ## Test recoveries on torch's CUDA build and NVI
 
 kube-test: kube-install $(MEGATRON) $(VENV)/packages/engine ## Run the Helm chart on a local Kubernetes control plane (needs micromamba)
 	$(call path,$(MEGATRON)) $(PYTEST) tests/e2e/kubernetes
+
+# Without cgroup v1, the tests say why they are skipped, and need neither root nor the programs.
+HAS_CGROUP_V1 := $(wildcard /sys/fs/cgroup/memory)
+CLUSTER := $(if $(HAS_CGROUP_V1),cluster-install,$(STAMP)) $(MEGATRON)
+CLUSTER_SUDO := $(if $(HAS_CGROUP_V1),$(SUDO))
+cluster-test: $(CLUSTER) ## Run the Helm chart on real kubelets (Debian with cgroup v1, as root, needs micromamba)
+	$(CLUSTER_SUDO) env $(call path,$(MEGATRON)) $(PYTEST) tests/cluster
 
 slurm-test: $(MEGATRON) $(VENV)/packages/engine ## Run jobs on a local Slurm cluster (needs `make system-tools`)
 	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) tests/e2e/slurm
@@ -271,6 +279,8 @@ test-own-loop: setup-all emulators-torch
 
 test-kubernetes: kube-test
 
+test-cluster: cluster-test
+
 test-slurm: slurm-test
 
 # The simulation has no deadlines in real time, so it can take what the other suites leave idle.
@@ -288,7 +298,7 @@ check-workflows: $(WORKFLOW_LINTER)
 test-rest: setup-all emulators-torch
 	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) tests \
 		$(addprefix --ignore ,tests/unit tests/simulated/jobs $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
-		tests/e2e/kubernetes tests/e2e/slurm tests/e2e/weights tests/simulated/planted_bugs)
+		tests/cluster tests/e2e/kubernetes tests/e2e/slurm tests/e2e/weights tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
 
@@ -346,6 +356,8 @@ conda-install: $(COMMIT_STAMP) ## Install the last commit into .venv-conda (need
 
 kube-install: $(KUBE_STAMP) $(KUBE_PROGRAMS) ## Add Helm, kubectl and a Kubernetes control plane to .venv (needs micromamba)
 
+cluster-install: kube-install $(CLUSTER_PROGRAMS) ## Add containerd, runc, CNI plugins and CoreDNS too, without installing a service (Debian)
+
 engine-install: $(CONDA)/packages/engine ## Add Transformer Engine to .venv-conda, for the GPU emulator
 
 clean: ## Remove runs and caches, but keep .venv*
@@ -400,6 +412,13 @@ $(KUBE_PROGRAMS): | $(STAMP)
 	rm -rf $(@D)
 	micromamba create --yes --quiet --prefix $(abspath $(@D)) --channel conda-forge \
 		kubernetes-server=$(KUBERNETES) kubernetes-client=$(KUBERNETES) kubernetes-helm=$(HELM)
+	touch $@
+
+$(CLUSTER_PROGRAMS): tests/cluster/install.sh | $(STAMP)
+	$(NEEDS_MICROMAMBA)
+	rm -rf $(@D)
+	micromamba create --yes --quiet --prefix $(abspath $(@D)) --channel conda-forge $(CLUSTER_PACKAGES) jq
+	tests/cluster/install.sh $(@D)
 	touch $@
 
 # conda-forge's Python is common, and lacks some system calls. Stock Megatron imports triton.

@@ -9,6 +9,8 @@ CONDA_PYTHON := 3.13
 CONDA_TORCH := 2.14.1
 KUBERNETES := 1.34.3
 HELM := 4.2.0
+# The other programs of tests/cluster. containerd and iptables are Debian's.
+CLUSTER_PACKAGES := cni-plugins=1.3.0 coredns=1.8.4 runc=1.4.1
 ACTIONLINT := 1.7.12
 SEAWEEDFS := 4.18
 

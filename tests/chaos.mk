@@ -4,7 +4,7 @@
 MEGATRON_AREAS := recoveries guests shrinking state operations scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy \
-	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes slurm mounts simulation properties \
+	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes cluster slurm mounts simulation properties \
 	weights engine own-loop-units own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
@@ -20,7 +20,7 @@ chaos-long-run: $(STAMP) conda-setup
 chaos-planted: $(STAMP) conda-setup
 	$(call conda-pytest) -s -m chaos tests/megatron/planted
 
-# EVERSTEP_SEED chooses the troubles. Slurm needs root and `make system-tools`.
+# EVERSTEP_SEED chooses the troubles. Both need root, and Slurm needs `make system-tools`.
 MARATHON := tests/e2e/marathon
 MARATHON_ON_KUBERNETES := $(MARATHON)/test_marathon_on_kubernetes.py
 MARATHON_PYTEST = env EVERSTEP_SEED=$(or $(EVERSTEP_SEED),0) EVERSTEP_TROUBLES=$(EVERSTEP_TROUBLES) \
@@ -29,8 +29,9 @@ MARATHON_PYTEST = env EVERSTEP_SEED=$(or $(EVERSTEP_SEED),0) EVERSTEP_TROUBLES=$
 chaos-marathon-slurm: $(MEGATRON) $(VENV)/packages/engine $(VENV)/packages/nvrx
 	$(SUDO) $(call MARATHON_PYTEST,$(VENV)/packages/nvrx) $(MARATHON) --ignore $(MARATHON_ON_KUBERNETES)
 
-chaos-marathon-kubernetes: kube-install $(MEGATRON) $(VENV)/packages/engine
-	$(MARATHON_PYTEST) $(MARATHON_ON_KUBERNETES)
+chaos-marathon-kubernetes: $(CLUSTER) $(VENV)/packages/engine
+	$(if $(HAS_CGROUP_V1),$(APT_INSTALL) buildah debootstrap)
+	$(CLUSTER_SUDO) $(MARATHON_PYTEST) $(MARATHON_ON_KUBERNETES)
 
 HEALTHY_JOBS := tests/gpu/conformance/test_healthy_jobs.py
 
@@ -73,6 +74,9 @@ chaos-gpu-check:
 # Some of these continue the job that CI's tests begin.
 chaos-kubernetes: setup-all
 	$(call path,$(MEGATRON)) $(PYTEST) -m 'chaos or not chaos' tests/e2e/kubernetes
+
+chaos-cluster: $(CLUSTER)
+	$(CLUSTER_SUDO) env $(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/cluster
 
 chaos-slurm: $(MEGATRON) $(VENV)/packages/engine
 	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/slurm
@@ -122,7 +126,7 @@ chaos-own-loop-engine: conda-setup
 chaos-rest: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos tests \
 		$(addprefix --ignore ,tests/own_loop/jobs $(NUMERICS_TESTS) $(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
-		tests/e2e/weights tests/mounts tests/integration/processes $(FROZEN_UNIT_TESTS))
+		tests/cluster tests/e2e/weights tests/mounts tests/integration/processes $(FROZEN_UNIT_TESTS))
 	$(PYTEST) -m chaos tests/integration/processes
 
 # The suites of chaos-versions.

@@ -20,39 +20,38 @@ from tests.e2e.monitoring.servers import free_ports
 START_SECONDS = 300
 
 
-@dataclass
-class Cluster:
-    """A control plane whose logs are in `folder`."""
+class Clients:
+    """kubectl and Helm, for a cluster whose files are in `folder`."""
 
     folder: Path
-    port: int
-    _processes: dict = field(default_factory=dict)
+    enter = ()
+    """The command through which a client reaches the cluster's network."""
 
     @property
     def kubeconfig(self):
         """The file for clients with all rights."""
         return self.folder / "admin.yaml"
 
+    @property
+    def kubectl_options(self):
+        return f"--kubeconfig={self.kubeconfig}", f"--cache-dir={self.folder / 'cache'}"
+
     def kubectl(self, *args, **kwargs):
         """Run kubectl and return its output."""
-        own = f"--kubeconfig={self.kubeconfig}", f"--cache-dir={self.folder / 'cache'}"
-        return run("kubectl", *own, *args, **kwargs)
+        return run("kubectl", *self.kubectl_options, *args, enter=self.enter, **kwargs)
 
     def helm(self, *args, values=None, **kwargs):
         """Run Helm and return its output."""
         if values is not None:
             args, kwargs["input"] = (*args, "--values=-"), json.dumps(values)
         try:
-            return run("helm", f"--kubeconfig={self.kubeconfig}", *args, **kwargs)
+            return run("helm", f"--kubeconfig={self.kubeconfig}", *args, enter=self.enter, **kwargs)
         except CommandFailed as error:
             if "--wait" in args:
                 # Helm does not say why a pod is not ready.
                 error.add_note(self.kubectl("get", "pods,pvc", "-A"))
                 error.add_note(self.kubectl("events", "-A", "--types=Warning"))
             raise
-
-    def connect(self):
-        return new_client_from_config(str(self.kubeconfig))
 
     def make_claim(self, name: str) -> None:
         """Create the ReadWriteMany claim that a team would already have."""
@@ -66,6 +65,18 @@ class Cluster:
             },
         }
         self.kubectl("create", "-f", "-", input=json.dumps(claim))
+
+
+@dataclass
+class Cluster(Clients):
+    """A control plane whose logs are in `folder`."""
+
+    folder: Path
+    port: int
+    _processes: dict = field(default_factory=dict)
+
+    def connect(self):
+        return new_client_from_config(str(self.kubeconfig))
 
     def make_volumes(self, number):
         """Create volumes for that many claims, since there is no provisioner."""
