@@ -1,32 +1,30 @@
-"""A Helm release on the local control plane, and what that cluster does to it."""
+"""A Helm release on the real kubelets of `tests.cluster`, and what that cluster does to it."""
 
 import time
-
-import psutil
-from kubernetes import client
+from collections import Counter
 
 from everstep.elastic.run_files.tail import Tail
-from tests.e2e.kubernetes.megatron_job import INSTALL, PODS
+from tests.e2e.kubernetes.megatron_job import INSTALL, PODS, TIMEOUT
 from tests.e2e.marathon.course import draw_schedule
 from tests.e2e.marathon.job import NODES
 from tests.e2e.marathon.troubles import kill_rank, kill_rank_in_save
 
-CLUSTER_NODES = tuple(f"n{number}" for number in range(NODES + 1))
+CLUSTER_NODES = NODES + 1
 """The job can replace the first node that fails, but not the second."""
 AGENTS, CONTROLLERS, _ = PODS
 MAX_RESTARTS = 3
-"""A kill and a node's reboot restart a container too."""
+"""A kill restarts a container too."""
 
 
 class InstalledJob:
     """Installs `release`, and is the course's `Cluster`."""
 
-    def __init__(self, release, drivers):
+    def __init__(self, release):
         self.release = release
-        self.kubelet = release.kubelet
-        self.drivers = drivers
-        self.core = client.CoreV1Api(release.cluster.connect())
+        self.kubernetes = release.cluster
+        self.pods = release.cluster.pods
         self.lost = []
+        self.broken = []
         journal = release.run_dir / "journal.jsonl"
         self._journal = Tail(journal, journal.stat().st_size)
         self._ending = None
@@ -39,19 +37,16 @@ class InstalledJob:
         return self._ending
 
     def has_idle_nodes(self):
-        # Kubernetes does not replace the pod of a node that it cannot reach.
-        return not self.lost
+        return CLUSTER_NODES - len(self.lost) - len(self.broken) >= NODES
 
     def logs(self):
-        pods = self.release.cluster.kubectl("get", "pods", "-o", "wide")
+        pods = self.kubernetes.kubectl("get", "pods", "-o", "wide")
         names = [each.name for each in self.running((AGENTS, CONTROLLERS))]
-        return "\n".join([pods, *(f"{name}:\n{self.kubelet.logs(name)[-1500:]}" for name in names)])
+        return "\n".join([pods, *(f"{name}:\n{self.pods.logs(name)[-1500:]}" for name in names)])
 
     def running(self, prefix):
-        found = [
-            it for it in self.kubelet.containers(prefix) if it.process and it.exit_code is None
-        ]
-        return sorted(found, key=lambda each: each.name)
+        # Kubernetes keeps the last status that a lost node has reported.
+        return [it for it in self.pods.named(prefix) if it.is_running and it.node not in self.lost]
 
     def _refresh(self):
         self._polled_at = time.monotonic()
@@ -59,8 +54,8 @@ class InstalledJob:
         for entry in self._journal.read():
             if entry["event"] == "finish" and entry["outcome"] not in ("saved", "interrupted"):
                 self._ending = entry["outcome"]
-        for pod in self.kubelet.restarted:
-            if self.kubelet.restarted.count(pod) > MAX_RESTARTS:
+        for pod, restarts in Counter(self.pods.restarted).items():
+            if restarts > MAX_RESTARTS:
                 self._ending = f"{pod} keeps crashing"
 
 
@@ -80,9 +75,9 @@ def reinstall(course, _rng):
     cluster = course.cluster
     running = course.iteration
     cluster.release.run("helm uninstall run1")
-    course.until("the end of all pods", lambda: not cluster.kubelet.containers(PODS))
-    claims = cluster.core.list_persistent_volume_claim_for_all_namespaces
-    course.until("the deletion of etcd's claims", lambda: len(claims().items) == 1)
+    course.until("the end of all pods", lambda: not cluster.pods.named(PODS))
+    claims = [f"pvc/data-run1-etcd-{number}" for number in range(3)]
+    cluster.kubernetes.kubectl("wait", "--for=delete", *claims, TIMEOUT)
     course.kept = running
     cluster.release.run(INSTALL)
 
@@ -99,8 +94,9 @@ def break_gpu(course, rng):
     """The driver asks for a reboot, and the device plugin stops offering the GPU."""
     node = _node_of_any_rank(course, rng)
     ranks = course.ranks
-    course.cluster.drivers.ask_for_reboot(node)
-    course.cluster.kubelet.set_gpus(node, 0)
+    course.cluster.kubernetes.gpus.ask_for_reboot(node)
+    course.cluster.kubernetes.gpus.set_healthy(node, 0)
+    course.cluster.broken.append(node)
     course.say(f"  Broke the GPU of {node}.")
     course.until(f"the job to leave {node}", lambda: course.ranks < ranks)
 
@@ -108,33 +104,33 @@ def break_gpu(course, rng):
 def lose_node(course, rng):
     """The node may take a controller and a member of etcd with it."""
     node = _node_of_any_rank(course, rng)
-    course.cluster.kubelet.lose(node)
+    course.cluster.kubernetes.power_off(node)
     course.cluster.lost.append(node)
     course.say(f"  Lost {node}.")
 
 
 def repair_node(course, _rng):
     node = course.cluster.lost.pop()
-    course.cluster.kubelet.restore(node)
+    course.cluster.kubernetes.power_on(node)
     course.say(f"  Repaired {node}.")
 
 
-def _evict(course, containers):
+def _evict(course, pods):
     """Delete pods as the scheduler does when it preempts them, whatever their budgets allow."""
-    for each in containers:
-        course.cluster.core.delete_namespaced_pod(each.name, "default")
-    course.say(f"  Evicted {', '.join(each.name for each in containers)}.")
-    course.until("their exit", lambda: all(each.exit_code is not None for each in containers))
+    names = [each.name for each in pods]
+    course.cluster.kubernetes.kubectl("delete", "pods", *names, "--wait=false")
+    course.say(f"  Evicted {', '.join(names)}.")
+    course.until("their exit", lambda: course.cluster.pods.are_gone(pods))
 
 
-def _kill(course, containers):
-    for each in containers:
-        course.cluster.kubelet.kill(each)
+def _kill(course, pods):
+    for each in pods:
+        course.cluster.kubernetes.kill(each)
         course.say(f"  Killed the container of {each.name}.")
 
 
 def _node_of_any_rank(course, rng):
-    return psutil.Process(course.pids[rng.randrange(course.ranks)]).environ()["EVERSTEP_KUBE_NODE"]
+    return course.process_of(rng.randrange(course.ranks)).environ()["EVERSTEP_KUBE_NODE"]
 
 
 AT_ANY_TIME = evict_agent, kill_rank, kill_rank_in_save, kill_agent, kill_controllers

@@ -1,5 +1,6 @@
-"""An old run trains to its end with the chart's default values, and nobody helps it.
+"""An old run trains to its end on real kubelets, and nobody helps it.
 
+The image is that of deploy/Dockerfile.cuda, and the chart has its defaults except for the requests.
 EVERSTEP_SEED chooses the troubles. For a shorter run, EVERSTEP_TROUBLES lists some, such as
 `lose_node,evict_all`.
 """
@@ -10,12 +11,14 @@ import re
 
 import pytest
 
-from tests.e2e.kubernetes.conftest import cluster
-from tests.e2e.kubernetes.drivers import Drivers
-from tests.e2e.kubernetes.kubelet import Kubelet
-from tests.e2e.kubernetes.release import FIRST_VALUES, Release
-from tests.e2e.marathon.course import PATIENCE_SECONDS, SEED, Course, draw_schedule
-from tests.e2e.marathon.job import NODES, Job, node_variables
+from tests.cluster.cluster import running_cluster, skip_if_impossible
+from tests.cluster.images import built_image
+from tests.cluster.job import SMALL_REQUESTS
+from tests.cluster.volumes import give_to_user
+from tests.cluster.waiting import until
+from tests.e2e.kubernetes.release import FIRST_VALUES
+from tests.e2e.marathon.course import SEED, Course, draw_schedule
+from tests.e2e.marathon.job import NODES, Job
 from tests.e2e.marathon.old_run import OldRun
 from tests.e2e.marathon.on_kubernetes import (
     AGENTS,
@@ -30,50 +33,51 @@ from tests.e2e.marathon.on_kubernetes import (
 from tests.e2e.marathon.stock import prepare
 from tests.harm.oracle import SECRETS, no_harm
 
-__all__ = ["cluster"]
 
-VOLUME = FIRST_VALUES["volume"]
+@pytest.fixture
+def cluster(tmp_path):
+    skip_if_impossible()
+    options = {"nodes": CLUSTER_NODES, "image": built_image(), "transformer_engine": True}
+    with running_cluster(tmp_path, **options) as found:
+        yield found
 
 
 def values_of_the_manual(job):
     """The page's first block, for a few nodes of one GPU."""
-    return FIRST_VALUES | {
+    mount = FIRST_VALUES["volume"]["path"]
+    secrets = [{"name": name, "value": value} for name, value in SECRETS.items()]
+    return {
+        **FIRST_VALUES,
+        **SMALL_REQUESTS,
         "nodes": NODES,
         "gpusPerNode": 1,
-        "script": str(job.script),
-        "args": " ".join(job.flags).replace(str(job.folder), VOLUME["path"]),
+        "script": str(job.script).replace(str(job.folder), mount),
+        "args": " ".join(job.flags).replace(str(job.folder), mount),
+        "pods": {"env": FIRST_VALUES["pods"]["env"] + secrets},
     }
 
 
 @pytest.mark.chaos
-def test_an_old_run_ends_like_torchrun_after_evictions_and_lost_nodes(cluster, tmp_path):
+def test_an_old_run_ends_like_torchrun_after_evictions_and_lost_nodes(cluster):
     rng = random.Random(SEED)
     chosen = [TROUBLES[name] for name in re.findall(r"\w+", os.getenv("EVERSTEP_TROUBLES", ""))]
     troubles = draw_schedule(rng, chosen, []) if chosen else schedule(rng)
-    print(f"The marathon with seed {SEED} runs in {tmp_path}.")
-    job = Job(tmp_path / VOLUME["claim"])
+    print(f"The marathon with seed {SEED} runs in {cluster.folder}.")
+    job = Job(cluster.data)
     prepare(job)
     run = OldRun(job.folder / "everstep/run1", "run1")
-    # Each install takes three for its etcd.
-    cluster.make_volumes(4 + 3 * len(troubles))
-    cluster.make_claim(VOLUME["claim"])
-    drivers = Drivers(tmp_path, CLUSTER_NODES, gpus=1)
-
-    def environment(pod):
-        found = drivers.environment(pod)
-        return found and found | node_variables() | SECRETS
-
-    nodes = Kubelet(cluster, CLUSTER_NODES, tmp_path, gpus=1, environment=environment)
-    with no_harm(job.folder, run.folder, *job.flags), nodes.serving() as kubelet:
-        installed = InstalledJob(Release(cluster, kubelet, values_of_the_manual(job)), drivers)
+    with no_harm(job.folder, run.folder, *job.flags):
+        give_to_user(job.folder)
+        installed = InstalledJob(cluster.release(values_of_the_manual(job)))
         course = Course(job, installed)
 
         assert course.run(troubles) == "completed", installed.logs()
 
         # The processes keep the job's exit code until their pods are deleted.
-        containers = installed.running((AGENTS, CONTROLLERS))
+        pods = installed.running((AGENTS, CONTROLLERS))
         installed.release.run("helm uninstall run1")
-        assert {each.process.wait(PATIENCE_SECONDS) for each in containers} == {0}
+        until("the end of the pods", cluster.pods.are_gone, pods)
+        assert {each.exit_code for each in pods} == {0}
     run.check(job)
     assert not course.lost_despite_notice
     endings = [each for each in troubles if each.trouble in (evict_all, reinstall)]
