@@ -14,5 +14,6 @@ no route out, and nothing outlives its test.
         job.power_off(0)
         job.trains(1, 2)
 
-The emulated NCCL crosses them over TCP, through `tests.emulator.tcp_nccl`.
+`forked` starts nodes there more cheaply, and on loopback for a developer without root. The emulated
+NCCL crosses the hosts over TCP, through `tests.emulator.tcp_nccl`.
 """

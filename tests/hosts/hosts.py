@@ -7,6 +7,7 @@ import sys
 import tempfile
 import uuid
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -32,6 +33,7 @@ VARIABLES = {
 ROOTS_VARIABLES = "USER", "LOGNAME", "TMPDIR", "XDG_CACHE_HOME", "HTTPS_PROXY", "NO_PROXY"
 PROGRAMS = Path(__file__).parents[2], Path(sys.prefix), Path(sys.base_prefix)
 NAMESPACES = "--net", "--uts", "--mount", "--ipc", "--pid", "--time"
+PR_SET_DUMPABLE = 4
 DAY = 24 * 3600
 INIT = """
 set -e
@@ -62,9 +64,13 @@ exec env --ignore-signal=CHLD cat
 """
 
 
-def require_hosts():
+def can_boot():
     probe = "unshare", *NAMESPACES, "--fork", "sh", "-c", "ip link add switch type bridge && nft -v"
-    if subprocess.run(probe, capture_output=True).returncode:
+    return subprocess.run(probe, capture_output=True).returncode == 0
+
+
+def require_hosts():
+    if not can_boot():
         give_up = pytest.fail if os.environ.get("CI") and os.geteuid() == 0 else pytest.skip
         give_up("needs root, Linux 5.6 and make system-tools")
 
@@ -112,6 +118,10 @@ class Hosts(ExitStack):
         unset = (f"--unset={name}" for name in ROOTS_VARIABLES)
         exported = (f"{name}={value}" for name, value in VARIABLES.items())
         return *self.as_root(node, cwd), *user, "env", *unset, *exported
+
+    def for_next_fork(self, node):
+        """Return a function, after whose call a process's next child runs as the user there."""
+        return partial(_prepare_fork, self._inits[node].pid)
 
     def run(self, node, command):
         """Run a line of shell as root, and return its output."""
@@ -205,6 +215,36 @@ class Hosts(ExitStack):
         holder = self.enter_context(subprocess.Popen(command, start_new_session=True, **pipes))
         assert holder.stdout.readline() == b"ready\n", "The host did not boot."
         return holder
+
+
+def _prepare_fork(init):
+    is_pending = True
+
+    def enter(name):
+        with Path(f"/proc/{init}/ns/{name}").open() as namespace:
+            call("setns", namespace.fileno(), 0)
+
+    def become_user():
+        nonlocal is_pending
+        # The child's own forks come here too.
+        if not is_pending:
+            return
+        is_pending = False
+        folder = Path.cwd()
+        for name in "net", "uts", "ipc", "time", "mnt":
+            enter(name)
+        os.setgroups([])
+        os.setgid(USER_ID)
+        os.setuid(USER_ID)
+        # Without an exec, its files in /proc would stay root's.
+        call("prctl", PR_SET_DUMPABLE, 1)
+        os.chdir(folder)
+        for name in ROOTS_VARIABLES:
+            os.environ.pop(name, None)
+        os.environ.update(VARIABLES)
+
+    enter("pid")
+    os.register_at_fork(after_in_child=become_user)
 
 
 def _init_script(visible):

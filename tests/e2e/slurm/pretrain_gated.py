@@ -17,7 +17,9 @@ def forward(model, *args, **kwargs):
     if Path(f"bug-{step}").exists():
         raise ValueError("token 50257 is not in the vocabulary")
     while Path(f"hold-{step}").exists():
-        Path(f"held-{step}-{os.getpid()}").touch()
+        # On a host of tests/hosts, the test knows this process by another ID than its own.
+        pid = Path(os.environ.get("MACHINE_PROC", "/proc"), "self").readlink()
+        Path(f"held-{step}-{pid}").touch()
         Path(f"reached-{step}").touch()
         time.sleep(0.1)
     return plain_forward(model, *args, **kwargs)

@@ -1,5 +1,7 @@
 """Megatron jobs whose ranks must find each other across real hosts."""
 
+import re
+
 import pytest
 
 from tests.hosts.jobs import HostedJob
@@ -29,6 +31,17 @@ def test_job_trains_on_all_nodes_although_their_own_names_resolve_to_loopback(tm
         assert (
             "No early fork server" not in (job.files.run_dir / "logs/fork_server0.log").read_text()
         )
+
+
+@pytest.mark.chaos
+def test_snapshots_take_the_fast_network_and_the_job_says_once_what_a_lost_node_costs(tmp_path):
+    with HostedJob(tmp_path, 2) as job:
+        for node in job.hosts.nodes:
+            job.hosts.limit_rate(node, "eth0", "20mbit")
+        job.use_megatron("--train-iters 12 --global-batch-size 2")
+        job.start()
+        assert [job.exit_code(node) for node in job.hosts.nodes] == [0, 0], job.logs()
+    assert re.findall(r"over (\w+) at .* losing a node costs", job.output(0)) == ["ib0"]
 
 
 @pytest.mark.chaos

@@ -1,22 +1,17 @@
 """Megatron's loop in an allocation: each node has its own command, agent, controller and etcd."""
 
-import re
 import signal
-import sys
-from contextlib import ExitStack
-from functools import partial
 
 import pytest
 
-from benchmarks.lib.linked_nodes import LinkedNodes
 from everstep.elastic.snapshots.files import newest_on_disk
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.harm.oracle import no_harm
+from tests.hosts.forked import ForkedNodes
 from tests.megatron.support import PROGRAMS
-from tests.megatron.support.jobs import SETTINGS
 from tests.megatron.support.nodes import environment
-from tests.support.launcher import launch, launch_forked, lose
+from tests.support.launcher import lose
 
 __all__ = ["environment"]
 
@@ -24,43 +19,17 @@ FLAGS = (SMALL, TUNED, LOCAL_LAYERS, "--train-iters 8")
 SCRIPT = PROGRAMS / "pretrain_held.py"
 
 
-def start(job, node, nodes=3, flags="", master="127.0.0.1", is_forked=True):
-    """A node of a job with two ranks. Its output would fill a pipe, and goes to a file."""
-    spares = f"cluster.spare_devices={nodes - 2}"
+def start(site, job, node, nodes=3, flags=""):
+    """A node of a job with two ranks."""
+    spares = f"--set cluster.spare_devices={nodes - 2}"
     # The held rank must not count as hung before the test has acted.
-    patient = "health.progress_floor_seconds=120"
-    settings = " ".join(f"--set {each}" for each in (*SETTINGS, spares, patient))
+    patient = "--set health.progress_floor_seconds=120"
     line = (
         f"megatron --loop megatron --nnodes {nodes} --nproc-per-node 1 --node-rank {node} "
-        f"--master-addr {master} {settings} --run-dir {job.run_dir} {SCRIPT} "
+        f"--master-addr {site.master} {spares} {patient} --run-dir {job.run_dir} {SCRIPT} "
         f"{' '.join(FLAGS)} {flags}"
     )
-    log = job.folder / f"node{node}.out"
-    if is_forked:
-        return launch_forked(line.split(), log)
-    shell = ("sh", "-c", 'exec "$@" >"$0" 2>&1', str(log))
-    return launch(line.split(), (*shell, sys.executable, "-m", "everstep"))
-
-
-@pytest.mark.chaos
-def test_a_job_with_two_networks_says_once_what_a_lost_node_costs(
-    environment, tmp_path, monkeypatch
-):
-    """Both nodes run in one network namespace, which the emulated NCCL cannot leave."""
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth0")
-    (tmp_path / "held").touch()
-    job = Job(tmp_path)
-    with ExitStack() as held:
-        nodes = LinkedNodes(held, eth0=0, ib0=0)
-        # A fork would be in the namespace of its fork server.
-        starts = [
-            start(job, node, 2, "--train-iters 12", "10.1.0.1", is_forked=False)
-            for node in range(2)
-        ]
-        hosts = [nodes.on(0, partial(held.enter_context, it)) for it in starts]
-        assert [host.process.wait(SECONDS) for host in hosts] == [0, 0], job.logs()
-    output = (tmp_path / "node0.out").read_text()
-    assert re.findall(r"over (\w+) at .* losing a node costs", output) == ["eth0"], output
+    return site.launch(node, line.split())
 
 
 @pytest.mark.chaos
@@ -68,8 +37,8 @@ def test_a_spare_node_continues_from_the_buddy_of_a_killed_agent(stock, tmp_path
     expected = stock(*FLAGS, ranks=2).losses
     request.getfixturevalue("environment")
     job = Job(tmp_path)
-    with ExitStack() as held:
-        hosts = [held.enter_context(start(job, node)) for node in range(3)]
+    with ForkedNodes(3, tmp_path) as site:
+        hosts = [start(site, job, node) for node in range(3)]
 
         def is_held_with_a_spare():
             assert all(host.process.poll() is None for host in hosts), job.logs()
@@ -97,10 +66,10 @@ def test_the_survivor_of_two_nodes_saves_and_the_next_launch_loses_no_step(
     expected = stock(*FLAGS, ranks=2).losses
     request.getfixturevalue("environment")
     job, save = Job(tmp_path), tmp_path / "save"
-    with no_harm(tmp_path, job.run_dir, f"--save {save}"), ExitStack() as held:
+    with ForkedNodes(2, tmp_path) as site, no_harm(tmp_path, job.run_dir, f"--save {save}"):
 
         def launch(node):
-            return held.enter_context(start(job, node, 2, f"--save {save} --save-interval 100"))
+            return start(site, job, node, 2, f"--save {save} --save-interval 100")
 
         first, survivor = launch(0), launch(1)
         until(lambda: (tmp_path / "held").exists() and job.steps(), job.logs)

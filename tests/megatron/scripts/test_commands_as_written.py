@@ -1,8 +1,6 @@
 """Commands that torchrun accepts train and recover without being rewritten."""
 
-import os
 import sys
-from functools import partial
 
 import pytest
 
@@ -13,7 +11,7 @@ from tests.gpu.stock_megatron.results import reports_beyond
 from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import TINY, kill, run_job
 from tests.megatron.support.nodes import FLAGS, Nodes, environment
-from tests.support.launcher import launch_forked, lose
+from tests.support.launcher import lose
 
 __all__ = ["environment"]
 pytestmark = pytest.mark.chaos
@@ -76,15 +74,14 @@ def test_nodes_and_their_replacement_log_under_their_own_names(
 
     def start(node, time):
         line = words(
-            f"megatron --nnodes 2 --nproc-per-node 1 --node-rank {node} --master-addr 127.0.0.1",
+            f"megatron --nnodes 2 --nproc-per-node 1 --node-rank {node}",
+            f"--master-addr {nodes.site.master}",
             "--set health.progress_floor_seconds=600 --set parallel.min_replicas=2",
             f"--log-dir {time} --run-dir run {ROOT}/tests/e2e/slurm/pretrain_gated.py",
             *FLAGS,
             f"--save save --save-interval 4 --tensorboard-dir save/{time} --wandb-exp-name {time}",
         )
-        patches = partial(os.chdir, tmp_path), find_optional_packages
-        launch = launch_forked(line, tmp_path / f"node{node}.out", patches)
-        nodes.running[node] = nodes.enter_context(launch)
+        nodes.running[node] = nodes.site.launch(node, line, [find_optional_packages])
 
     def logged(time):
         events = EventAccumulator(str(tmp_path / "save" / time)).Reload()

@@ -17,8 +17,8 @@ from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.oracle import words
 from tests.harm.oracle import SECRETS, no_harm
+from tests.hosts.forked import ForkedNodes
 from tests.megatron.support.jobs import TINY
-from tests.support.launcher import launch_forked
 
 FLAGS = (*TINY, "--train-iters 16")
 GATED = f"{ROOT}/tests/e2e/slurm/pretrain_gated.py"
@@ -49,12 +49,13 @@ class Nodes(ExitStack):
         settings += ("health.progress_floor_seconds=600",)
         settings += (f"cluster.spare_devices={count - 1}",)
         self._options = f"--nnodes {count}", *(f"--set {each}" for each in settings)
+        self.site = self.enter_context(ForkedNodes(count, folder))
         self.enter_context(no_harm(folder, "run", "--save save"))
 
     def start(self, *nodes, script=GATED, flags=""):
         for node in nodes:
             line = words(
-                f"megatron --nproc-per-node 1 --node-rank {node} --master-addr 127.0.0.1",
+                f"megatron --nproc-per-node 1 --node-rank {node} --master-addr {self.site.master}",
                 *self._options,
                 f"--run-dir run {script}",
                 *FLAGS,
@@ -62,9 +63,7 @@ class Nodes(ExitStack):
                 flags,
             )
             cut = partial(lose_rendezvous_while, self.folder / f"cut-{node}")
-            patches = partial(os.chdir, self.folder), cut
-            launch = launch_forked(line, self.folder / f"node{node}.out", patches)
-            self.running[node] = self.enter_context(launch)
+            self.running[node] = self.site.launch(node, line, [cut])
 
     def hold_at(self, step):
         """Let the job train up to this step."""
