@@ -86,9 +86,9 @@ class ClusterConfig(Settings):
     through host memory. `nccl` needs NCCL 2.30 or newer. If null, each worker has its own GPU."""
     network: Text | None = None
     """Network interface (`ib0`) or subnet (`10.1.0.0/16`) on which the agents and workers of a
-    multi-node job reach each other. If null, they use the interface that reaches the store, or else
-    the one that reaches the host that started the job. If you set it, it is also the default for
-    `NCCL_SOCKET_IFNAME`."""
+    multi-node job reach each other, and the default for gloo and NCCL. If null, they use the first
+    interface in `GLOO_SOCKET_IFNAME`, or else the one that reaches the store or the host that
+    started the job, and NCCL chooses its own."""
     snapshot_network: Text | None = None
     """Network interface or subnet over which nodes exchange snapshots. If null, they use `network`
     if that is set, and otherwise measure which of their networks is fastest."""

@@ -285,7 +285,7 @@ def _leave_bad_nodes(case: Case) -> Decision | None:
 def _halt_for_setup(case: Case) -> Decision | None:
     if not (case.has_never_trained and case.is_repeated) or case.job.bad_nodes:
         return None
-    remedy = _remedy_for_setup(case.latest.error, case.job.addresses)
+    remedy = _remedy_for_setup(case.alike[0].error, case.job.addresses)
     if not remedy:
         return None
     reason = f"{case.describe(case.alike)}; the run has never trained, {remedy}"
