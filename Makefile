@@ -36,6 +36,7 @@ DEV_STAMP := $(VENV)/.dev-$(REQUIREMENTS)
 KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
 KUBE_PROGRAMS := $(VENV)/packages/kubernetes/.kubernetes-$(KUBERNETES)-helm-$(HELM)
 CLUSTER_PROGRAMS := $(VENV)/packages/cluster/.installed-$(firstword $(shell echo $(CLUSTER_PACKAGES) | cksum))
+APPTAINER_PROGRAMS := $(VENV)/packages/apptainer/.apptainer-$(APPTAINER)
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
 VENDOR_STAMP := $(VENDOR)/.python-$(VENDOR_PYTHON)-torch-$(VENDOR_TORCH)-megatron-$(NEWEST_MEGATRON)-$(REQUIREMENTS)
 # Suites inherit this, so that a new commit does not reinstall everstep under running tests.
@@ -164,7 +165,7 @@ CLUSTER_SUDO := $(if $(HAS_CGROUP_V1),$(SUDO))
 cluster-test: $(CLUSTER) ## Run the Helm chart on real kubelets (Debian with cgroup v1, as root, needs micromamba)
 	$(CLUSTER_SUDO) env $(call path,$(MEGATRON)) $(PYTEST) tests/cluster
 
-slurm-test: $(MEGATRON) $(VENV)/packages/engine ## Run jobs on a local Slurm cluster (needs `make system-tools`)
+slurm-test: $(MEGATRON) $(VENV)/packages/engine $(APPTAINER_PROGRAMS) ## Run jobs on a local Slurm cluster (needs `make system-tools` and micromamba)
 	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) tests/e2e/slurm
 
 chaos: setup-all conda-setup ## Run the long failure tests that CI only samples (many hours, needs micromamba)
@@ -419,6 +420,12 @@ $(CLUSTER_PROGRAMS): tests/cluster/install.sh | $(STAMP)
 	rm -rf $(@D)
 	micromamba create --yes --quiet --prefix $(abspath $(@D)) --channel conda-forge $(CLUSTER_PACKAGES) jq
 	tests/cluster/install.sh $(@D)
+	touch $@
+
+$(APPTAINER_PROGRAMS): | $(STAMP)
+	$(NEEDS_MICROMAMBA)
+	rm -rf $(@D)
+	micromamba create --yes --quiet --prefix $(abspath $(@D)) --channel conda-forge apptainer=$(APPTAINER)
 	touch $@
 
 # conda-forge's Python is common, and lacks some system calls. Stock Megatron imports triton.

@@ -11,6 +11,7 @@ KUBERNETES := 1.34.3
 HELM := 4.2.0
 # The other programs of tests/cluster. containerd and iptables are Debian's.
 CLUSTER_PACKAGES := cni-plugins=1.3.0 coredns=1.8.4 runc=1.4.1
+APPTAINER := 1.4.5
 ACTIONLINT := 1.7.12
 SEAWEEDFS := 4.18
 

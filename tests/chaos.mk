@@ -78,7 +78,7 @@ chaos-kubernetes: setup-all
 chaos-cluster: $(CLUSTER)
 	$(CLUSTER_SUDO) env $(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/cluster
 
-chaos-slurm: $(MEGATRON) $(VENV)/packages/engine
+chaos-slurm: $(MEGATRON) $(VENV)/packages/engine $(APPTAINER_PROGRAMS)
 	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/slurm
 
 chaos-mounts: $(STAMP)
