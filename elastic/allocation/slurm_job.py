@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.allocation import requeues, slurm
 from everstep.elastic.allocation.removals import KILL_RETRY_SECONDS
-from everstep.elastic.allocation.requeues import Requeue, RequeueRecord, Training
+from everstep.elastic.allocation.requeues import Partition, Requeue, RequeueRecord, Training
 from everstep.elastic.allocation.time_limit import UNKNOWN, TimeLimit
 from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.config.slurm import SlurmConfig
@@ -212,10 +212,8 @@ class SlurmJob:
             if self._clock.now() < health.silent[host] + 2 * self._node_timeout():
                 # Slurm may not have noticed yet that it is dead, and a requeue would wait for it.
                 return ""
-        for host in (self._hosts - partition.held) & partition.up:
-            back_at = self._back_at.setdefault(host, self.limit.used)
-            if self.limit.used < back_at + KILL_RETRY_SECONDS:
-                return ""
+        if self.expects_kill(partition):
+            return ""
         job = Training(
             healthy=frozenset(health.healthy),
             throughput=stats.plan.throughput,
@@ -229,6 +227,13 @@ class SlurmJob:
         attempt = replace(record, attempts=record.attempts + 1, throughput=job.throughput)
         # An attempt that is not counted would be repeated without a back-off.
         return reason if self._store(attempt) else ""
+
+    def expects_kill(self, partition: Partition) -> bool:
+        """Return whether Slurm may yet kill the job on a removed node that has just returned."""
+        now = self.limit.used
+        returned = (self._hosts - partition.held) & partition.up
+        self._back_at = {host: self._back_at.get(host, now) for host in returned}
+        return any(now < at + KILL_RETRY_SECONDS for at in self._back_at.values())
 
     def _horizon(self, run: RunSpec, stats: JobStats) -> float:
         until_limit = self.limit.left - self.limit.notice(run.checkpoint.grace_seconds)

@@ -6,6 +6,7 @@ import pytest
 
 from everstep.elastic.allocation import slurm
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.requeues import Partition
 from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.store.job_clock import HostClocks
 
@@ -97,6 +98,22 @@ def test_another_node_ends_the_job_only_if_its_batch_script_cannot(
     monkeypatch.setattr(slurm, "_reaches_srun", lambda _: reaches_srun)
     slurm.end_if_script_is_lost(ENVIRONMENT, again=again)
     assert requests == expected
+
+
+def test_job_grows_onto_a_returned_node_only_after_slurms_last_kill(monkeypatch, tmp_path):
+    answer(monkeypatch, "")
+    now = 0.0
+    environment = ENVIRONMENT | {"SLURM_STEP_NODELIST": "n0,n1,n2"}
+    job = SlurmJob(environment, tmp_path, HostClocks("", lambda: now, lambda: now))
+    down = Partition(up={"n1", "n2", "n3"}, idle={"n3"}, held={"n1", "n2"})
+    back = replace(down, up=down.up | {"n0"})
+    assert not job.expects_kill(down)
+    now = 1000.0
+    assert job.expects_kill(back)
+    now = 1060.0
+    assert job.expects_kill(back)
+    now = 1080.0
+    assert not job.expects_kill(back)
 
 
 def test_requeue_is_recognized_under_another_step_number():
