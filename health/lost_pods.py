@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from everstep.health.pod_signals import Pod, PodMetadata
+from everstep.health.pod_signals import JOB_FINALIZER, Pod, PodMetadata
 
 FENCE_SECONDS = 30.0
 """How long a pod must stay lost. An agent that still reaches etcd has killed its ranks by then, and
@@ -64,5 +64,9 @@ def is_of_earlier_install(pod: Pod, statefulset: PodMetadata) -> bool:
 
 def how_to_delete(pod: Pod, namespace: str) -> str:
     """Tell a user how to free a lost pod."""
-    command = f"kubectl -n {namespace} delete pod {pod.metadata.name} --force"
+    name = pod.metadata.name
+    command = f"kubectl -n {namespace} delete pod {name} --force"
+    if JOB_FINALIZER in pod.metadata.finalizers:
+        patch = '{"metadata":{"finalizers":null}}'
+        command = f"kubectl -n {namespace} patch pod {name} -p '{patch}' && {command}"
     return f"If {pod.node_name} is switched off, run `{command}`."

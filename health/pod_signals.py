@@ -16,6 +16,9 @@ INDEX_LABELS = ("apps.kubernetes.io/pod-index", "batch.kubernetes.io/job-complet
 """The labels that hold a pod's index. Older Kubernetes versions have it only in the pod's name."""
 FALLBACK_LABEL = "everstep/fallback-gpus"
 """The label of a pod that runs in place of a Pending one, with its number of GPUs."""
+JOB_FINALIZER = "batch.kubernetes.io/job-tracking"
+"""With this finalizer, a Job keeps even a pod that was deleted by force, until its kubelet reports
+that it has ended."""
 USUAL = frozenset({"ContainerCreating", "PodInitializing", ""})
 """The waiting reasons of a container that starts normally."""
 
@@ -85,6 +88,7 @@ class PodMetadata(Metadata, frozen=True, rename="camel"):
     owners: list[Owner] = msgspec.field(name="ownerReferences", default_factory=list)
     creation_timestamp: str = ""
     deletion_grace_period_seconds: int = 0
+    finalizers: tuple[str, ...] = ()
 
 
 class _Placement(msgspec.Struct, frozen=True, rename="camel"):

@@ -42,8 +42,8 @@ class KubernetesConfig(Settings):
     replace_lost_pods_after_seconds: Seconds | None = None
     """Seconds after which the pod of an agent without a lease is deleted by force, if its
     Kubernetes node is unreachable. If null, that happens 30 s after Kubernetes has evicted the pod.
-    With this setting, the Helm chart permits the controllers to delete any pod in the namespace,
-    which they need for the pods of a Job or JobSet."""
+    With this setting, the Helm chart permits the controllers to delete any pod in the namespace.
+    The pods of a Job or JobSet need that, and the permission to patch pods, which it gives too."""
     namespace: Text = "default"
     """Namespace of the agents' pods."""
     pods: Text | None = None

@@ -16,7 +16,7 @@ from everstep.health.fallback_pods import Create, changes, manifest
 from everstep.health.formatting import counted
 from everstep.health.lost_pods import LostPods, how_to_delete
 from everstep.health.node_signals import Unreachable
-from everstep.health.pod_signals import Pod, node_of_pod, pod_trouble
+from everstep.health.pod_signals import JOB_FINALIZER, Pod, node_of_pod, pod_trouble
 
 
 class Checked(NamedTuple):
@@ -82,7 +82,11 @@ class AgentPods:
             trouble = refusals.get(pod.metadata.uid, deleted)
             for it in pod.metadata.owners if pod.fallback_gpus else [pod.metadata]:
                 troubles[it.uid] = trouble
-        is_changing = len(refusals) < len(due)
+        # Somebody else's finalizer may keep a pod that an earlier check has deleted.
+        is_changing = any(
+            pod.metadata.deletion_grace_period_seconds and pod.metadata.uid not in refusals
+            for pod in due
+        )
         for change in changes(pods, self.gpu_resource, self.min_gpus) if self.min_gpus else ():
             if not isinstance(change, Create):
                 delete_pod(self.namespace, change.name)
@@ -105,12 +109,14 @@ class AgentPods:
 
     def _delete_lost(self, pods: Iterable[Pod]) -> dict[str, str]:
         """Delete pods by force, and return what to say of those that remain, by UID."""
-        from everstep.health.probes.kubernetes import delete_pod
+        from everstep.health.probes.kubernetes import delete_pod, remove_finalizer
 
         refusals = {}
         for pod in pods:
             try:
                 delete_pod(self.namespace, pod.metadata.name, pod.metadata.uid, by_force=True)
+                if JOB_FINALIZER in pod.metadata.finalizers:
+                    remove_finalizer(self.namespace, pod.metadata.name, JOB_FINALIZER)
             except Unreachable as error:
                 refusals[pod.metadata.uid] = (
                     f"Terminating: it is stuck on the unreachable node {pod.node_name}, and the "

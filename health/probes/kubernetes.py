@@ -229,6 +229,19 @@ def delete_pod(
     return True
 
 
+def remove_finalizer(namespace: str, name: str, finalizer: str) -> None:
+    """Remove a finalizer from a pod, if that still exists. Raises Unreachable."""
+    patch: Any = {"metadata": {"$deleteFromPrimitiveList/finalizers": [finalizer]}}
+    with _asking(f"patch pods in {namespace}"):
+        try:
+            _connected().patch_namespaced_pod(
+                name, namespace, patch, _request_timeout=ANSWER_SECONDS
+            )
+        except client.ApiException as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+
+
 def read_statefulset(namespace: str, name: str) -> PodMetadata | None:
     """Return the metadata of a StatefulSet, or None if there is none. Raises Unreachable."""
     with _asking(f"get statefulsets in {namespace}"):

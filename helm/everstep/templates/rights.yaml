@@ -29,6 +29,10 @@ metadata:
 rules:
   {{- $deletes := or .Values.minGpusPerNode (include "everstep.replacesLostPods" .) }}
   - {apiGroups: [""], resources: [pods], verbs: [list{{ if $deletes }}, delete{{ end }}{{ if .Values.minGpusPerNode }}, create{{ end }}]}
+  {{- if and $deletes (ne .Values.agent.workload "statefulset") }}
+  # A Job keeps its pod on an unreachable node until the pod's finalizer is removed.
+  - {apiGroups: [""], resources: [pods], verbs: [patch]}
+  {{- end }}
   {{- $pods := list }}
   {{- if eq .Values.agent.workload "statefulset" }}
   {{- range until (max (.Values.agent.pods | default 0) (include "everstep.nodes" .) | int) }}

@@ -60,6 +60,7 @@ class Kubelet:
         self._core = self._runtime.core
         self._leases = client.CoordinationV1Api(self._core.api_client)
         self._pods, self._lost = {}, set()
+        self._ignores_pods = False
         self._lock, self._is_over = threading.Lock(), threading.Event()
 
     @contextlib.contextmanager
@@ -100,6 +101,11 @@ class Kubelet:
                 if pod.node == node:
                     pod.container.kill()
 
+    def ignore_pods(self):
+        """Neither start nor end any pod from now on, but keep the nodes ready."""
+        with self._lock:
+            self._ignores_pods = True
+
     def restore(self, node):
         """Boot a lost node, which Kubernetes may have marked as unreachable with its pods."""
         with self._lock:
@@ -138,6 +144,8 @@ class Kubelet:
         for node in nodes if syncs else ():
             renewed = {"spec": {"renewTime": _now()}}
             self._leases.patch_namespaced_lease(node, "kube-node-lease", renewed)
+        if self._ignores_pods:
+            return
         # The client's own classes would take most of a core.
         answer = self._core.list_pod_for_all_namespaces(_preload_content=False)
         listed = {pod["metadata"]["uid"]: pod for pod in json.loads(answer.data)["items"]}

@@ -716,6 +716,8 @@ metadata:
     app.kubernetes.io/component: controller
 rules:
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
+  # A Job keeps its pod on an unreachable node until the pod's finalizer is removed.
+  - {apiGroups: [""], resources: [pods], verbs: [patch]}
   # Their UIDs tell this install's pods from those of an earlier one.
   - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [run1-agent, run1-etcd]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
