@@ -63,6 +63,7 @@ def learning_rates(job):
     return [float(rate) for _, rate in sorted(found, key=lambda each: int(each[0]))]
 
 
+@pytest.mark.chaos
 def test_a_deleted_pod_is_replaced(job):
     job.cluster.kubectl("delete", "pod", "run1-agent-0", TIMEOUT)
     job.wait_for_steps(2, 2)
