@@ -35,6 +35,7 @@ spec:
                   containers:
                     - name: node
                       image: everstep:0.8.0-cuda # Use your own image. See docs/kubernetes.md
+                      terminationMessagePolicy: FallbackToLogsOnError
                       command:
                         - everstep
                         - agent
