@@ -10,7 +10,8 @@ from tests.cluster.waiting import until
 
 ROOT = Path("/sys/fs/cgroup")
 CONTROLLERS = "cpu cpuacct cpuset memory devices freezer blkio pids systemd".split()  # noqa: SIM905
-SHARES_OF_A_PROCESS = 1024
+SHARES_OF_A_NODE = 3 * 1024
+"""Those of three busy processes. By default, the whole cluster would get the share of one."""
 
 
 def why_unusable():
@@ -34,8 +35,7 @@ def made_cgroups(nodes):
             stack.callback(until, f"the removal of {made[each]}", _remove, made[each])
         for setting in "cpuset.cpus", "cpuset.mems":
             (made["cpuset"] / setting).write_text((own["cpuset"] / setting).read_text())
-        # By default, the whole cluster would get the share of one process on a busy machine.
-        (made["cpu"] / "cpu.shares").write_text(str(nodes * SHARES_OF_A_PROCESS))
+        (made["cpu"] / "cpu.shares").write_text(str(nodes * SHARES_OF_A_NODE))
         yield [*made.values()]
 
 
