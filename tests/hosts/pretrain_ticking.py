@@ -18,7 +18,7 @@ def forward(model, *args, plain=GPTModel.forward, **kwargs):
         print(f"node {NODE} is in step {step}", flush=True)
     with Path(f"ticks{NODE}").open("a") as file:
         print(
-            Path(os.environ["MACHINE_PROC"], "self").readlink(),
+            Path(os.environ.get("MACHINE_PROC", "/proc"), "self").readlink(),
             step,
             torch.distributed.get_rank(),
             file=file,

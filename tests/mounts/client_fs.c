@@ -16,6 +16,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/fsuid.h>
 #include <unistd.h>
 
 typedef struct fuse_file_info OpenFile;
@@ -63,7 +64,7 @@ static bool read_value(const char *name, char value[static 256]) {
 
 static long read_of_caller(const char *name, char *text, size_t capacity) {
     char path[64];
-    snprintf(path, sizeof path, "/proc/%d/%s", fuse_get_context()->pid, name);
+    snprintf(path, sizeof path, "%s/%d/%s", getenv("MACHINE_PROC"), fuse_get_context()->pid, name);
     int file = open(path, O_RDONLY);
     long size = file < 0 ? 0 : read(file, text, capacity - 1);
     if (file >= 0) close(file);
@@ -103,6 +104,9 @@ static bool must_wait(const char *path, int needs) {
 
 /* Waits until the servers answer, and returns their error or 0. */
 static int ask_servers(const char *call, const char *path, int needs) {
+    /* As on a file server, the call gets its caller's rights. */
+    setfsuid(fuse_get_context()->uid);
+    setfsgid(fuse_get_context()->gid);
     read_words();
     bool waits = must_wait(path, needs);
     if (waits || IS("trace")) record(call, path, waits);
@@ -378,6 +382,7 @@ int main(int count, char **given) {
     has_programs = count > 3;
     covered_folder = open(folder, O_DIRECTORY);
     umask(0);
-    char *options[] = {given[0], "-f", "-omax_threads=500,max_idle_threads=20", given[1]};
+    char *mounting = "-oallow_other,max_threads=500,max_idle_threads=20";
+    char *options[] = {given[0], "-f", mounting, given[1]};
     return fuse_main(4, options, &operations, NULL);
 }

@@ -18,4 +18,4 @@ def fetch(fetcher, samples, plain=_MapDatasetFetcher.fetch):
 
 
 _MapDatasetFetcher.fetch = fetch
-runpy.run_path(str(Path(__file__).with_name("pretrain_ticking.py")), run_name="__main__")
+runpy.run_path(str(Path(__file__).parents[1] / "hosts/pretrain_ticking.py"), run_name="__main__")

@@ -1,4 +1,4 @@
-"""Gives each node a mount namespace, in which a FUSE mount covers the shared folder.
+"""Covers the shared folder with a FUSE mount on each node.
 
 The test sees that folder as the file server does, so it never waits. These words say how a mount
 behaves:
@@ -24,31 +24,18 @@ never waits.
 import os
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from everstep.elastic.faults.network import Loopback, PrivateNetwork
 from everstep.elastic.linux.threads import Threads
 from tests.e2e.torchrun.jobs import SECONDS, until
+from tests.hosts.hosts import MACHINE_PROC
+from tests.mounts.bare_nodes import BareNodes
 from tests.mounts.record import Record
 
 HERE = Path(__file__).parent
-KEEPER = """
-echo ready
-read nothing
-found=yes
-while [ "$found" ]; do
-    found=
-    for each in /proc/[0-9]*; do
-        [ $each != /proc/$$ ] && [ $each/ns/mnt -ef /proc/$$/ns/mnt ] || continue
-        kill -KILL ${each#/proc/} 2> /dev/null && found=yes
-    done
-done
-"""
-"""Holds a node's new namespace. When its input closes, even because the test was killed, it kills
-what the test has started there, and the kernel removes the mounts."""
 
 
 def require_mounts():
@@ -66,20 +53,18 @@ def next_line(process):
 class SharedStorage(ExitStack):
     """Mounts `shared` on `count` nodes, and keeps its own files in the new folder `local`.
 
-    `kind` has the words that always hold. With `has_network`, each node has an address of its own
-    and can be cut off, and the calling thread joins their switch.
+    `kind` has the words that always hold. The nodes are the `hosts`, or else `BareNodes`.
     """
 
-    def __init__(self, shared, local, count, *, kind="nfs", has_network=False):
+    def __init__(self, shared, local, count, *, kind="nfs", hosts=None, has_network=False):
         super().__init__()
         require_mounts()
         self.shared = shared
         self.nodes = range(count)
-        self.network = Loopback()
         self._local = local
         self._kind = kind
-        self._keepers = {}
-        self._daemons = self.enter_context(ExitStack())
+        self._has_bare_network = has_network
+        self._proc = MACHINE_PROC if hosts else "/proc"
         self._record = Record(local, self.nodes)
         shared.mkdir(parents=True, exist_ok=True)
         local.mkdir()
@@ -87,25 +72,28 @@ class SharedStorage(ExitStack):
         subprocess.run(["sh", "-c", build, HERE / "client_fs.c"], cwd=local, check=True)
         self.heal()
         try:
-            if has_network:
-                self.network = self.enter_context(closing(PrivateNetwork(self.nodes)))
+            self._hosts = hosts or self.enter_context(BareNodes(count, has_network=has_network))
             for node in self.nodes:
-                self._boot(node)
+                self._mount(node, shared)
         except BaseException:
             self.close()
             raise
 
+    @property
+    def network(self):
+        """The addresses of bare nodes."""
+        return self._hosts.network
+
     def inside(self, node, cwd="/"):
-        """The words before a command that runs on this node."""
-        mounts = f"--mount=/proc/{self._keepers[node].pid}/ns/mnt"
-        return *self.network.inside(node), "nsenter", mounts, "env", f"--chdir={cwd}"
+        """The words before a command that runs on this node, as root."""
+        return self._hosts.as_root(node, cwd)
 
     def variables(self, environment):
         """What to add to a job's `environment`, so that the record names its threads."""
         path = filter(None, [str(HERE / "startup"), environment.get("PYTHONPATH")])
         added = {"PYTHONPATH": os.pathsep.join(path), "MOUNTS_FOLDER": str(self._local)}
-        if isinstance(self.network, PrivateNetwork):
-            added |= {"GLOO_SOCKET_IFNAME": "wire", "MOUNTS_HAVE_NETWORK": "1"}
+        if self._has_bare_network:
+            added["MOUNTS_HAVE_NETWORK"] = "1"
         return added
 
     def python(self, node, code):
@@ -140,10 +128,10 @@ class SharedStorage(ExitStack):
     def cut_off(self, node):
         """Pull the cable that carries both a node's storage and its TCP."""
         self.set("stall", node)
-        self.network.cut(node)
+        self._hosts.unplug(node)
 
     def reconnect(self, node):
-        self.network.join(node)
+        self._hosts.plug(node)
         self.heal(node)
 
     def calls(self, *nodes, since=0.0):
@@ -154,19 +142,16 @@ class SharedStorage(ExitStack):
     def waits(self, *nodes, since=0.0):
         return [call for call in self.calls(*nodes, since=since) if call.has_waited]
 
-    def _boot(self, node):
-        command = "unshare", "--mount", "sh", "-c", KEEPER
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        keeper = subprocess.Popen(command, start_new_session=True, **pipes)
-        self._keepers[node] = self.enter_context(keeper)
-        assert keeper.stdout.readline() == b"ready\n"
-        self._mount(node, self.shared)
-
     def _mount(self, node, folder, *options):
+        namespace = self._hosts.mount_namespace(node)
+        # Outside a host's other namespaces, it records the test's process IDs and times.
+        inside = "nsenter", f"--mount={namespace}", "setpriv", "--pdeathsig=KILL"
         command = self._local / "client_fs", folder, self._local / f"words{node}", *options
+        environment = {"PATH": os.environ["PATH"], "MACHINE_PROC": self._proc}
         with (self._local / f"calls{node}.txt").open("a") as record:
-            daemon = subprocess.Popen([*self.inside(node), *command], stdout=record)
-        self._daemons.enter_context(daemon)
-        mounts = Path(f"/proc/{self._keepers[node].pid}/mounts")
+            daemon = subprocess.Popen([*inside, *command], stdout=record, env=environment)
+        self.enter_context(daemon)
+        self.callback(daemon.kill)
+        mounts = Path(namespace).parents[1] / "mounts"
         until(lambda: f" {folder} fuse" in mounts.read_text() or daemon.poll() is not None)
         assert daemon.poll() is None, f"{folder} could not be mounted"

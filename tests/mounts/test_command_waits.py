@@ -14,7 +14,7 @@ READS = "while cat shared/corpus; do echo $$ 0 $RANK >> ticks$NODE; sleep 0.5; d
 
 
 def hanging_nodes(job):
-    with closing(HTTPConnection(job.storage.network.address(0), PORT, timeout=30)) as connection:
+    with closing(HTTPConnection(job.hosts.address(0), PORT, timeout=30)) as connection:
         connection.request("GET", "/metrics")
         lines = connection.getresponse().read().decode().splitlines()
     found = (it for it in lines if it.startswith("everstep_storage_hanging_nodes "))
@@ -24,7 +24,8 @@ def hanging_nodes(job):
 @pytest.mark.chaos
 def test_stall_is_reported_while_it_lasts_and_its_silence_restarts_nothing(tmp_path):
     settings = f"health.silence_timeout_seconds={SILENCE}", f"metrics.port={PORT}"
-    with MountedJob(tmp_path, 1, *settings, has_network=True) as job:
+    with MountedJob(tmp_path, 1, *settings) as job:
+        job.hosts.join_switch()
         (job.storage.shared / "corpus").write_text("a sample\n")
         job.command = ["--no-python", "bash", "-c", READS]
         job.start()

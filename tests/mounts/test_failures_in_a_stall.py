@@ -22,7 +22,7 @@ def has_ended(pid):
 
 @pytest.mark.parametrize("outage", ["stall", "stale"])
 def test_a_node_that_is_cut_off_kills_its_rank_and_rejoins(tmp_path, outage):
-    with MountedJob(tmp_path, 3, "cluster.spare_devices=1", has_network=True) as job:
+    with MountedJob(tmp_path, 3, "cluster.spare_devices=1") as job:
         job.start()
         job.trains(0, 1)
         rank = job.ticks(1)[-1].pid
@@ -50,7 +50,7 @@ def test_no_event_loop_waits_when_the_leader_and_a_rank_die_in_a_stall(tmp_path)
         controllers = [each for each in processes if "controller" in each.cmdline()]
         workers = [each for each in processes if " worker" in " ".join(each.cmdline())]
         loops = {each.pid for each in (*controllers, *workers)}
-        loops |= {each.process.pid for each in job.running.values()}
+        loops |= {job.processes(node)[0].pid for node in job.running}
         assert len(loops) == 9
 
         began = time.monotonic()

@@ -5,7 +5,6 @@ import signal
 import pytest
 
 from everstep.elastic.store.job_clock import HostClocks
-from tests.e2e.torchrun.jobs import SECONDS
 from tests.mounts.jobs import MountedJob
 
 WARNINGS = {
@@ -18,12 +17,7 @@ C10D = "--rdzv-backend=c10d", "--rdzv-id=7"
 
 
 def says(job, node, text):
-    output = job.output_file(node)
-    job.wait_for(lambda: output.exists() and text in output.read_text())
-
-
-def exit_code(job, node):
-    return job.running.pop(node).process.wait(SECONDS)
+    job.wait_for(lambda: text in job.output(node))
 
 
 def under_slurm(job):
@@ -72,8 +66,8 @@ def test_ctrl_c_ends_a_start_that_hangs(tmp_path, count):
         job.storage.set("stall")
         job.start(0)
         says(job, 0, WARNINGS["stall"])
-        job.running[0].process.send_signal(signal.SIGINT)
-        assert exit_code(job, 0) == 130
+        job.processes(0)[0].send_signal(signal.SIGINT)
+        assert job.exit_code(0) == 130
 
 
 @pytest.mark.parametrize(
@@ -96,8 +90,8 @@ def test_start_that_gives_up_is_requeued_without_its_end_file(tmp_path, outage, 
         job.start()
         if until == "signal":
             says(job, 0, WARNINGS[outage])
-            job.running[0].process.send_signal(signal.SIGUSR1)
-        assert exit_code(job, 0) == 5, job.logs()
+            job.processes(0)[0].send_signal(signal.SIGUSR1)
+        assert job.exit_code(0) == 5, job.logs()
         assert requeues.read_text() == "requeue 7\n"
         says(job, 0, "asks for a requeue")
 
@@ -107,7 +101,7 @@ def test_run_directory_on_a_bucket_is_refused_before_other_nodes_come(tmp_path, 
     with MountedJob(tmp_path, 2, kind="nolink") as job:
         job.options += options
         job.start(1)
-        assert exit_code(job, 1) == 2
+        assert job.exit_code(1) == 2
         says(job, 1, "--save may stay on the bucket")
 
 

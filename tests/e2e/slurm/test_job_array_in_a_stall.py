@@ -12,9 +12,9 @@ from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus
 from tests.gpu.stock_megatron.oracle import connections, words
 from tests.harm.oracle import SECRETS, no_harm
-from tests.mounts.jobs import read_ticks
+from tests.hosts.jobs import HERE, read_ticks
 from tests.mounts.record import describe
-from tests.mounts.storage import HERE, SharedStorage
+from tests.mounts.storage import SharedStorage
 from tests.support.launcher import EVERSTEP
 
 __all__ = ["_gpus", "has_gpus"]

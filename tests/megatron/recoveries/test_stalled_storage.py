@@ -14,7 +14,8 @@ from pathlib import Path
 import psutil
 
 import everstep
-from tests.mounts.jobs import ETCD_FOLDERS, MountedJob
+from tests.hosts.jobs import ETCD_FOLDERS
+from tests.mounts.jobs import MountedJob
 from tests.mounts.record import describe
 
 MAY_WAIT = {
@@ -79,9 +80,10 @@ def has_logged(path, steps):
 
 def make_etcd_warn(job):
     """A hiccup may go unnoticed, but a client that distrusts etcd's certificate is logged."""
-    port = job.files.membership(1)["cards"][0]["ports"][0]
+    member = job.files.membership(1)["cards"][0]
+    address = member["host"], member["ports"][0]
     context = ssl.create_default_context()
-    with socket.create_connection(("127.0.0.1", port), 10) as link, suppress(OSError):
+    with socket.create_connection(address, 10) as link, suppress(OSError):
         context.wrap_socket(link, server_hostname="localhost")
 
 
@@ -119,6 +121,7 @@ def check_quiet_training(job):
 def test_job_trains_through_a_stall_and_no_vital_thread_uses_the_storage(tmp_path):
     # Without NFS's cache, the record has every call that could reach a server.
     with MountedJob(tmp_path, 2, kind="") as job:
+        job.hosts.join_switch()
         job.use_megatron("--global-batch-size 4 --log-interval 1000")
         job.output_folder = job.storage.shared
         job.start()

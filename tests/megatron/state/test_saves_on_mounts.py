@@ -52,7 +52,7 @@ def test_a_job_saves_resumes_and_rolls_back_on_a_bucket_without_hard_links(tmp_p
         job.use_megatron("--save-interval 5 --save-retain-interval 10 --global-batch-size 2")
 
         def everstep(command, *options):
-            program = *job.storage.inside(0), sys.executable, "-m", "everstep"
+            program = *job.hosts.as_user(0), sys.executable, "-m", "everstep"
             subprocess.run([*program, command, job.files.run_dir, *options], check=True)
 
         job.start()

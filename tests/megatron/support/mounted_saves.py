@@ -14,7 +14,7 @@ def contents(folder):
 
 def cut_off_in_a_save(tmp_path, server, *flags, settings=()):
     """Node 1 waits for `server` in a save, and gets its storage back once the others have saved."""
-    with MountedJob(tmp_path, 3, *settings, has_network=True) as job:
+    with MountedJob(tmp_path, 3, *settings) as job:
         job.use_megatron("--save-interval 6", *flags)
         job.storage.set(f"{server} only=.distcp", 1)
         job.start()

@@ -10,8 +10,9 @@ FOLDER = Path(os.environ["MOUNTS_FOLDER"])
 
 def note_name(thread, plain=threading.Thread._bootstrap_inner):
     """The kernel knows only the ids of Python's threads."""
+    pid, _, tid = Path(os.environ.get("MACHINE_PROC", "/proc"), "thread-self").readlink().parts
     with (FOLDER / "threads.txt").open("a") as file:
-        file.write(f"{os.getpid()}\t{threading.get_native_id()}\t{thread.name}\n")
+        file.write(f"{pid}\t{tid}\t{thread.name}\n")
     plain(thread)
 
 
