@@ -29,11 +29,12 @@ from everstep.elastic.protocol.keys import (
     job_prefix,
     leader_key,
     node_of_agent,
+    protocol_key,
 )
-from everstep.elastic.protocol.messages import StopRequested
+from everstep.elastic.protocol.messages import PROTOCOL, StopRequested
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.store.port import Store
+from everstep.elastic.store.port import AlreadyExists, Store
 from everstep.health.pod_signals import node_of_pod
 from everstep.health.probes.kubernetes import list_pods, pod_images, replace_pods
 from everstep.trainer.config.megatron_defaults import HEALTH
@@ -168,9 +169,12 @@ class Upgrade:
         """Let the controllers' rollout end, since a change of leader can revert an update."""
         if self.controllers is None:
             return
+        # A controller with a newer protocol never becomes ready, so its rollout stops at one pod.
+        can_roll_out = await store.get(protocol_key(self.file.job)) in (None, b"%d" % PROTOCOL)
         for _ in range(ROLLOUT_SECONDS):
             leader = (await store.get(leader_key(self.file.job)) or b"").decode()
-            if pod_images(self.namespace, self.controllers).get(leader) == self.image:
+            image = pod_images(self.namespace, self.controllers).get(leader)
+            if image == self.image or (image and not can_roll_out):
                 return
             await asyncio.sleep(1.0)
 
@@ -230,6 +234,9 @@ class Upgrade:
         if self.controllers is None:
             typer.echo("Delete the pods of the controllers and agents to start the job.")
             return
+        # An unfinished rollout starts another controller of the old image, which must not be first.
+        with suppress(AlreadyExists):
+            await store.create(protocol_key(self.file.job), b"%d" % PROTOCOL)
         replace_pods(self.namespace, self.controllers)
         if self.agents is None:
             typer.echo(

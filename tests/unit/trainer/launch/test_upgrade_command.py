@@ -10,7 +10,7 @@ import pytest
 
 from everstep.elastic.launch import joining, serve
 from everstep.elastic.protocol import keys
-from everstep.elastic.protocol.messages import Stop, StopRequested
+from everstep.elastic.protocol.messages import PROTOCOL, Stop, StopRequested
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.pod_signals import Pod
@@ -109,6 +109,16 @@ def test_a_new_image_restarts_the_job_only_after_its_update_succeeded(cluster):
     assert cluster.upgrade(file(NEW_RATE), "new") == 0
     assert len(cluster.requests) == 2 and cluster.stops[0].save
     assert cluster.replaced == ["controllers", "agents"]
+
+
+def test_an_image_with_a_newer_protocol_awaits_no_rollout_and_keeps_old_pods_out(cluster):
+    key = keys.protocol_key("run1")
+    asyncio.run(cluster.store.put(key, b"%d" % (PROTOCOL - 1)))
+    cluster.images = {"agents": "old", "controllers": "old"}
+    asked = upgrade.Upgrade(file(), Path("run"), "new", "default", "controllers", "agents")
+    assert asyncio.run(asyncio.wait_for(asked.run(), upgrade.ROLLOUT_SECONDS / 2)) == 0
+    assert cluster.replaced == ["controllers", "agents"]
+    assert asyncio.run(cluster.store.get(key)) == b"%d" % PROTOCOL
 
 
 @pytest.mark.parametrize(
