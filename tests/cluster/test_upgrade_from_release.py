@@ -46,6 +46,9 @@ def upgrade(job):
     job.run(UPGRADE)
     for workload in f"statefulset/{ETCD}", f"deployment/{CONTROLLERS}":
         job.cluster.kubectl("rollout", "status", workload, TIMEOUT)
+    # Until the rollout ends, it keeps a controller of the old image, which the new job refuses.
+    assert all(name.startswith(CONTROLLERS) for name in job.cluster.pods.restarted)
+    job.cluster.pods.forget_restarts()
     job.wait_for_steps(1, 1)
     job.wait_until(lambda: len(job.cluster.pods.ready(PODS)) == 2 + 2 + 3)
     job.check_no_step_is_lost(before)
