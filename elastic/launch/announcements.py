@@ -10,6 +10,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
 from importlib.util import find_spec
 
 from everstep.elastic.launch.kube_pods import AgentPods
@@ -79,6 +80,11 @@ def announced(
         yield listen
 
 
+def event_time(at: float) -> str:
+    """Return a Unix time in the format of an Event."""
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
 class _Events:
     """Creates Events on the StatefulSet or Job of the agents, which outlives their pods."""
 
@@ -110,7 +116,7 @@ class _Events:
                     kind="Warning" if is_warning else "Normal",
                     reason=REASONS[type(entry)],
                     message=text,
-                    at=entry.at,
+                    when=event_time(entry.at),
                     source=self._controller,
                 )
             self._problem = ""

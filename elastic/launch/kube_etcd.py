@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
+from everstep.elastic.launch.announcements import event_time
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.stored_job import Notify
 from everstep.elastic.run_files.cluster_warnings import read_warnings, write_warnings
@@ -161,7 +162,7 @@ class EtcdPods:
             kind="Warning",
             reason=finding.reason,
             message=finding.text,
-            at=HostClocks("").wall(),
+            when=event_time(HostClocks("").wall()),
             source=self._controller,
         )
 

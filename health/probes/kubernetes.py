@@ -13,7 +13,6 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
 from functools import partial
 from http import HTTPStatus
 from random import Random
@@ -257,10 +256,9 @@ def read_statefulset(namespace: str, name: str) -> PodMetadata | None:
 
 
 def create_event(
-    namespace: str, about: Owner, *, kind: str, reason: str, message: str, at: float, source: str
+    namespace: str, about: Owner, *, kind: str, reason: str, message: str, when: str, source: str
 ) -> None:
-    """Create an Event. `at` is its Unix time. Raises Unreachable."""
-    when = datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    """Create an Event. `when` is its time in the format of RFC 3339. Raises Unreachable."""
     if len(message) > EVENT_CHARACTERS:
         # A traceback has its error at the end.
         message = f"{message[: EVENT_CHARACTERS // 2]} ... {message[-EVENT_CHARACTERS // 2 :]}"
