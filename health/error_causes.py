@@ -52,8 +52,8 @@ OF_PEER_MEMORY: Final = re.compile("Invalid access of peer GPU memory|cudaErrorC
 any broken connection it does not say who is at fault."""
 _OF_CONNECTION: Final = re.compile(
     "gloo(?s:.*)(Connection (closed|reset|refused)|Timed out|Broken pipe)|Dist(Network|Store)Error"
-    "|NCCL communicator was aborted|NCCL operation timed out|collective operation timeout"
-    r"|Aborting process on rank \d+ due to timeout"
+    "|connectFullMesh|NCCL communicator was aborted|NCCL operation timed out"
+    r"|collective operation timeout|Aborting process on rank \d+ due to timeout"
 )
 OF_CONNECTING: Final = re.compile(
     "connectFullMesh|Connection refused|No route to host|is unreachable|while trying to connect"

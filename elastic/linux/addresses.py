@@ -132,7 +132,10 @@ def _towards(peer: str) -> str:
         *preferred, last = _addresses_of(peer)
         for address in preferred:
             with suppress(OSError):
-                return _source_of_route(address)
+                source = _source_of_route(address)
+                # The pods of an IPv6 cluster may have such an IPv4 address, only to get out.
+                if not ip_address(source).is_link_local:
+                    return source
         return _source_of_route(last)
     except OSError as error:
         raise ValueError(

@@ -13,7 +13,7 @@ INTERFACES = {
     "10.1.0.1/24": "eth0",
     "10.2.0.1/24": "ib0",
 }
-ROUTES = {"10.1.0.2": "10.1.0.1", "fd00::2": "fd00::1"}
+ROUTES = {"10.1.0.2": "10.1.0.1", "10.8.0.2": "169.254.172.3", "fd00::2": "fd00::1"}
 
 
 @pytest.fixture(autouse=True)
@@ -41,8 +41,11 @@ def test_address_comes_from_the_setting_or_gloos_interface_or_the_route(network,
     assert node_address(network, "10.1.0.2", {"GLOO_SOCKET_IFNAME": of_gloo}) == expected
 
 
-@pytest.mark.parametrize(("ipv4", "expected"), [("10.1.0.2", "10.1.0.1"), ("10.7.0.2", "fd00::1")])
-def test_ipv4_is_preferred_if_it_has_a_route(monkeypatch, ipv4, expected):
+@pytest.mark.parametrize(
+    ("ipv4", "expected"),
+    [("10.1.0.2", "10.1.0.1"), ("10.7.0.2", "fd00::1"), ("10.8.0.2", "fd00::1")],
+)
+def test_ipv4_is_preferred_if_it_has_a_route_from_a_usable_address(monkeypatch, ipv4, expected):
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [[("fd00::2", 0)], [(ipv4, 0)]])
     assert node_address(None, "master", {}) == expected
 

@@ -295,6 +295,12 @@ def test_a_new_run_whose_ranks_cannot_connect_names_both_addresses(text, peer):
     assert after_lost_connections(2, text, is_new_run=False).finish is None
 
 
+@pytest.mark.parametrize("why", ["No route to host", "Network is unreachable", "timed out"])
+def test_gloos_errors_of_connecting_blame_neither_storage_nor_the_script(why):
+    text = f"RuntimeError: Gloo connectFullMesh failed with SO_ERROR: {why}, remote=[10.1.0.7]:80"
+    assert cause_in(text) is ErrorCause.CONNECTION
+
+
 @pytest.mark.parametrize("is_new_run", [True, False])
 def test_only_a_run_that_has_trained_tries_without_some_nodes(is_new_run):
     stage = after_lost_connections(5, "Connection closed by peer", is_new_run=is_new_run)
