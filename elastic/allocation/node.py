@@ -32,7 +32,7 @@ from everstep.elastic.allocation.launch_facts import LaunchFacts
 from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
-from everstep.elastic.allocation.removals import ANSWER_SECONDS
+from everstep.elastic.allocation.removals import ANSWER_SECONDS, QUESTION_SECONDS, QUESTIONS
 from everstep.elastic.allocation.slurm import follow_drains, report_broken
 from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.allocation.slurm_stops import SlurmStops
@@ -288,9 +288,14 @@ class _Node:
         """Have the agent leave if Slurm has given up on the node while it was away."""
 
         async def ask(slurm_job: SlurmJob) -> None:
-            if why := await in_thread(slurm_job.why_removed):
-                self._notify(why)
-                agent.drain()
+            for _ in range(QUESTIONS):
+                why = await in_thread(slurm_job.why_removed)
+                if why:
+                    self._notify(why)
+                    agent.drain()
+                if why is not None:
+                    return
+                await asyncio.sleep(QUESTION_SECONDS)
 
         if self._work.slurm_job is not None:
             # An answer that comes later still counts.

@@ -15,6 +15,9 @@ from dataclasses import dataclass
 
 ANSWER_SECONDS = 3.0
 """The longest time for which a node that returns waits for Slurm to say whether it may rejoin."""
+QUESTIONS = 12
+QUESTION_SECONDS = 15.0
+"""It rejoins meanwhile, and repeats the question, since Slurm's network may return later."""
 KILL_RETRY_SECONDS = 75.0
 """The time after a node's return within which Slurm may repeat that request (RPC_RETRY_INTERVAL).
 It names only the job and the step, so it would also hit the job's next allocation."""

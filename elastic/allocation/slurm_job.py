@@ -136,11 +136,13 @@ class SlurmJob:
         if not self.limit.is_known:
             yield UNKNOWN
 
-    def why_removed(self) -> str:
-        """Return a sentence if Slurm says that it has removed this node from the job, or ""."""
+    def why_removed(self) -> str | None:
+        """Return a sentence if Slurm has removed this node, or None if Slurm does not answer."""
         name = self._environment["SLURMD_NODENAME"]
         status = slurm.job_status(self._environment)
-        if status is None or not status.has_removed(name):
+        if status is None:
+            return None
+        if not status.has_removed(name):
             return ""
         return (
             f"{name} does not rejoin, because Slurm has removed it from the job and will kill it."

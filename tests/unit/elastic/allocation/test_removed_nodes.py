@@ -48,12 +48,13 @@ def answer(monkeypatch, fields):
         ("JobState=COMPLETING Restarts=1 NodeList=n2", False),
         ("HetJobId=7 NodeList=n0", False),
         ("\n\nJobId=8 JobState=RUNNING NodeList=n5", False),
-        (None, False),
+        (None, None),
     ],
 )
 def test_node_leaves_only_if_slurm_says_that_it_is_removed(monkeypatch, tmp_path, fields, leaves):
     answer(monkeypatch, fields)
-    assert bool(SlurmJob(ENVIRONMENT, tmp_path, HostClocks("")).why_removed()) == leaves
+    why = SlurmJob(ENVIRONMENT, tmp_path, HostClocks("")).why_removed()
+    assert (None if why is None else bool(why)) == leaves
 
 
 @pytest.mark.parametrize(
