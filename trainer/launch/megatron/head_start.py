@@ -37,6 +37,7 @@ from everstep.trainer.script.code_archive import CodeSnapshot, Import, Stamp
 PRELOAD: Final = ("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main")
 LATE_VARIABLES: Final = {
     code_archive.ARCHIVE,
+    "EVERSTEP_HOST_PIPES",
     "EVERSTEP_STORE_PASSWORD",
     "GLOO_SOCKET_IFNAME",
     "NCCL_SOCKET_IFNAME",
