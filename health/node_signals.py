@@ -77,7 +77,6 @@ class NodeState(msgspec.Struct, frozen=True):
     name: str
     reason: str = ""
     is_unreachable: bool = False
-    """Whether Slurm has lost contact with the node."""
     nvlink_domain: str = ""
 
 
@@ -111,9 +110,10 @@ class NodeSettings(Protocol):
 
 def node_state(node: KubeNode, settings: NodeSettings) -> NodeState:
     """Return the state of a Kubernetes node, as far as it matters to the job."""
+    ready = {condition.status for condition in node.status.conditions if condition.type == "Ready"}
     clique = node.metadata.labels.get(CLIQUE, "")
     domain = "" if clique.startswith(NO_CLUSTER) else clique
-    return NodeState(node.metadata.name, _reason(node, settings), nvlink_domain=domain)
+    return NodeState(node.metadata.name, _reason(node, settings), "Unknown" in ready, domain)
 
 
 def _reason(node: KubeNode, settings: NodeSettings) -> str:

@@ -101,6 +101,8 @@ class Pod(msgspec.Struct, frozen=True, rename="camel"):
     metadata: PodMetadata
     status: PodStatus = PodStatus()
     spec: msgspec.Raw = msgspec.Raw(b"{}")
+    has_unreachable_node: bool = False
+    """Added from a watch of the nodes, as a pod that was not ready anyway does not show it."""
 
     @property
     def fallback_gpus(self) -> int:
@@ -120,10 +122,12 @@ class Pod(msgspec.Struct, frozen=True, rename="camel"):
 
     @property
     def is_unreachable(self) -> bool:
-        """Whether Kubernetes has marked the pod because its node has stopped reporting.
+        """Whether the pod's node has stopped reporting.
 
-        It then clears Ready alone. A kubelet also clears ContainersReady, or names a gate.
+        Kubernetes then clears Ready alone. A kubelet also clears ContainersReady, or names a gate.
         """
+        if self.has_unreachable_node:
+            return True
         found = {it.type: (it.status, it.reason) for it in self.status.conditions}
         return (found.get("Ready"), found.get("ContainersReady")) == (("False", ""), ("True", ""))
 

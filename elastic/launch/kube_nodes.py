@@ -249,8 +249,11 @@ class KubeNodes:
         agents = await read_agents(self._store, self._job)
         missing = (self._nodes | self._joined) - {agent.node for agent in agents}
         self._look_seconds = min(2 * self._look_seconds, LOOK_SECONDS)
+        unreachable = {name for name, state in self._states.items() if state.is_unreachable}
         try:
-            checked = await asyncio.to_thread(self._pods.check, agents, self._lost, loop.time())
+            checked = await asyncio.to_thread(
+                self._pods.check, agents, self._lost, loop.time(), unreachable
+            )
         except Unreachable as error:
             if error.problem != self._problem:
                 await asyncio.to_thread(self._notify, f"Cannot check the agents' pods: {error}.")

@@ -6,9 +6,11 @@ settings, these can change while the job runs.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.protocol.messages import AgentRecord
@@ -56,14 +58,24 @@ class AgentPods:
         is_wanted = settings.watch or settings.replace_lost_pods_after_seconds
         return cls(settings.namespace, settings.pods) if is_wanted and settings.pods else None
 
-    def check(self, agents: Sequence[AgentRecord], lost: LostPods, now: float) -> Checked:
+    def check(
+        self,
+        agents: Sequence[AgentRecord],
+        lost: LostPods,
+        now: float,
+        unreachable: Collection[str] = (),
+    ) -> Checked:
         """List the pods, delete those that are lost, and create or delete fallback pods.
 
-        `agents` are those that have a lease. Blocks, and raises Unreachable.
+        `agents` are those that have a lease. The `unreachable` nodes are known only to a job that
+        watches them. Blocks, and raises Unreachable.
         """
         from everstep.health.probes.kubernetes import create_pod, delete_pod, list_pods
 
-        pods = list_pods(self.namespace, self.selector)
+        pods = [
+            replace(pod, has_unreachable_node=pod.node_name in unreachable)
+            for pod in list_pods(self.namespace, self.selector)
+        ]
         troubles = {pod.metadata.uid: self._trouble(pod) for pod in pods}
         for pod in pods:
             if pod.fallback_gpus and not pod.is_unschedulable and (own := pod_trouble(pod)):

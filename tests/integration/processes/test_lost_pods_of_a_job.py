@@ -77,6 +77,15 @@ def test_a_pod_is_not_deleted_while_its_agent_has_a_lease(api, host, forced):
     assert api.forced == forced
 
 
+@pytest.mark.parametrize(("unreachable", "forced"), [("gpu-7", ["run1-agent-1"]), ("gpu-8", [])])
+def test_a_watch_of_the_nodes_shows_that_an_unready_pod_is_lost(api, unreachable, forced):
+    api.pods = [pod("run1-agent-1", "unready", node="gpu-7")]
+    lost = LostPods(60.0)
+    for now in 0.0, 60.0:
+        AGENTS.check((), lost, now, {unreachable})
+    assert api.forced == forced
+
+
 def test_a_controller_that_may_not_delete_a_pod_gives_the_command(api):
     api.pods, api.denies = [pod("run1-agent-1", LOST)], True
     assert "`kubectl -n prod delete pod run1-agent-1 --force`" in check_twice().troubles[1]

@@ -70,6 +70,10 @@ def test_a_cordoned_node_is_left_if_that_is_wanted() -> None:
     assert state(settings, spec={"unschedulable": True}).reason == "it is cordoned"
 
 
+def test_a_node_that_kubernetes_cannot_ask_is_unreachable() -> None:
+    assert state(conditions={"Ready": "Unknown"}).is_unreachable
+
+
 def test_pods_are_only_replaced_if_it_is_known_which() -> None:
     with pytest.raises(ValueError, match=r"Set kubernetes\.pods"):
         KubernetesConfig(replace_lost_pods_after_seconds=60.0)
