@@ -94,10 +94,12 @@ spec:
         - --drained-exit-code={{ include "everstep.drainedExitCode" . }}
         {{- end }}
       env:
+        {{- if not (dig "cluster" "network" "" .Values.job) }}
         # Other nodes connect to the pod's IP address, so they need no DNS lookup.
         - name: EVERSTEP_HOST
           valueFrom:
             fieldRef: {fieldPath: status.podIP}
+        {{- end }}
         {{- if and (eq .Values.agent.workload "statefulset") (semverCompare ">=1.28.0-0" .Capabilities.KubeVersion.Version) }}
         # Before Kubernetes 1.28, the index comes from the hostname, which fails with hostNetwork.
         - name: EVERSTEP_NODE

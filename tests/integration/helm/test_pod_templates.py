@@ -37,6 +37,13 @@ def pod(found: list[Object], container: str = "agent") -> Object:
     return next(each for each in pods(found) if each["containers"][0]["name"] == container)
 
 
+@pytest.mark.parametrize("network", [None, "net1"])
+def test_an_agent_takes_its_pods_address_unless_a_network_is_named(network: str | None) -> None:
+    agent = pod(objects(merged(MEGATRON, {"job": {"cluster": {"network": network}}})))
+    names = {variable["name"] for variable in agent["containers"][0]["env"]}
+    assert ("EVERSTEP_HOST" in names) == (network is None)
+
+
 @pytest.mark.parametrize("workload", ["statefulset", "job", "jobset"])
 def test_a_pod_template_is_merged_into_the_agents(workload: str) -> None:
     values = merged(MEGATRON, {"agent": {"workload": workload}})
