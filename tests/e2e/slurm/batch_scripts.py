@@ -54,6 +54,15 @@ def array_script_of_the_manual(program, nodes, settings=SETTINGS):
     return script
 
 
+def in_apptainer(script):
+    """Add the manual's words for Apptainer, and its lines for a container without Slurm."""
+    page = (ROOT / "docs/slurm.md").read_text()
+    lines = re.search(r"```bash\n(export EVERSTEP_HOST_PIPES.*?)```", page, re.S)[1]
+    container = re.search(r"srun \.\.\. (apptainer exec .*) \\\n", page)[1]
+    head, srun, rest = script.partition("SLURM_PTY_PORT=0")
+    return head + lines + srun + rest.replace("everstep megatron", f"{container} everstep megatron")
+
+
 def chained(script):
     """Add the manual's lines for a chain to its script."""
     lines = re.search(r"```bash\n(chain=.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 
 import psutil
+import pytest
 
 from everstep.elastic.faults.network import Loopback
 from tests.e2e.torchrun.jobs import until
@@ -18,7 +19,7 @@ from tests.support.launcher import TOKEN, carriers
 
 SETTINGS = """
 ClusterName=test
-SlurmctldHost={host}({address})
+SlurmctldHost={controller}
 SlurmctldPort={port}
 AuthInfo=socket={folder}/munge.socket
 StateSaveLocation={folder}
@@ -27,21 +28,21 @@ SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/%n.pid
 JobCompType=jobcomp/filetxt
 JobCompLoc={folder}/completed.txt
-ProctrackType=proctrack/linuxproc
+{tracking}
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
 SchedulerParameters=sched_interval=1,batch_sched_delay=0
 SlurmdParameters=config_overrides
-SlurmdTimeout=10
+SlurmdTimeout={timeout}
 ReturnToService=2
 KillWait=90
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 GresTypes=gpu
-NodeName=n[0-{last}] NodeHostname={host} NodeAddr={addresses} Port=[{ports}] CPUs=2 {gres}
+NodeName={nodes} CPUs=2 {gres}
 PartitionName=main Nodes=ALL Default=YES
 PartitionName=urgent Nodes=ALL PriorityTier=2
 """
+WITHOUT_CGROUPS = "ProctrackType=proctrack/linuxproc\nSelectTypeParameters=CR_CPU"
 
 
 class Slurm:
@@ -63,15 +64,29 @@ class Slurm:
                 command, env=self.environment, stdout=log, stderr=log, cwd=self.folder
             )
 
+    def start_controller(self, *inside):
+        """Start munged and slurmctld, after the words `inside`."""
+        (self.folder / "munge.key-file").write_bytes(os.urandom(256))
+        names = "socket", "key-file", "pid-file", "seed-file"
+        files = (f"--{name}={self.folder}/munge.{name}" for name in names)
+        self.start("munged", *inside, "munged", "-Ff", *files)
+        until((self.folder / "munge.socket").exists)
+        self.start("slurmctld", *inside, "slurmctld", "-Dc")
+        until(self.answers, (self.folder / "slurmctld.log").read_text)
+
     def answers(self):
         """Whether slurmctld serves requests. While it starts, it may reset a connection."""
-        return subprocess.run(["sinfo"], env=self.environment, capture_output=True).returncode == 0
+        with suppress(AssertionError):
+            return bool(self("sinfo"))
+        return False
 
     def boot(self, *nodes):
         for node in nodes:
-            inside = self.storage.inside(node, self.folder) if self.storage else ()
-            self.start(f"n{node}", *inside, "slurmd", "-D", "-N", f"n{node}")
+            self.start(f"n{node}", *self.before_slurmd(node), "slurmd", "-D", "-N", f"n{node}")
         until(lambda: all(self.state(node) in ("idle", "allocated") for node in nodes))
+
+    def before_slurmd(self, node):
+        return self.storage.inside(node, self.folder) if self.storage else ()
 
     def state(self, node):
         return self("sinfo", "-h", "-n", f"n{node}", "-o", "%T")
@@ -152,19 +167,17 @@ def can_start():
     return os.geteuid() == 0 and shutil.which("slurmctld") is not None
 
 
-@contextmanager
-def local_slurm(folder, node_count, has_gpus, storage=None):
-    network = storage.network if storage else Loopback()
-    port, *ports = map(str, free_ports(1 + node_count))
-    settings = SETTINGS.format(
-        host=socket.gethostname().partition(".")[0],
-        address=network.host,
-        addresses=",".join(map(network.address, range(node_count))),
-        port=port,
-        last=node_count - 1,
-        ports=",".join(ports),
-        folder=folder,
-        gres="Gres=gpu:1" if has_gpus else "",
+def require_slurm():
+    if not can_start():
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up("needs root and make system-tools")
+
+
+def configure(folder, has_gpus, *, tracking=WITHOUT_CGROUPS, timeout=10, **fields):
+    """Write Slurm's configuration, with the other `fields` of SETTINGS."""
+    gres = "Gres=gpu:1" if has_gpus else ""
+    (folder / "slurm.conf").write_text(
+        SETTINGS.format(folder=folder, gres=gres, tracking=tracking, timeout=timeout, **fields)
     )
     # Slurm sets CUDA_VISIBLE_DEVICES only for GPUs that have a device file.
     (folder / "gpu0").symlink_to(os.devnull)
@@ -173,15 +186,20 @@ def local_slurm(folder, node_count, has_gpus, storage=None):
     )
     if subprocess.check_output(["slurmd", "-V"], text=True).split()[1] >= "24.05":
         (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
-    (folder / "slurm.conf").write_text(settings)
-    (folder / "munge.key-file").write_bytes(os.urandom(256))
+
+
+@contextmanager
+def local_slurm(folder, node_count, has_gpus, storage=None):
+    network = storage.network if storage else Loopback()
+    port, *ports = map(str, free_ports(1 + node_count))
+    host = socket.gethostname().partition(".")[0]
+    addresses = ",".join(map(network.address, range(node_count)))
+    places = f"NodeHostname={host} NodeAddr={addresses} Port=[{','.join(ports)}]"
+    nodes = f"n[0-{node_count - 1}] {places}"
+    configure(folder, has_gpus, controller=f"{host}({network.host})", port=port, nodes=nodes)
     slurm = Slurm(folder, storage)
     try:
-        files = ("socket", "key-file", "pid-file", "seed-file")
-        slurm.start("munged", "munged", "-Ff", *(f"--{n}={folder}/munge.{n}" for n in files))
-        until((folder / "munge.socket").exists)
-        slurm.start("slurmctld", "slurmctld", "-Dc")
-        until(slurm.answers, (folder / "slurmctld.log").read_text)
+        slurm.start_controller()
         slurm.boot(*range(node_count))
         yield slurm
     finally:

@@ -1,8 +1,6 @@
-import os
-
 import pytest
 
-from tests.e2e.slurm.cluster import can_start, local_slurm
+from tests.e2e.slurm.cluster import local_slurm, require_slurm
 
 
 @pytest.fixture
@@ -25,8 +23,6 @@ def storage():
 
 @pytest.fixture
 def slurm(tmp_path_factory, has_gpus, node_count, storage):
-    if not can_start():
-        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
-        give_up("needs root and make system-tools")
+    require_slurm()
     with local_slurm(tmp_path_factory.mktemp("slurm"), node_count, has_gpus, storage) as cluster:
         yield cluster
