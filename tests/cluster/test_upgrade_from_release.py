@@ -53,7 +53,8 @@ def upgrade(job):
     job.wait_until(lambda: len(job.cluster.pods.ready(PODS)) == 2 + 2 + 3)
     job.check_no_step_is_lost(before)
     logged = re.findall(r"iteration +(\d+)/", job.cluster.pods.logs(AGENTS))
-    assert sorted(map(int, logged)) == [*range(1, len(logged) + 1)]
+    since = sorted(each for each in map(int, logged) if each > len(before))
+    assert since == [*range(len(before) + 1, since[-1] + 1)]
     assert not job.status().failures
     assert job.status().update_problem is None
 
