@@ -13,9 +13,9 @@ namespace enforces the Pod Security Standard "restricted". `make cluster-install
 
 The fixture `cluster` has three nodes with one GPU each, and `running_cluster` starts others. Each
 cluster has its own folder and network, so that several can run at once. That folder keeps the logs
-of the control plane, of each node, and in `logs` those of all pods that there have been.
-`RealCluster` has the troubles, `job` a small job's values, and `images` says what the pods run. To
-look into a running cluster, use the script `kubectl` in its folder.
+of the control plane, of each node, and in `logs` those of the pods, also of deleted ones that the
+test has seen running. `RealCluster` has the troubles, `job` a small job's values, and `images` says
+what the pods run. To look into a running cluster, use the script `kubectl` in its folder.
 
 Each node has its own network, mount, UTS, IPC, cgroup and PID namespaces, inside an outer PID and
 network namespace with no way out. All of it ends with the tests' process. The nodes see only their

@@ -3,6 +3,10 @@
 # standard input is closed, and takes all processes, mounts and network devices of the cluster along.
 . "$(dirname "$0")/common.sh"
 
+while read -r cgroup; do
+    echo $$ > "$cgroup/cgroup.procs"
+done < cgroups
+
 ip link set lo up
 # Without an address of its own, a bridge takes that of a port, and changes it as nodes come and go.
 ip link add switch address 02:00:00:00:00:01 type bridge
