@@ -18,6 +18,7 @@ from everstep.trainer.megatron_loop.base.errors import CannotStay
 
 MAX_LEFT: Final = 0.01
 """The share of the peak memory that may stay allocated, for the workspaces of kernels."""
+MAX_COLLECTIONS: Final = 5
 _SHARED_WITH_PEERS: Final = {
     "megatron.core.transformer.moe.fused_a2a": ("_buffer", "_hybrid_ep_buffer"),
     "transformer_engine.pytorch.module.base": ("_ub_communicators",),
@@ -109,13 +110,17 @@ def release_memory() -> None:
         clear_workspaces()
     # A run that was interrupted as it began has no peak to speak of.
     _Peak.bytes = max(_Peak.bytes, torch.cuda.max_memory_allocated())
-    # A destructor in C++ may have released objects that have cycles of their own.
+    # A destructor in C++ may have released objects that have cycles of their own. Every collection
+    # finds something, because asking torch for the memory leaves a cycle too.
+    collections = 1
     while (left := torch.cuda.memory_allocated()) > MAX_LEFT * _Peak.bytes:
-        if not gc.collect():
+        if collections == MAX_COLLECTIONS:
             raise CannotStay(
                 f"{left / 2**20:,.1f} MiB of GPU memory could not be freed; look for a "
                 "library that still refers to the script's tensors"
             )
+        gc.collect()
+        collections += 1
     torch.cuda.empty_cache()
 
 
