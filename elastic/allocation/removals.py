@@ -6,7 +6,8 @@ does: with the request that it made at the removal (`kill_step_on_node`), or whe
 registers (`validate_jobs_on_node`), which may be half an hour after its return.
 
 That request also kills the batch script, up to Slurm 25.05. Slurm then ends the whole job as
-FAILED, and does not requeue it.
+FAILED, and does not requeue it. That node's slurmd also takes the script for running until it is
+restarted. If the same job's script came there again, Slurm would drain the node and hold the job.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ class JobStatus:
     """The job's nodes, or none if they are unknown."""
     script_node: str
     """The node that was given the batch script, or "" in an interactive job."""
+    excluded: str
+    """The job's --exclude."""
 
     def has_removed(self, node: str) -> bool:
         """Return whether Slurm is certain to kill this allocation's processes on `node` alone."""
@@ -60,6 +63,11 @@ class JobStatus:
         """Whether Slurm is ending this allocation only because it has removed the script's node."""
         has_failed = self.state == "COMPLETING" and self.reason.startswith(SCRIPT_FAILURES)
         return has_failed and not self.is_requeued and not self.has_script_node
+
+    @property
+    def without_script_node(self) -> str:
+        """The change for `scontrol update` that keeps the job off the script's node for good."""
+        return f"ExcNodeList={','.join(filter(None, (self.excluded, self.script_node)))}"
 
     def _lacks(self, node: str) -> bool:
         return bool(self.nodes and node) and node not in self.nodes

@@ -279,6 +279,7 @@ def job_status(environment: Mapping[str, str]) -> JobStatus | None:
         is_requeued=int(fields.get("Restarts", 0)) > int(environment.get("SLURM_RESTART_COUNT", 0)),
         nodes=frozenset(hosts_in(nodes)),
         script_node="" if fields.get("BatchFlag") == "0" else fields.get("BatchHost", ""),
+        excluded=fields.get("ExcNodeList", ""),
     )
 
 
@@ -295,10 +296,10 @@ def end_if_script_is_lost(
     status = job_status(environment)
     if status is None or not status.script_node:
         return
+    if again and status.has_failed_with_script_node:
+        requeue(job, [status.without_script_node])
     is_orphaned = status.is_running and not (has_srun and status.has_script_node)
-    may_requeue = again and (is_orphaned or status.has_failed_with_script_node)
-    is_requeued = may_requeue and requeue(job, changes)
-    if is_orphaned and not is_requeued:
+    if is_orphaned and not (again and requeue(job, changes)):
         _ask("scancel", job)
 
 

@@ -314,7 +314,7 @@ class SlurmJob:
         """Requeue a job that has got SIGTERM because Slurm has killed its removed first node."""
         status = slurm.job_status(self._environment)
         if status is not None and status.has_failed_with_script_node and self.can_requeue:
-            slurm.requeue(self._id)
+            slurm.requeue(self._id, [status.without_script_node])
 
     def requeue_before_timeout(self) -> None:
         """Requeue a job that is still saving at its limit, which would otherwise be its end."""

@@ -23,7 +23,7 @@ ENTER_CGROUPS = f"""
 mkdir /run/cgroup
 mount -t tmpfs -o mode=755 none /run/cgroup
 for controller in {" ".join(CONTROLLERS)}; do
-    mkdir "$1" /run/cgroup/$controller
+    mkdir -p "$1" /run/cgroup/$controller
     echo $$ > "$1/cgroup.procs"
     mount --bind "$1" /run/cgroup/$controller
     shift
@@ -31,7 +31,7 @@ done
 mount --move /run/cgroup {CGROUPS}
 exec unshare --cgroup "$@"
 """
-"""Takes a new cgroup for each controller, and a command that is to see these as the roots."""
+"""Takes a cgroup for each controller, and a command that is to see these as the roots."""
 
 
 class SlurmOnHosts(Slurm):
@@ -54,6 +54,12 @@ class SlurmOnHosts(Slurm):
         own = [folder / f"n{node}" for folder in self.cgroups.values()]
         entering = ("sh", "-ec", ENTER_CGROUPS, "-", *own) if own else ()
         return *self.hosts.as_root(node), *entering
+
+    def reboot(self, node):
+        self.hosts.power_off(node)
+        self.daemons.pop(f"n{node}").wait()
+        self.hosts.boot(node)
+        self.boot(node)
 
     def set_down(self, node):
         self("scontrol", "update", f"NodeName=n{node}", "State=DOWN", "Reason=Not responding")

@@ -178,4 +178,7 @@ def test_job_is_requeued_before_and_after_slurm_kills_its_batch_script(slurm, tm
     slurm.set_down(1)
     committed = job.is_requeued(2)
     assert "WTERMSIG 9" in (slurm.folder / "slurmctld.log").read_text()
+    # Without accounting, Slurm 22.05 refuses to exclude n1, whose slurmd remembers the script.
+    slurm.reboot(1)
+    slurm("scontrol", "update", f"JobId={job.number}", "ExcNodeList=")
     job.resumes_after(committed)

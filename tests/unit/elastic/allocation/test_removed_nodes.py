@@ -21,7 +21,8 @@ ENVIRONMENT = {
 }
 JOB = "JobId=7 JobState=RUNNING Reason=None Restarts=0 BatchFlag=1 NodeList=n0,n1,n2 BatchHost=n0"
 WITHOUT_FIRST = "NodeList=n1,n2"
-KILLED = "JobState=COMPLETING Reason=RaisedSignal:9(Killed)"
+KILLED = "JobState=COMPLETING Reason=RaisedSignal:9(Killed) ExcNodeList=n[7-8]"
+REQUEUE_ELSEWHERE = ["scontrol requeue 7", "scontrol update JobId=7 ExcNodeList=n[7-8],n0"]
 
 
 def answer(monkeypatch, fields):
@@ -64,7 +65,7 @@ def test_node_leaves_only_if_slurm_says_that_it_is_removed(monkeypatch, tmp_path
     ("fields", "is_requeued"),
     [
         (f"{KILLED} {WITHOUT_FIRST}", True),
-        (f"JobState=COMPLETING Reason=JobLaunchFailure {WITHOUT_FIRST}", True),
+        (f"{KILLED} Reason=JobLaunchFailure {WITHOUT_FIRST}", True),
         # scancel, scancel --batch, and a requeue by another node.
         (f"JobState=COMPLETING {WITHOUT_FIRST}", False),
         (KILLED, False),
@@ -78,7 +79,7 @@ def test_sigterm_requeues_only_a_job_that_has_failed_with_its_first_node(
     requests = answer(monkeypatch, fields)
     job = SlurmJob(ENVIRONMENT, tmp_path, HostClocks(""))
     job.requeue_if_script_was_killed()
-    assert requests == ["scontrol requeue 7"] * is_requeued
+    assert requests == REQUEUE_ELSEWHERE * is_requeued
 
 
 @pytest.mark.parametrize(
@@ -88,7 +89,7 @@ def test_sigterm_requeues_only_a_job_that_has_failed_with_its_first_node(
         ("", False, True, ["scontrol requeue 7"]),
         (WITHOUT_FIRST, True, True, ["scontrol requeue 7"]),
         (WITHOUT_FIRST, True, False, ["scancel 7"]),
-        (f"{KILLED} {WITHOUT_FIRST}", False, True, ["scontrol requeue 7"]),
+        (f"{KILLED} {WITHOUT_FIRST}", False, True, REQUEUE_ELSEWHERE),
         (f"{KILLED} {WITHOUT_FIRST}", False, False, []),
         (f"JobState=COMPLETING {WITHOUT_FIRST}", False, True, []),
         ("BatchFlag=0", False, False, []),
