@@ -1,5 +1,6 @@
 """Boots hosts, wires them to a switch, and pulls their plugs."""
 
+import compileall
 import os
 import shlex
 import subprocess
@@ -7,7 +8,7 @@ import sys
 import tempfile
 import uuid
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import psutil
@@ -75,6 +76,13 @@ def require_hosts():
         give_up("needs root, Linux 5.6 and make system-tools")
 
 
+@cache
+def compile_checkout():
+    """The user cannot write bytecode there, so each of a job's processes would compile it anew."""
+    for package in "elastic", "health", "ntp", "trainer", "tests/emulator":
+        compileall.compile_dir(PROGRAMS[0] / package, quiet=2)
+
+
 class Hosts(ExitStack):
     """`count` hosts, named n0, n1 and so on. The user may write to the `shared` folders on all.
 
@@ -85,6 +93,7 @@ class Hosts(ExitStack):
     def __init__(self, count, *shared, programs=()):
         super().__init__()
         require_hosts()
+        compile_checkout()
         self.nodes = range(count)
         self._visible = [folder.resolve() for folder in (*PROGRAMS, *programs, *shared)]
         self._inits = {}
