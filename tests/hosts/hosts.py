@@ -34,6 +34,7 @@ VARIABLES = {
 ROOTS_VARIABLES = "USER", "LOGNAME", "TMPDIR", "XDG_CACHE_HOME", "HTTPS_PROXY", "NO_PROXY"
 PROGRAMS = Path(__file__).parents[2], Path(sys.prefix), Path(sys.base_prefix)
 NAMESPACES = "--net", "--uts", "--mount", "--ipc", "--pid", "--time"
+CLONE_NEWNS = 0x20000
 PR_SET_DUMPABLE = 4
 DAY = 24 * 3600
 INIT = """
@@ -222,8 +223,18 @@ class Hosts(ExitStack):
         """Start a process that holds new namespaces until its input closes."""
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         holder = self.enter_context(subprocess.Popen(command, start_new_session=True, **pipes))
+        self.callback(_end, holder)
         assert holder.stdout.readline() == b"ready\n", "The host did not boot."
         return holder
+
+
+def _end(holder):
+    holder.stdin.close()
+    try:
+        holder.wait(5)
+    except subprocess.TimeoutExpired:
+        # Its processes are dead, but it waits for one that its parent outside has not reaped.
+        holder.kill()
 
 
 def _prepare_fork(init):
@@ -252,6 +263,10 @@ def _prepare_fork(init):
             os.environ.pop(name, None)
         os.environ.update(VARIABLES)
 
+    # LLVM's OpenMP notes a child's ID in /dev/shm during the fork, and aborts if a process of
+    # another host has had the same.
+    call("unshare", CLONE_NEWNS)
+    subprocess.run("mount --make-rslave / && mount -t tmpfs none /dev/shm", shell=True, check=True)
     enter("pid")
     os.register_at_fork(after_in_child=become_user)
 
