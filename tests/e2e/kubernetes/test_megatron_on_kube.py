@@ -124,11 +124,12 @@ def test_a_pod_without_usable_gpus_is_replaced_on_another_node(job, drivers):
     job.kubelet.set_gpus(node, 2)
 
 
-def test_controllers_may_delete_only_the_agents_pods(job):
+def test_controllers_may_delete_only_the_pods_of_agents_and_etcd(job):
     account = "--as=system:serviceaccount:default:run1-controller"
     job.cluster.kubectl("delete", "pod", "run1-agent-0", "--dry-run=server", account)
+    job.cluster.kubectl("delete", "pod", "run1-etcd-0", "--dry-run=server", account)
     with pytest.raises(CommandFailed, match="Forbidden"):
-        job.cluster.kubectl("delete", "pod", "run1-etcd-0", "--dry-run=server", account)
+        job.cluster.kubectl("delete", "pod", "another-pod", "--dry-run=server", account)
 
 
 @pytest.mark.chaos
