@@ -1,6 +1,6 @@
 """A node loses its connection to etcd, while its rank lives on and can still reach the others.
 
-The emulated NCCL cannot leave a network namespace, so a proxy makes the partition.
+A proxy makes the partition, so that only the connections to etcd are cut.
 """
 
 import asyncio
