@@ -86,7 +86,10 @@ class Slurm:
         until(lambda: all(self.state(node) in ("idle", "allocated") for node in nodes))
 
     def before_slurmd(self, node):
-        return self.storage.inside(node, self.folder) if self.storage else ()
+        if not self.storage:
+            return ()
+        named = "unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"n{node}"
+        return *self.storage.inside(node, self.folder), *named
 
     def state(self, node):
         return self("sinfo", "-h", "-n", f"n{node}", "-o", "%T")
@@ -194,7 +197,9 @@ def local_slurm(folder, node_count, has_gpus, storage=None):
     port, *ports = map(str, free_ports(1 + node_count))
     host = socket.gethostname().partition(".")[0]
     addresses = ",".join(map(network.address, range(node_count)))
-    places = f"NodeHostname={host} NodeAddr={addresses} Port=[{','.join(ports)}]"
+    # slurmctld finds srun by its host's name, to tell it of a lost node.
+    names = f"n[0-{node_count - 1}]" if storage else host
+    places = f"NodeHostname={names} NodeAddr={addresses} Port=[{','.join(ports)}]"
     nodes = f"n[0-{node_count - 1}] {places}"
     configure(folder, has_gpus, controller=f"{host}({network.host})", port=port, nodes=nodes)
     slurm = Slurm(folder, storage)
