@@ -185,7 +185,8 @@ class SlurmJob:
         trains = _is_training(stats)
         training = health.training if trains else set()
         record = before.with_health(health.broken, training, self._clock.now())
-        if trains and stats.plan and stats.plan.throughput > record.throughput:
+        # The job may have grown and lost another GPU between two looks at the journal.
+        if trains and stats.best_throughput > record.throughput:
             record = replace(record, attempts=0)
         if record != before or record.restarts != self._restarts:
             self._store(record)

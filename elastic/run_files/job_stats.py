@@ -165,6 +165,8 @@ class JobStats:
     """The latest plan."""
     line: StepLine | None = None
     """The line in steps.jsonl of the latest committed step."""
+    best_throughput: float = 0.0
+    """The highest throughput of any plan that has committed a step since the job's last start."""
     step_seconds: StepSeconds = field(default_factory=StepSeconds)
     has_digests: bool = False
     """Whether any step has had a digest of the weights."""
@@ -528,6 +530,7 @@ class JobStats:
         ):
             known.clear()
         self.active = 0
+        self.best_throughput = 0.0
         self.slow_user_code = None
         self.waits_until = 0.0
         self.replicas = self.asked = self.kept = None
@@ -595,6 +598,8 @@ class JobStats:
         self.line = lines[-1]
         at = lines[-1]["at"]
         self.last_at = max(self.last_at, at)
+        if self.plan is not None and self.line["generation"] == self.plan.generation:
+            self.best_throughput = max(self.best_throughput, self.plan.throughput)
         self.time_breakdown.add_steps(lines)
         self.recent.add(lines)
         self.step_seconds.extend(lines[0]["step"], [line.get("seconds") or 0.0 for line in lines])
