@@ -242,8 +242,9 @@ def reachable(infos: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
         return tuple(infos)
     ((version, _),) = Counter(host.version for host in reversed(hosts)).most_common(1)
     agreed = {host for host in hosts if host.version == version}
+    holders = Counter(cidr for info in infos for cidr in set(info.addresses))
     return tuple(
-        _moved_towards(agreed, info, infos)
+        _moved_towards(agreed, info, holders)
         if info.host and ip_address(info.host) not in agreed
         else info
         for info in infos
@@ -251,17 +252,19 @@ def reachable(infos: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
 
 
 def _moved_towards(
-    peers: Set[IPv4Address | IPv6Address], info: NodeInfo, infos: Sequence[NodeInfo]
+    peers: Set[IPv4Address | IPv6Address], info: NodeInfo, holders: Counter[str]
 ) -> NodeInfo:
-    """Give a node its address in a subnet of the `peers`, or else the only one that can be it."""
+    """Give a node its address in a subnet of the `peers`, or else the only one that can be it.
+
+    `holders` counts the nodes that have each address.
+    """
     version = next(iter(peers)).version
     own = [nic for nic in map(ip_interface, info.addresses) if nic.version == version]
     near = [nic for nic in own if any(peer in nic.network for peer in peers)]
     if near:
         return replace(info, host=str(near[0].ip))
     # Loopback and Docker's bridge have the same address on every node.
-    of_others = {cidr for other in infos if other.node != info.node for cidr in other.addresses}
-    unique = [nic for nic in own if not (str(nic) in of_others or nic.ip.is_loopback)]
+    unique = [nic for nic in own if holders[str(nic)] <= 1 and not nic.ip.is_loopback]
     return replace(info, host=str(unique[0].ip)) if len(unique) == 1 else info
 
 

@@ -63,7 +63,7 @@ def member_warnings(members: Sequence[Pod], namespace: str) -> Iterator[Finding]
             text = (
                 f"{node} has {len(pods)} of etcd's {MEMBERS} members, so the job cannot recover "
                 "from any failure while that node is down. Once all members are ready and another "
-                f"node has room, run `kubectl -n {namespace} delete pod {pods[-1].metadata.name}`."
+                f"node is free, run `kubectl -n {namespace} delete pod {pods[-1].metadata.name}`."
             )
             yield Finding(pods[-1], "EtcdOnOneNode", text)
 

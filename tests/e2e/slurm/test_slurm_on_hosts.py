@@ -109,7 +109,7 @@ def test_job_survives_a_killed_rank_its_time_limit_and_a_power_loss_of_its_first
     job.wait_for(lambda: len(job.entries("plan")) > 1)
     job.wait_for(lambda: job.steps()[-1]["generation"] == job.entries("plan")[-1]["generation"])
     if slurm.cgroups:
-        # Snapshots must leave room for what the job already uses of its limit.
+        # Snapshots must allow for what the job already uses of its limit.
         step = "srun", f"--jobid={job.number}", "--overlap", "--nodes=1", "--ntasks=1"
         python = "apptainer", "exec", "--unsquash", "everstep.sif", "python", "-c", SAY_ROOM
         room = int(slurm.as_user(tmp_path, *step, *python))
