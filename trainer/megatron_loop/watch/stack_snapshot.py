@@ -113,8 +113,7 @@ class Locator:
         frames = [frame for frame in training_frames() if not _PYTHON.match(frame)]
         shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames
         if not has_lasted:
-            self._drained = None
-            self._host_work = HostWork()
+            self.forget_wait()
         now = time.monotonic()
         begun = status.collectives_begun()
         is_in_collective = any(map(_IN_COLLECTIVE.search, frames))
@@ -151,6 +150,11 @@ class Locator:
             is_waiting=is_waiting,
             step=step,
         )
+
+    def forget_wait(self) -> None:
+        """Drop what the GPU and the host have shown in an earlier long wait."""
+        self._drained = None
+        self._host_work = HostWork()
 
     def drain_gpu(self) -> Future[None]:
         """Wait for all streams of the GPU in the background. Any thread may call this."""

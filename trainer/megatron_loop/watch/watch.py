@@ -15,6 +15,9 @@ All of these deadlines end early once a collective has outlasted its timeout (`c
 That does not apply while its peers wait for a rank only because of everstep: one that loads a
 snapshot, or compiles what the others have kept through a recovery.
 
+A look at the stack and the process groups holds the GIL for milliseconds, so a rank takes none
+while it is moving: while it reads microbatches or, as most ranks read none, launches attention.
+
 The ranks of a replica at a reduced TP degree are monitored in the same way, but have no timeout
 while they wait for their next step.
 """
@@ -42,6 +45,7 @@ from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.error_causes import ErrorCause
 from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import UNLIMITED_SECONDS, Activity, ActivityLog, Heartbeat
+from everstep.health.policy import progress_deadline
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.steps.attention import time_attention
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
@@ -93,6 +97,8 @@ class RankLog(ActivityLog):
         self.reads_since: float | None = None
         self._training_thread = threading.get_ident()
         self.waits_since = now
+        self.usual_wait = 0.0
+        """The longest wait in the forward and backward passes of the latest steady step."""
         self.wait(now)
 
     def begin(
@@ -128,6 +134,9 @@ class RankLog(ActivityLog):
             # The training thread ends a long wait before it lowers the patience.
             patience = self.reported_patience = self._patience()
             beat = super().heartbeat(now)
+        for span in beat.finished:
+            if span.activity is Activity.COMPUTING and not span.cold:
+                self.usual_wait = span.longest_wait_seconds
         beat = structs.replace(
             beat,
             stack_snapshot=self.identity,
@@ -187,6 +196,8 @@ class RankMonitor:
         self._has_nccl_failed = False
         self._caught_up_at = 0.0
         """When the rank was last seen preparing what other ranks may have had ready."""
+        self._computed_at = 0.0
+        """When the rank last launched the attention of a timed layer."""
         self._activity = Activity.REBUILD
         self.show(Activity.REBUILD)
 
@@ -218,6 +229,7 @@ class RankMonitor:
         """Instrument the model chunks to measure the speed of the GPU."""
 
         def timed(work: Callable[[], Any], amount: int) -> Any:
+            self._computed_at = time.monotonic()
             if not self._faults.is_idle:
                 work = partial(self._faults.slowed, self.step, work)
             return self._own_time.timed(work, amount)
@@ -351,8 +363,34 @@ class RankMonitor:
 
     def _examine(self) -> StackSnapshot:
         """Look into an activity that has lasted since the previous heartbeat."""
+        if self._is_moving():
+            self._locator.forget_wait()
+            # If the rank freezes with the GIL, its worker goes on reporting this (`stand_in`).
+            return self._with_position(self._log.identity)
         self._report_nccl_error()
         return self._locate()
+
+    def _is_moving(self) -> bool:
+        """Return whether the rank has just read or computed, and is far from its deadline."""
+        health = self._assignment.spec.health
+        now = time.monotonic()
+        since = self._log.waits_since
+        if now - max(since, self._computed_at) >= health.heartbeat_seconds:
+            return False
+        # A rank may also hang in a loop that calls its model.
+        deadline = progress_deadline(health, [self._log.usual_wait]).seconds
+        return now - since < min(deadline, self._megatrons_timeout) / 2
+
+    def _with_position(self, found: StackSnapshot) -> StackSnapshot:
+        is_saving = self._activity is Activity.SAVING
+        return replace(
+            found,
+            step=self.step,
+            next_step=self._next_step,
+            awaits_step=self._activity is Activity.AWAITING_STEP,
+            is_saving=is_saving,
+            is_rare=found.is_rare or is_saving,
+        )
 
     def _locate(self) -> StackSnapshot:
         """Capture the training thread's stack for hang diagnosis, from the heartbeat thread.
@@ -382,6 +420,4 @@ class RankMonitor:
         plan = self._assignment.plan
         if found.is_preparing and (plan.is_in_place or plan.guests):
             self._caught_up_at = time.monotonic()
-        return replace(
-            found, next_step=self._next_step, awaits_step=awaits_step, is_saving=is_saving
-        )
+        return self._with_position(found)
