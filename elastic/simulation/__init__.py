@@ -17,6 +17,8 @@ which is assumed to follow the recovery immediately.
 After a failure of the whole job, everstep recovers from its snapshots, and the others load a
 checkpoint. All saves are asynchronous, and count once they are written. everstep saves at the job's
 interval, and the others at Daly's optimum, except that torchrun keeps a script's `--save-interval`.
+Those with node-local checkpoints also save to shared storage, at the script's interval or else at
+everstep's.
 
 The model has these limits:
 
@@ -27,6 +29,8 @@ The model has these limits:
 - The ranks are assumed to measure what a snapshot costs. If most of that is contention that they
   cannot see, they take too many, and the results approach those for
   `megatron.max_snapshot_overhead=null`.
+- Every load from shared storage is cold. If a requeued job finds its files in its nodes' caches,
+  every launcher starts sooner, and reading ahead gains less.
 - TrainMover, whose patched NCCL reconnects only the new node, is not simulated.
 - The best number of spares is chosen in hindsight, and spares do no other work. NVRx and torchrun
   need the most, so they do better if spares can wait unpaid in a shared queue. The Slurm cluster

@@ -16,11 +16,11 @@ class Allocations:
     Without a time limit, there is no scheduler, and the job gets every GPU back at once.
     """
 
-    def __init__(self, scenario: Scenario, own_start: float, *, is_job_array: bool) -> None:
+    def __init__(self, scenario: Scenario, start_seconds: float, *, is_job_array: bool) -> None:
         self._scenario = scenario
         self.is_closed = scenario.time_limit is not None and not is_job_array
         """Whether a node can join only with a requeue."""
-        self._start_seconds = scenario.all_costs.restart + own_start
+        self._start_seconds = start_seconds
         self._record = requeues.RequeueRecord()
         self._began_at = 0.0
         self.ends_at = inf

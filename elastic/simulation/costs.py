@@ -4,6 +4,9 @@
 cluster. If they are only three quarters of that start, the cost is a third higher. Nothing overlaps
 with `burn_in`, since a resume has done its imports by then. `requeue` is from a small Slurm,
 whereas TrainMover reports 121 s on 8,192 GPUs.
+
+`later_stages` is from the first iterations in Megatron-LM's golden values. Its dense models are
+small, so a large one may take longer, and its large mixtures of experts are Mixtral's.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from everstep.elastic.allocation.requeues import QUEUE_SECONDS
-from everstep.elastic.planning.job_shape import EAGER_RATIO
+from everstep.elastic.planning.job_shape import EAGER_RATIO, JobShape
 
 HANGS = 0.1
 """The share of failures that only a timeout detects. ByteRobust reports 9.9 %."""
@@ -33,6 +36,9 @@ _LOAD_SHARED = 94
 _LOAD_LOCAL = 5
 _RESTART_AT_98K = 600
 _WARM_SWAP = 20
+_DENSE_STAGE = 2
+_EXPERT_STAGE = 25
+_HIDDEN_LOAD = 0.5
 RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
@@ -83,6 +89,9 @@ class Costs(NamedTuple):
     drop_stall: float
     launch: float = 0.0
     burn_in: float = 0.0
+    imports: float = 0.0
+    later_stages: float = 0.0
+    read_ahead: float = 0.0
 
     def detection(self, timeout: float) -> float:
         """Return the mean time to detect a failure, if a hang takes this timeout."""
@@ -137,6 +146,13 @@ SOURCES = {
     f"restart take {RESUME_RATIO:g} times as long, as measured on CPUs",
     "burn_in": "what the test of the GPUs adds to that; mainly a CUDA context for each GPU of a "
     "node, as in rapidsai/dask-cuda, issue 198",
+    "imports": "what a killed rank's replacement adds besides burn_in, since its standby has died "
+    "too; MLPerf 5.0 logs",
+    "later_stages": "the part of every restart in which pipeline stages compile in turn; "
+    f"{_DENSE_STAGE} s for each after the first, or {_EXPERT_STAGE} s with experts, from "
+    "Megatron-LM's golden values",
+    "read_ahead": "what Megatron's loop saves of a restart by reading its files while the ranks "
+    f"start; assumed to be {_HIDDEN_LOAD:.0%} of what shared storage adds to a load",
 }
 UNITLESS = "fallback", "everstep_ratio", "megatron_ratio", "eager_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
@@ -144,21 +160,24 @@ FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 
 
 def costs_at(
-    gpus: int, replicas: int, overrides: Mapping[str, float], groups: int = RESTART_GROUPS
+    shape: JobShape, overrides: Mapping[str, float], groups: int, *, has_experts: bool
 ) -> Costs:
-    """Return the published costs for a job of this size, with `overrides` applied.
+    """Return the published costs for a job of this shape, with `overrides` applied.
 
-    Each rank uses `groups` process groups. An override of `restart` scales the other two restarts,
-    one of `rank_restart` scales the recovery in place, one of `in_place` scales its parts, and one
-    of `nccl` also sets `regroup`.
+    Each rank uses `groups` process groups. An override of `restart` scales the other two restarts
+    and `read_ahead`, one of `rank_restart` scales the recovery in place, one of `in_place` scales
+    its parts, and one of `nccl` also sets `regroup`.
     """
+    gpus = shape.workers
 
     def by_size(at_16k: float, at_98k: float) -> float:
         """Interpolate linearly between the published sizes, without extrapolating."""
         return float(np.interp(gpus, (16_384, 98_304), (at_16k, at_98k)))
 
     growth = by_size(1, _RESTART_AT_98K / (_COMMUNICATORS + _SET_UP + _LOAD_SHARED))
-    start = (_COMMUNICATORS + _SET_UP) * growth
+    each_stage = _EXPERT_STAGE if has_experts else _DENSE_STAGE
+    later_stages = overrides.get("later_stages", (shape.stages - 1) * each_stage)
+    start = (_COMMUNICATORS + _SET_UP) * growth + later_stages
     restart = _IMPORTS + start + _LOAD_SHARED * growth
     scale = overrides.get("restart", restart) / restart
     rank_restart = overrides.get("rank_restart", scale * (start + _LOAD_LOCAL))
@@ -185,7 +204,7 @@ def costs_at(
         cold_rank=rank_scale * _SET_UP,
         fallback=0.1,
         failed_attempt=rank_restart,
-        regroup=overrides.get("nccl", 3.2 + 0.0025 * replicas),
+        regroup=overrides.get("nccl", 3.2 + 0.0025 * shape.replicas),
         drop_rejoin=100.0,
         nccl=by_size(_COMMUNICATORS, 200),
         warm_up=20.0,
@@ -204,4 +223,7 @@ def costs_at(
         drop_stall=by_size(peer_timeout, 180),
         launch=(RESUME_RATIO - 1) * _IMPORTS,
         burn_in=_GPUS_PER_NODE * CONTEXT_SECONDS + _QUICK_TESTS,
+        imports=rank_scale * _IMPORTS,
+        later_stages=rank_scale * later_stages,
+        read_ahead=scale * _HIDDEN_LOAD * (_LOAD_SHARED * growth - _LOAD_LOCAL),
     )._replace(**overrides)

@@ -109,7 +109,8 @@ class _Run:
         self._unrecovered: set[Failure] = set()  # the failures since the job last trained
         self._most_replicas = scenario.shape.replicas
         self._replica_back_at = inf
-        self._allocations = Allocations(scenario, job.own_start, is_job_array=job.is_job_array)
+        start_seconds = job.shared_restart + job.own_start
+        self._allocations = Allocations(scenario, start_seconds, is_job_array=job.is_job_array)
         # For a job that cannot train: when it could start again, and the work that it must repeat.
         self._earliest_start = 0.0
         self._to_repeat = 0.0
@@ -239,7 +240,7 @@ class _Run:
         self._stretches.append(_Stretch())
         self._earliest_start = self._now + costs.save + costs.write + costs.requeue
         self._to_repeat = 0.0
-        self._start(cause, self._earliest_start, costs.restart)
+        self._start(cause, self._earliest_start, self._job.shared_restart)
         self._most_replicas = self._scenario.shape.replicas
         self._replica_back_at = inf
         self._job.adopt(Layout())  # No process stays warm.
@@ -309,23 +310,31 @@ class _Run:
             self._stall_end = self._now
 
     def _result(self) -> Result:
+        job = self._job
         seconds = self._seconds
         save = self._costs.save
         rollbacks = sum(stretch.is_rolled_back for stretch in self._stretches)
-        write = self._job.write
+        write = job.write
         between = sum(stretch.seconds for stretch in self._stretches) / max(1, rollbacks)
         # The first-order optimum of Daly 2006, but a save waits for a step and for the last write.
         best = max(sqrt(2 * save * between) - save, min(save, between), self._costs.step, write)
-        cycle = (interval := self._scenario.interval or self._job.interval or best) + save
+        interval = self._scenario.interval or job.interval or min(best, job.shared_interval)
+        cycle = interval + save
+        # A save to shared storage adds to the node-local ones. Where that is cheaper, it replaces
+        # one, and a restart before the next then loads more slowly.
+        slower = max(0.0, job.shared_restart - job.restart)
+        shared_save = min(save, slower * interval / between) if rollbacks else 0.0
+        shared = shared_save / (job.shared_interval + shared_save) if shared_save else 0.0
         for stretch in (stretch for stretch in self._stretches if stretch.seconds):
             unwritten = min(write, stretch.seconds) if stretch.is_rolled_back else 0.0
             cycles, tail = divmod(stretch.seconds - unwritten, cycle) if cycle else (0.0, 0.0)
             redone = tail + unwritten if stretch.is_rolled_back else 0.0
-            kept = stretch.seconds - cycles * save - redone
+            saves = cycles * save + shared * (stretch.seconds - cycles * save - redone)
+            kept = stretch.seconds - saves - redone
             speed = stretch.work / stretch.seconds
-            seconds["saves"] += cycles * save
+            seconds["saves"] += saves
             seconds["redone"] += redone
             seconds["degraded"] += kept * (1 - speed)
-            seconds["overhead"] += kept * speed * (1 - 1 / self._job.step_ratio)
-            seconds["training"] += kept * speed / self._job.step_ratio
+            seconds["overhead"] += kept * speed * (1 - 1 / job.step_ratio)
+            seconds["training"] += kept * speed / job.step_ratio
         return Result(seconds, self._interruptions, rollbacks, interval, self._timeline)

@@ -3,6 +3,8 @@
 All ranks wait for the slowest. One that joins a replica connects all its groups in turn, so the
 communicators that the others keep save time only if the job just shrinks. If it is also cold, which
 means that it must start CUDA and compile, the pause is about as long as a restart of all ranks.
+Cold GPUs are assumed to join one pipeline stage, whereas the stages of a restarted job, or of a
+guest at a new TP degree, compile in turn.
 
 A rank has five communicators at TP2 x DP2 with the distributed optimizer, and seven with pipeline
 stages as in the 70B job. A guest that only has fewer stages compiles nothing, but its link spans
@@ -34,6 +36,7 @@ class Pauses:
         self._costs = scenario.all_costs
         self._tried = _share_tried_in_place(scenario)
         self._groups = groups.of_job(self._shape)
+        self._rank_restart = max(0.0, self._costs.rank_restart - scenario.warm_up_gain)
         self._warm = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
 
@@ -45,10 +48,11 @@ class Pauses:
         """Record the loss of the processes that `hits` end, and return the pause."""
         costs = self._costs
         rules = rules_of(self._shape)
+        # A rank that crashes takes its worker and standby along, and the new worker tests its GPU.
+        new_worker = costs.burn_in + costs.imports
         if any(not hit.gpus for hit in hits):
             self._warm = 0
-            # A rank that crashes takes its worker along, and the new one tests its GPU.
-            return costs.burn_in + self._restart(after)
+            return new_worker + self._restart(after)
         lost = sum(hit.gpus for hit in set(hits))
         self._warm -= lost
         # The survivors of a DeepEP or Userbuffers group need new processes too.
@@ -60,9 +64,8 @@ class Pauses:
         if not is_cold and after.gpus <= before.gpus - lost:
             # No communicator survives a hang.
             in_place -= (1 - HANGS) * self._kept_groups(before, after) * costs.communicator
-        # A new worker tests its GPU, in a CUDA context of its own, before the plan is made.
-        gpu_test = (1 - COMPILING) * costs.cold_rank if awaits_worker else 0.0
-        return gpu_test + self._with_fallbacks(max(0.0, in_place), after)
+        pause = self._with_fallbacks(max(0.0, in_place), after)
+        return new_worker + pause if awaits_worker else pause
 
     def to_grow(self, before: Layout, after: Layout) -> float:
         """Return the pause for taking repaired GPUs back."""
@@ -81,12 +84,14 @@ class Pauses:
         """Return the time of a successful attempt in which some rank connects all its groups."""
         costs = self._costs
         seconds = self._costs.in_place
+        has_new_degree = any(it.degree < self._shape.tensor for it in _new_guests(before, after))
         if is_cold:
             seconds += costs.cold_rank
-        elif any(guest.degree < self._shape.tensor for guest in _new_guests(before, after)):
+        elif has_new_degree:
             seconds += COMPILING * costs.cold_rank
         # A new process runs the script for the first time while the others run it again.
-        return self._link(after) + max(costs.in_place, min(seconds, costs.rank_restart))
+        seconds = max(costs.in_place, min(seconds, costs.rank_restart - costs.later_stages))
+        return self._link(after) + seconds + (costs.later_stages if has_new_degree else 0.0)
 
     def _kept_groups(self, before: Layout, after: Layout) -> int:
         """Return how many fewer groups than usual the slowest rank connects, if no GPU joins."""
@@ -111,7 +116,7 @@ class Pauses:
     def _restart(self, layout: Layout) -> float:
         """Return the time of a restart of all ranks, which includes some number of groups."""
         unused = max(0, RESTART_GROUPS - self._groups) * self._costs.communicator
-        return self._costs.rank_restart + max(0.0, self._link(layout) - unused)
+        return self._rank_restart + max(0.0, self._link(layout) - unused)
 
     def _with_fallbacks(self, in_place: float, layout: Layout) -> float:
         costs = self._costs

@@ -45,12 +45,16 @@ class Strategy(ABC):
     """The mean time until a failure is detected."""
     restart: float
     """The time to start the job again from a checkpoint."""
+    shared_restart: float
+    """The same from shared storage, as in a new allocation."""
     own_start = 0.0
     """The time that the policy adds to a start for which a node's launcher must start too."""
     write: float
     """The time after a save until the checkpoint can be loaded."""
     interval: float | None = None
     """The time between checkpoints, or None for the one that loses the least time."""
+    shared_interval = inf
+    """The time between saves to shared storage, if the other checkpoints are node-local."""
     recovery: float
     """The time for which training pauses after a failure is detected."""
     rejoin: float
@@ -117,7 +121,7 @@ class EverstepLoop(Strategy):
         self.note = source.note
         self._layouts = source.layouts
         self.detect = costs.detection(costs.hang)
-        self.restart = costs.restart
+        self.restart = self.shared_restart = costs.restart
         self.write = costs.write
         self.recovery = self.rejoin = costs.nccl + costs.warm_up + costs.reshard
         self.step_ratio = costs.everstep_ratio
@@ -186,13 +190,14 @@ class MegatronLoop(Strategy):
         self._source = source
         self._healthy: dict[int, int] = {}
         self.detect = costs.detection(costs.hang)
-        self.restart = costs.restart
+        sooner = costs.read_ahead + scenario.warm_up_gain
+        self.restart = self.shared_restart = max(0.0, costs.restart - sooner)
         self.write = costs.write
         self._nodes = scenario.nodes
         self.has_snapshots = scenario.snapshots
         self.interval = scenario.megatron_interval
         self._pauses = Pauses(scenario)
-        self.rejoin = costs.save + costs.restart
+        self.rejoin = costs.save + self.restart
         self._recent = deque[float](maxlen=RECENT_PAUSES)
         every = scenario.snapshot_interval
         saved = scenario.snapshot_cost * (1 - 1 / every)
@@ -287,6 +292,7 @@ class WholeReplicas(Strategy):
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
         self._shape = scenario.shape_for(policy).with_megatron(eager_ratio=1.0)
         self._batch = scenario.batch
+        self.shared_restart = scenario.all_costs.restart
         self._together = rules_of(self._shape).replicas_together
         self._layout = cache(self._layout_with)
         self._between_failures = scenario.between_failures
@@ -297,6 +303,13 @@ class WholeReplicas(Strategy):
         self._domain = domain = max(scenario.domain, scenario.node)
         self._healthy = [min(domain, self._gpus - first) for first in range(0, self._gpus, domain)]
         self._groups = sum(gpus // self._linked for gpus in self._healthy)
+
+    def _save_locally(self, scenario: Scenario) -> None:
+        """Restart from node-local checkpoints. The job still needs some that outlast its nodes."""
+        costs = scenario.all_costs
+        self.restart = costs.local_restart
+        self.write = costs.local_write
+        self.shared_interval = scenario.torchrun_interval or scenario.megatron_interval
 
     def _note(self, block: int, before: int, after: int) -> None:
         first = block * self.block
@@ -349,8 +362,7 @@ class FullSizeRestarts(Restarts):
         costs = scenario.all_costs
         if policy is Policy.NVRX:
             self.is_job_array = True
-            self.restart = costs.local_restart
-            self.write = costs.local_write
+            self._save_locally(scenario)
         else:
             self.detect = costs.detection(costs.torchrun_timeout)
             self.interval = scenario.torchrun_interval
@@ -375,8 +387,7 @@ class Dropping(WholeReplicas):
         self.rejoin = costs.regroup + costs.reshard
         if policy is Policy.IDEAL_DROP:
             self.detect = costs.detection(costs.ideal_timeout)
-            self.restart = costs.local_restart
-            self.write = costs.local_write
+            self._save_locally(scenario)
             self.replica_restart = of_replica.local_restart
         else:
             self.detect = max(costs.detect, costs.peer_timeout)

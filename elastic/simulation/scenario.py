@@ -77,14 +77,14 @@ class Scenario:
     costs: Mapping[str, float] = field(default_factory=dict)  # these replace the published costs
     interval: float | None = None  # seconds between checkpoints; None: each policy's own
     megatron_interval: float = 1800.0
-    torchrun_interval: float | None = None  # None: the best one, as for the other peers
+    torchrun_interval: float | None = None  # the script's; None: the best one, as for other peers
     batch: Batch = Batch.SHRINK
     lowest_degree: int = 1  # estimates count a smaller TP group as lost
     snapshots: bool = True  # whether Megatron's loop keeps snapshots in host memory
     in_place: bool = True  # whether its healthy ranks keep their processes
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
     snapshot_limit: Limit = "auto"  # megatron.max_snapshot_overhead
-    warm_spares: bool = False  # whether idle GPUs start CUDA and compile: megatron.warm_up=script
+    warm_spares: bool = False  # whether spares and new ranks warm up: megatron.warm_up=script
     time_limit: float | None = None  # of a Slurm allocation; None: nodes can join the running job
     requeue_to_grow: bool = False  # slurm.requeue_to_grow
     job_array: bool = False  # whether Megatron's loop runs as a Slurm job array, as NVRx does
@@ -200,8 +200,22 @@ class Scenario:
     @property
     def all_costs(self) -> Costs:
         """The published recovery and checkpoint costs for this job size, overridden by `costs`."""
-        shape = self.shape
-        return costs_at(shape.workers, shape.replicas, self.costs, groups.of_job(self.on_megatron))
+        shape = self.on_megatron
+        rules = rules_of(shape)
+        model = rules.model
+        has_experts = model.sizes.experts > 0 if model else rules.replicas_together > rules.context
+        return costs_at(self.shape, self.costs, groups.of_job(shape), has_experts=has_experts)
+
+    @property
+    def warm_up_gain(self) -> float:
+        """The seconds that new ranks on Megatron's loop save if all stages warm up side by side.
+
+        The last stage then runs the script's set-up and a step twice more, so they do that only
+        where it pays.
+        """
+        costs = self.all_costs
+        gain = costs.later_stages - 2 * (costs.script_rerun + costs.step)
+        return max(0.0, gain) if self.warm_spares and self.in_place else 0.0
 
     @property
     def snapshot_cost(self) -> float:

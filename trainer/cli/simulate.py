@@ -252,6 +252,7 @@ def simulate(
     if "restart" in given:
         # Like a restart inside the job, the measured start loaded next to nothing.
         given.setdefault("local_restart", given["restart"])
+        given.setdefault("read_ahead", 0.0)
     sources = dict.fromkeys(given, f"measured in {calibrate}")
     for name, _, value in (pair.partition("=") for pair in cost or ()):
         try:

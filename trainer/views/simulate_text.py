@@ -169,8 +169,8 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         "drop policy": "It works like torchft, but is not charged for slower steps or for a full "
         "optimizer state in each replica. The healthy nodes of dropped replicas form new replicas.",
         "restart policy": "It restarts from shared storage on the healthy nodes, at once.",
-        "nvrx policy": "It restarts inside the job from asynchronous node-local checkpoints. It "
-        "cannot shrink, so it waits when the spares run out.",
+        "nvrx policy": "It restarts inside the job from asynchronous node-local checkpoints, and "
+        "also saves to shared storage. It cannot shrink, so it waits when the spares run out.",
         "torchrun policy": "It loads the script's last checkpoint, after a requeue if it has lost "
         "a node. It too waits when the spares run out.",
         "settings": " ".join(_settings(scenario)),
@@ -211,6 +211,8 @@ def _settings(scenario: Scenario) -> Iterator[str]:
         yield f"Spares start CUDA and compile {when} they join (megatron.warm_up)."
     else:
         yield "Every recovery needs new processes."
+    if gain := scenario.warm_up_gain:
+        yield f"New ranks warm up side by side, which saves {gain:.3g} s of later_stages."
     if (rules := scenario.on_megatron.megatron) and rules.cuda_graphs:
         yield "Some smaller layouts run without CUDA graphs (eager_ratio)."
 

@@ -47,6 +47,30 @@ def test_only_everstep_pays_its_launch_and_burn_in_at_each_limit(policy):
     assert seconds["limit"] == 4 * (450 if policy in PEERS else 471)
 
 
+@pytest.mark.parametrize("policy", [Policy.MEGATRON, Policy.EVERSTEP, *PEERS])
+def test_only_megatrons_loop_reads_ahead(policy):
+    seconds = play(policy=policy, costs=COSTS | {"read_ahead": 40}).seconds
+    assert seconds["limit"] == (410 if policy is Policy.MEGATRON else 450)
+
+
+def test_reading_ahead_saves_no_more_than_the_restart():
+    assert play(costs=COSTS | {"read_ahead": 1000}).seconds["limit"] == 150
+
+
+@pytest.mark.parametrize(
+    ("policy", "warms_up", "later_stages", "gain"),
+    [
+        (Policy.MEGATRON, True, 100, 50),
+        (Policy.MEGATRON, True, 14, 0),
+        (Policy.MEGATRON, False, 100, 0),
+        (Policy.NVRX, True, 100, 0),
+    ],
+)
+def test_stages_warm_up_side_by_side_if_asked_and_if_it_pays(policy, warms_up, later_stages, gain):
+    costs = COSTS | {"later_stages": later_stages, "script_rerun": 20, "step": 5}
+    assert play(policy=policy, costs=costs, warm_spares=warms_up).seconds["limit"] == 450 - gain
+
+
 def test_requeue_to_grow_costs_a_launch_but_the_recovery_before_it_does_not():
     seconds = play(REPLACED, costs=OWN_COSTS).seconds
     assert (seconds["recovery"], seconds["rejoin"]) == (0, 471)

@@ -16,6 +16,8 @@ from tests.unit.elastic.simulation.dense_job import job
 
 JOB = Scenario(job(512), days=1, costs=FREE)
 NODE_OUT = Failure(1000, 0, 8, 5000)
+ONE_KILLED = Failure(1000, 0, 1, 0)
+ALL_KILLED = Failure(1000, 0, 0, 0)
 
 
 def play(policy, *failures, spares=0, interval=None, **costs):
@@ -88,12 +90,80 @@ def pauses(*failures, costs=PAUSES, **fields):
         pytest.param(NODE_OUT, {"spares": 8, "warm_spares": True}, 70, id="a warm spare"),
         pytest.param(NODE_OUT, {"spares": 8}, 70 + 150, id="a spare that has only imported"),
         pytest.param(NODE_OUT, {}, 70 - 0.9 * 20, id="replicas keep two groups unless they hung"),
-        pytest.param(Failure(1000, 0, 1, 0), {}, 106 + 70 + 150, id="a new worker tests its GPU"),
-        pytest.param(Failure(1000, 0, 0, 0), {"spares": 8}, 300, id="every rank dies"),
+        pytest.param(ONE_KILLED, {}, 70 + 150, id="a killed rank gets a cold process"),
+        pytest.param(ALL_KILLED, {"spares": 8}, 300, id="every rank dies"),
     ],
 )
 def test_pause_of_a_recovery_in_place(failure, fields, seconds):
     assert pauses(failure, **fields)["recovery"] == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("failure", "seconds"), [(ONE_KILLED, 220), (ALL_KILLED, 300)])
+def test_killed_ranks_wait_for_one_gpu_test_and_their_imports(failure, seconds):
+    costs = PAUSES | {"burn_in": 12, "imports": 20}
+    assert pauses(failure, costs=costs)["recovery"] == 12 + 20 + seconds
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+@pytest.mark.parametrize(("gpus", "stages"), [(16, 1), (512, 8), (131_072, 8)])
+def test_one_killed_rank_costs_no_more_than_all(gpus, stages, in_place):
+    fields = {"shape": job(gpus, stages), "costs": {"fallback": 0, "stuck_rank": 0}}
+    one, every = (pauses(it, in_place=in_place, **fields) for it in (ONE_KILLED, ALL_KILLED))
+    assert one["recovery"] <= every["recovery"]
+
+
+@pytest.mark.parametrize(("replicas_together", "each"), [(1, 2), (8, 25)])
+def test_every_restart_waits_for_the_stages_to_compile_in_turn(replicas_together, each):
+    flat, deep = (
+        Scenario(megatron_twin(job(512, n)).with_megatron(replicas_together=replicas_together))
+        for n in (1, 8)
+    )
+    for name in "restart", "local_restart", "rank_restart":
+        assert getattr(deep.all_costs, name) - getattr(flat.all_costs, name) == 7 * each
+
+
+def test_given_restart_includes_the_stages_and_scales_the_read_ahead():
+    usual = Scenario(job(512, stages=8)).all_costs
+    double = Scenario(job(512, stages=8), costs={"restart": 2 * usual.restart}).all_costs
+    assert (double.restart, double.later_stages) == (2 * (287 + 14), 2 * 14)
+    assert double.read_ahead == 2 * usual.read_ahead == usual.restart - usual.local_restart
+
+
+@pytest.mark.parametrize(
+    ("failure", "fields", "seconds"),
+    [
+        pytest.param(ONE_KILLED, {}, 300 - 100, id="one cold rank compiles alone"),
+        pytest.param(ALL_KILLED, {}, 300, id="all ranks compile in turn"),
+        pytest.param(ALL_KILLED, {"warm_spares": True}, 300 - 100 + 40, id="unless they warm up"),
+    ],
+)
+def test_pause_with_stages_that_compile_slowly(failure, fields, seconds):
+    costs = PAUSES | {"later_stages": 100, "script_rerun": 20}
+    assert pauses(failure, costs=costs, **fields)["recovery"] == seconds
+
+
+def test_stages_of_a_guest_compile_in_turn():
+    def pause(later_stages):
+        costs = PAUSES | {"later_stages": later_stages}
+        return pauses(Failure(1000, 0, 1, DAY), costs=costs, shape=job(32, stages=2))["recovery"]
+
+    assert pause(100) - pause(0) == pytest.approx(100)
+
+
+@pytest.mark.parametrize("policy", [Policy.NVRX, Policy.IDEAL_DROP])
+@pytest.mark.parametrize(("restart", "shared_save"), [(10**5, 1), (432, 0.5), (0, 0)])
+def test_local_checkpoints_also_need_saves_to_shared_storage(policy, restart, shared_save):
+    """One that replaces a local save slows the day's restart with a probability of 100 / 86,400."""
+    costs = FREE | {"save": 1, "restart": restart, "local_restart": 0}
+    scenario = replace(JOB, costs=costs, interval=100, megatron_interval=1000)
+    saves = simulate(scenario, [ALL_KILLED], [policy])[policy].seconds["saves"]
+    assert saves == pytest.approx(DAY / 101 + shared_save * DAY / 1010, abs=3)
+
+
+def test_nvrx_saves_as_often_as_everstep_even_without_failures():
+    scenario = replace(JOB, days=365, costs=FREE | {"save": 1})
+    ours, theirs = simulate(scenario, [], [Policy.MEGATRON, Policy.NVRX]).values()
+    assert theirs.seconds["saves"] == ours.seconds["saves"] > 0
 
 
 @pytest.mark.parametrize("planner", [True, False])

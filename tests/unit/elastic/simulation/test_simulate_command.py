@@ -167,6 +167,12 @@ def test_assumptions_follow_the_jobs_settings(job, option, label, words):
     assert words in answer("--cost=step=10", "--rate=0", option, job=job)["assumptions"][label]
 
 
+def test_calibrated_restart_gets_no_credit_for_reading_ahead(job, tmp_path):
+    (report := tmp_path / "verify.json").write_text('{"costs": {"restart": 100}}')
+    assert answer(job=job)["assumptions"]["read_ahead"].startswith("44.5 s")
+    assert answer("--calibrate", report, job=job)["assumptions"]["read_ahead"].startswith("0 s")
+
+
 def test_rented_cluster_replaces_each_failed_node_in_the_given_time(job):
     found = answer("--repair-hours", 2, "--spares", 0, "--days", 3000, job=job)
     waiting = 8 * 3.79 / 1000 * 0.85 * 2 / 24
@@ -182,7 +188,7 @@ def test_setting_and_option_both_let_a_slurm_job_requeue_to_grow(job):
     )
     assert by_option == by_setting
     assert by_option["degraded"] < plain["degraded"] / 10
-    pause = 68 + 30 + 287 + 21  # the save, the requeue, the restart, and everstep's own start
+    pause = 68 + 30 + 287 + 21 - 44.5  # the save, requeue, restart, own start and read-ahead
     assert plain["limit"] == pytest.approx(pause / (168 * 3600), rel=0.05)
 
 
