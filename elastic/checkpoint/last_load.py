@@ -46,6 +46,10 @@ class LastLoad(msgspec.Struct, frozen=True):
     """The blend's weights and fingerprints, if they are known and the command has --ckpt-step."""
     run_dir: str = ""
     """The job's run directory, for commands that are given only its --save."""
+    reads_all_weights: bool = False
+    """Whether each replica reads all its weights from a checkpoint, and not just a share."""
+    reads_all_optimizer_state: bool = False
+    """The same for the optimizer's state, as without the distributed optimizer."""
 
 
 def read_last_load(save: str) -> LastLoad | None:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import mmap
 import os
 import signal
 import sys
+from pathlib import Path
 
 PIDFD_OPEN = 434
 """The number of the pidfd_open system call, which is the same on all architectures."""
@@ -42,6 +44,22 @@ def memfd_create(name: str) -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     return call("memfd_create", name.encode(), MFD_CLOEXEC)
+
+
+def is_cached(path: Path, offset: int) -> bool:
+    """Return whether a file's byte is in the page cache, after a new `open`. Raises OSError.
+
+    Linux always says so to a user who may not write the file.
+    """
+    page = offset - offset % mmap.PAGESIZE
+    with (
+        path.open("rb") as file,
+        mmap.mmap(file.fileno(), 1, access=mmap.ACCESS_COPY, offset=page) as mapped,
+    ):
+        address = ctypes.addressof(ctypes.c_char.from_buffer(mapped))
+        state = ctypes.c_ubyte()
+        call("mincore", ctypes.c_void_p(address), ctypes.c_size_t(1), ctypes.byref(state))
+    return bool(state.value & 1)
 
 
 def end_with(parent: int) -> bool:

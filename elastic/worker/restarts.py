@@ -11,6 +11,9 @@ worker answers the order once its rank rests or is gone. A spare rests too, afte
 A plan in place is an *attempt* until it commits a step. Any rank's error may then come from some
 kept process, so the worker reports it only as `InPlaceFailed`. A real error comes back with the
 new processes that follow. The exception is an anomaly that the plan had reason to expect.
+
+A new process may warm up before it becomes its plan's rank, and its start is then an attempt too.
+If the warm-up fails, another process takes the rank without one.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ from everstep.elastic.protocol.messages import (
     RankMessage,
     RankStarted,
     RecoveryPhase,
+    Relaunch,
     ScriptRaised,
     SnapshotInterval,
     StepDone,
@@ -52,7 +56,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import OF_NCCL, ErrorCause
 from everstep.health.formatting import duration
@@ -91,6 +95,8 @@ class StartWarmUp:
     """Have a new process run the script alone, with the changes of `command`."""
 
     command: Update | None
+    then: StartRank | None = None
+    """The start that follows, or None for a spare."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,18 +158,30 @@ class Restarts:
     """The state machine that starts, keeps and ends the training script's processes on one GPU.
 
     `may_stay` is the job's `megatron.may_stay`. An urgent order leaves a command without hooks
-    `grace_seconds` to handle SIGTERM. `now` is a time on the job's clock.
+    `grace_seconds` to handle SIGTERM. New ranks get `warm_up_seconds` to warm up, unless that is 0.
+    `now` is a time on the job's clock.
     """
 
     def __init__(
-        self, member: Member, health: HealthConfig, *, may_stay: bool, grace_seconds: float = 0.0
+        self,
+        member: Member,
+        health: HealthConfig,
+        *,
+        may_stay: bool,
+        grace_seconds: float = 0.0,
+        warm_up_seconds: float = 0.0,
     ) -> None:
         self.stage = Stage.ABSENT
         self.needs_store = False
         """Whether the TCPStore of the last rank must live on, if it had one."""
         self.pause_seconds = health.pause_timeout_seconds * 2 / 3
         """The time for finishing a step. An evaluation may outlast the controller's patience."""
+        self.why_cold = ""
+        """Why the warm-up of a new rank has failed, if one has. No other is tried then."""
         self._member = member
+        self._warm_up_seconds = warm_up_seconds
+        self._has_unproven_start = member.incarnation % INCARNATIONS_PER_LIFE != 1
+        """Whether the last start on this GPU may have failed, so that the next is a plain one."""
         self._may_stay = may_stay
         self._leave_seconds = health.leave_seconds
         self._grace_seconds = grace_seconds
@@ -233,6 +251,8 @@ class Restarts:
     def _carry_on(self, now: float) -> list[Effect]:
         """Answer the order to stop, and start the next rank, now that the last one is over."""
         effects: list[Effect] = []
+        if self.stage is Stage.WARMING and self._next is not None:
+            return effects
         if not self._is_answered:
             is_late = bool(self._why_new) and self._leave_took >= self._leave_seconds
             process = self._origin, self._why_new, is_late, is_late and self._was_gpu_busy
@@ -243,16 +263,33 @@ class Restarts:
             )
         # Other ranks may still use the store while they leave.
         self.needs_store &= self._order is not None and self._order.in_place
-        if self._next is not None:
-            plan = self._next.plan
-            self._run = _Run(plan, plan.is_in_place, listens=self.stage is Stage.RESTING)
-            self._enter(Stage.RUNNING, now)
-            self._begin_phase(plan, now)
-            self.needs_store = True
-            effects.append(self._next)
         self._is_answered = True
-        self._next = None
+        if self._next is not None:
+            effects.append(self._start(self._next, now))
         return effects
+
+    def _start(self, start: StartRank, now: float) -> Effect:
+        plan = start.plan
+        warms_up = self._should_warm_up(start)
+        self._has_unproven_start = True
+        self.needs_store = True
+        if warms_up:
+            self._enter(Stage.WARMING, now, self._warm_up_seconds)
+            return StartWarmUp(self._command, start)
+        is_resting = self.stage is Stage.RESTING
+        self._run = _Run(plan, plan.is_in_place or is_resting, listens=is_resting)
+        self._next = None
+        self._enter(Stage.RUNNING, now)
+        self._begin_phase(plan, now)
+        return start
+
+    def _should_warm_up(self, start: StartRank) -> bool:
+        plan = start.plan
+        if not self._warm_up_seconds or self.why_cold or self._has_unproven_start:
+            return False
+        assert plan.megatron is not None
+        is_guest = plan.guest_of(start.place.replica) is not None
+        return not (plan.is_in_place or plan.megatron.saves_first or is_guest)
 
     # The controller's orders.
 
@@ -365,12 +402,16 @@ class Restarts:
                 self._begin_phase(run.plan, now)
             case StepDone() if message.step >= run.plan.resume_step:
                 run.is_attempt = False
+                self._has_unproven_start = False
             case FaultFired():
                 run.has_fault = True
             case GuestsRefused() if run.is_attempt and not run.plan.guests:
                 # The rank continues, and finds the same again if a plan has guests.
                 return []
             case Anomaly() if _is_expected(message, run.plan):
+                pass
+            case SnapshotInterval() | ScriptRaised(relaunch=Relaunch()) if not run.plan.is_in_place:
+                # A healthy job may find these out at any start.
                 pass
             case _ if run.is_attempt and (error := _error_in(message)):
                 return self._give_up(error, now) if is_running else []
@@ -399,9 +440,12 @@ class Restarts:
     def _rest(self, now: float) -> list[Effect]:
         if self.stage is Stage.KILLED:
             return []
-        is_spare = self.stage is Stage.WARMING
+        is_spare = self.stage is Stage.WARMING and self._next is None
         seconds = now - self._since
-        self._origin = Origin.WARM_SPARE if is_spare else Origin.KEPT
+        if is_spare:
+            self._origin = Origin.WARM_SPARE
+        elif self.stage is not Stage.WARMING:
+            self._origin = Origin.KEPT
         self._run = None
         self._enter(Stage.RESTING, now)
         return [WarmedUp(self._generation, self._member, "", seconds)] if is_spare else []
@@ -440,10 +484,15 @@ class Restarts:
         """Tell the controller why the process is of no more use, now or in the next answer."""
         if self.stage is Stage.KILLED:
             return []
+        if self._run is None and self._next is not None:
+            self.why_cold = why
+            return []
         if self._run is None:
             seconds = now - self._since if self.stage is Stage.WARMING else 0.0
             return [WarmedUp(self._generation, self._member, why, seconds)]
         if self.stage is Stage.RUNNING and self._run.is_attempt:
+            if not self._run.plan.is_in_place:
+                self.why_cold = why = f"after a warm-up, {why}"
             return [InPlaceFailed(self._run.plan.generation, self._member, why)]
         self._why_new = why
         self._was_gpu_busy = self._run.is_gpu_busy

@@ -1,12 +1,15 @@
-"""A spare runs the script alone while the job trains, leaves no trace, and can take any rank."""
+"""Spares and new pipeline stages run the script alone, leave no trace, and then take a rank."""
 
+import json
+import re
 from functools import partial
 from pathlib import Path
 
 import pytest
 
+from everstep.trainer.megatron_loop.warm_up import payoff
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.support import PROGRAMS, mimo
+from tests.megatron.support import PROGRAMS, bad_data, mimo
 from tests.megatron.support.bridge_jobs import STOCK, run_recipe, write_base
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.flags import FULLY_SHARDED
@@ -28,6 +31,7 @@ SCRIPT = PROGRAMS / "pretrain_with_effects.py"
 OPTIONS = {"script": SCRIPT, "transformer_engine": True}
 FLAGS = f"{SMALL} {TUNED} --global-batch-size 4 --position-embedding-type rope"
 STAGES = "--pipeline-model-parallel-size 3 --num-layers 3"
+TWO_STAGES = "--pipeline-model-parallel-size 2"
 
 
 @pytest.mark.parametrize(
@@ -49,6 +53,50 @@ def test_a_warm_spare_takes_a_lost_rank(stock, tmp_path, flags, ranks, target):
     check_warm_spare_joined(job)
     check_same_bits(job, stock(FLAGS, flags, ranks=ranks, **OPTIONS))
     assert (tmp_path / "saved/progress.txt").read_text().count("Starting job") == 2
+    assert have_stages_warmed_up(job) == (flags == STAGES)
+
+
+def have_stages_warmed_up(job):
+    record = job.run.directory / "logs" / payoff.FILE
+    return record.exists() and json.loads(record.read_text())["has_warmed_up"]
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(("trouble", "why"), [("program", "runs touch"), ("crash", "SIGKILL")])
+def test_stages_start_plainly_after_a_failed_warm_up(stock, tmp_path, monkeypatch, trouble, why):
+    monkeypatch.setenv("WARM_UP_TROUBLE", trouble)
+    job = run_job(tmp_path, FLAGS, TWO_STAGES, settings=WITH_SCRIPT, **OPTIONS)
+    check_same_bits(job, stock(FLAGS, TWO_STAGES, ranks=2, **OPTIONS))
+    assert re.search(f"started without a warm-up, because .*{why}", job.run.output)
+    assert len(job.entries("plan")) == 1 and not job.entries("failure")
+    check_no_trace(job)
+
+
+@pytest.mark.chaos
+def test_stages_start_again_if_a_warm_up_has_broken_the_script(stock, tmp_path, monkeypatch):
+    monkeypatch.setenv("WARM_UP_TROUBLE", "leftover")
+    job = run_job(tmp_path, FLAGS, TWO_STAGES, settings=WITH_SCRIPT, **OPTIONS)
+    check_same_bits(job, stock(FLAGS, TWO_STAGES, ranks=2, **OPTIONS))
+    assert len(job.entries("plan")) == 2
+    assert not job.entries("failure") and not job.entries("script_error")
+
+
+@pytest.mark.chaos
+def test_stages_warm_up_only_with_data_indexes_and_while_it_pays(tmp_path):
+    bad_data.write_text(tmp_path, range(0))
+    flags = TWO_STAGES, "--num-layers 2 --exit-interval 3"
+    start = partial(bad_data.train, tmp_path, *flags, settings=WITH_SCRIPT)
+    first = start()
+    assert "has yet to build its data indexes" in first.run.output
+    assert [*tmp_path.glob("job/indexes/*_index.npy")]
+
+    # The emulator compiles next to nothing.
+    record = first.run.directory / "logs" / payoff.FILE
+    assert not have_stages_warmed_up(start())
+    record.write_text(json.dumps({"in_turn": 100, "side_by_side": 50}))
+    third = start()
+    assert have_stages_warmed_up(third), third.run.output
+    assert [line["step"] for line in third.run.steps] == [*range(9)]
 
 
 @pytest.mark.chaos

@@ -1,10 +1,10 @@
 """Simulated jobs on Megatron's loop whose ranks keep their processes, and whose spares warm up.
 
-Besides the faults of any job, ranks fail to leave their step and spares fail to warm up. In some
-jobs, a process that runs the script again always has a flaw. The invariants of those jobs still
-hold, and so do these:
+Besides the faults of any job, ranks fail to leave their step, and spares and new ranks fail to warm
+up. In some jobs, a process that runs the script again always has a flaw. The invariants of those
+jobs still hold, and so do these:
 
-- A process runs only one command, and only a plan in place uses it again.
+- A process runs only one command. Only a plan in place uses it again, or the one it warmed up for.
 - Trouble with a kept process never ends a worker, counts as an error, or costs a committed step.
 - After a failed attempt all ranks are new, and after two in a row they stay so for four recoveries,
   under any leader, unless an error that repeats in new processes explains those failures.
@@ -53,6 +53,11 @@ class KeepingSupervisor(CheckingSupervisor):
         self._commands = []
         self._leaving = None
         """The identity of the leaving or warm-up that is under way."""
+        self._warms_for = None
+
+    @property
+    def warm_up_seconds(self):
+        return 3.0 if getattr(self.world, "warms_new_ranks", False) else 0.0
 
     def _decide(self, event, **options):
         super()._decide(event, **options)
@@ -63,15 +68,17 @@ class KeepingSupervisor(CheckingSupervisor):
 
     def _perform(self, effect):
         match effect:
-            case restarts.StartWarmUp(command):
+            case restarts.StartWarmUp(command, then):
+                self._warms_for = then and then.plan
                 self._run(command)
                 self._finish_after(1.0)
             case restarts.StartRank(plan):
                 is_kept = bool(self._commands)
-                self.world.clock.check(plan.is_in_place or not is_kept, "an old process is used")
+                may_be_kept = plan.is_in_place or plan is self._warms_for
+                self.world.clock.check(may_be_kept or not is_kept, "an old process is used")
                 self._run(plan.megatron.command)
                 super()._perform(effect)
-                if is_kept and self.world.kept_flaw:
+                if is_kept and self.world.kept_flaw and plan.is_in_place:
                     self._spoil(self.rank)
             case restarts.KillRank():
                 self._leaving = None
@@ -206,6 +213,7 @@ class Staying:
         self.staying = rng = Random(f"{seed} in place")
         self.kept_flaw = rng.choice(FLAWS) if rng.random() < 0.4 else ""
         self.mishap_rate = rng.choice((0.0, 0.1, 0.3))
+        self.warms_new_ranks = Random(f"{seed} warm-up").random() < 0.3
         self.seen = Counter()
         super().__init__(seed)
 

@@ -55,7 +55,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.snapshots.commits import Commits
+from everstep.elastic.snapshots.commits import MAX_SLOTS, Commits
 from everstep.elastic.snapshots.held_shards import Refused, SlotId
 from everstep.elastic.snapshots.pace import Pace, commits_at_once, is_urgent_for_some
 from everstep.elastic.worker import restarts
@@ -99,13 +99,20 @@ class SimSupervisor:
         self.excused_until = self.waited_until = 0.0
         self.has_hung_gpu = False
         may_stay = not world.shape.megatron.why_new_processes
-        self._restarts = restarts.Restarts(member, world.limits, may_stay=may_stay)
+        self._restarts = restarts.Restarts(
+            member, world.limits, may_stay=may_stay, warm_up_seconds=self.warm_up_seconds
+        )
         self.pause_seconds = self._restarts.pause_seconds
         self._plans = PlanHistory()
 
     def start(self) -> None:
         """It is ready."""
         self.process.call(self.link.send, Ready(self.member))
+
+    @property
+    def warm_up_seconds(self) -> float:
+        """The time in which its new ranks warm up, if they do."""
+        return 0.0
 
     @property
     def dead(self) -> bool:
@@ -584,7 +591,7 @@ class SimRank:
             pace.ask()
         self._cast_ballot(pace.ballot(step, self._clock.now))
         words = (yield from self._wait(self._votes)) if pace.awaits_vote else ()
-        if pace.is_due(step, words):
+        if pace.decide(step, words):
             self._take_snapshot()
         pace.step_ends(step, has_snapshot := step in self._commits.under_way)
         if commits_at_once(words):
@@ -642,10 +649,12 @@ class SimRank:
             self._requests.put(self._release(snapshot, self._commits.older))
             self._report(step)
             self._world.reached(self._worker, "committed")
+        if self._commits.has_idle_third(self._pace.needed_slots):
+            self._requests.put(self._keep_slots(self._commits.give_up_third()))
         return words
 
     def _take_snapshot(self) -> None:
-        number = self._commits.take_slot(self.state.step)
+        number = self._commits.take_slot(self.state.step, self._pace.needed_slots)
         if number is not None:
             slot = SlotId(self.plan.generation, self.number, number)
             self._memory.clear(slot)
@@ -685,6 +694,14 @@ class SimRank:
         if self._buddy is not None:
             yield from self._reach(self._buddy)
             self._buddy.shards.release(snapshot, older)
+
+    def _keep_slots(self, kept: tuple[int, ...]) -> Body:
+        others = [number for number in range(MAX_SLOTS) if number not in kept]
+        for memory in filter(None, (self._memory, self._buddy)):
+            if memory is self._buddy:
+                yield from self._reach(memory)
+            for number in others:
+                memory.clear(SlotId(self.plan.generation, self.number, number))
 
     def _reach(self, buddy: SimMemory) -> Body:
         while not self._reaches(buddy):

@@ -42,6 +42,8 @@ class RankContext:
     place: Coordinate
     save_request: SaveRequested | None = None
     """A checkpoint request that the worker received before the rank started."""
+    why_cold: str = ""
+    """Why the worker no longer warms up its new ranks, if one has failed."""
 
     @cached_property
     def rank(self) -> int:
@@ -77,11 +79,13 @@ class RankContext:
         """The TP degree of this rank's replica."""
         return self.plan.layout.replica(self.place.replica).degree
 
-    @property
+    @cached_property
     def world(self) -> list[Member]:
-        """The workers in this rank's torch.distributed world. Reduced-TP guests have their own."""
-        replicas = self.guest.replicas if self.guest else self.plan.full_tp_replicas
-        return [member for replica in replicas for _, member in self.plan.rows[replica]]
+        """The workers in this rank's torch.distributed world, by rank. Guests have their own."""
+        plan = self.plan
+        replicas = self.guest.replicas if self.guest else plan.full_tp_replicas
+        placed = (each for replica in replicas for each in plan.rows[replica])
+        return [member for _, member in sorted(placed, key=lambda it: plan.rank_in_world(it[0]))]
 
     @cached_property
     def ranks_on_node(self) -> list[int]:
@@ -137,11 +141,13 @@ class RankContext:
 
 @dataclass(frozen=True)
 class WarmUp:
-    """The order that a spare runs the script alone, with the job's present settings and code."""
+    """The order to run the script alone, with the job's present settings and code."""
 
     spec: WorkerSpec
     config: RunConfig
     changed_files: bytes
+    stage: int | None = None
+    """The pipeline stage in which the process is about to start, or None for a spare."""
 
 
 class Assignments:

@@ -35,7 +35,7 @@ from everstep.trainer.config.parallel_sizes import parallel_sizes
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
+from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads, read_in_full
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
@@ -218,6 +218,7 @@ def _record_load(assignment: RankContext, iteration: int) -> None:
     options = attempt_options(config.script.arguments)
     data = training_data(config.script.arguments) if config.megatron.load.step else []
     sizes = parallel_sizes(config)
+    reads_all_weights, reads_all_optimizer_state = read_in_full()
     record = LastLoad(
         flags=flags,
         generation=plan.generation,
@@ -230,6 +231,8 @@ def _record_load(assignment: RankContext, iteration: int) -> None:
         parallel_sizes=sizes,
         data=data,
         run_dir=run_dir,
+        reads_all_weights=reads_all_weights,
+        reads_all_optimizer_state=reads_all_optimizer_state,
     )
     try:
         write_last_load(save, record)

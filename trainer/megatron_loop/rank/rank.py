@@ -127,7 +127,7 @@ class Rank:
         self.wait_to_be_killed()
 
     def warm_up(self, order: WarmUp) -> NoReturn:
-        """Warm up as a spare, and then be the rank of any plans that need one."""
+        """Warm up, and then be the rank of any plans that need one."""
         _set_up_process()
         if order.config.megatron.warm_up == "imports":
             # CUDA must not start yet, because the script may still set its variables.
@@ -135,7 +135,8 @@ class Rank:
                 self._give_up(Left("the script's imports cannot be made in advance"))
             self._listen()
             self._follow_plans("")
-        why_not = warm_up(order.config, self._gpu.index, partial(self._run_alone, order))
+        run_alone = partial(self._run_alone, order)
+        why_not = warm_up(order.config, self._gpu.index, run_alone, order.stage)
         self._runs.accept_patches()
         self._follow_plans(why_not)
 

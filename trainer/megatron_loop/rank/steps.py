@@ -76,6 +76,7 @@ from everstep.trainer.megatron_loop.snapshots.resume import Resume
 from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
 from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.votes.votes import VoteResult, Votes
+from everstep.trainer.megatron_loop.warm_up.payoff import FirstIterationTimer
 from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.spike import FIRST_VALUES
@@ -209,6 +210,7 @@ class StepCoordinator:
         self._held_error: RuntimeError | None = None
         self._created_at = spec.clock.now()
         self._start_seconds = 0.0
+        self._first_iteration = FirstIterationTimer(assignment)
         # The ranks look for a sign of trouble themselves, before the first snapshot.
         why = assignment.config.megatron.never_snapshots or self._check.why_no_snapshots
         self._schedule.rule_out(why, reports=assignment.rank == 0)
@@ -409,6 +411,7 @@ class StepCoordinator:
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._schedule.cost.add_step(done.compute_seconds)
+        self._first_iteration.add(done.compute_seconds)
         self._start_seconds = self._start_seconds or done.at - self._created_at
         are_on = self.takes_snapshots
         self._check.step_computed(

@@ -1,19 +1,22 @@
 """Runs the script's start-up and first step alone, once for each kind of pipeline stage.
 
 That leaves the process with its CUDA context, its libraries' kernels and its compiled functions, so
-the other ranks need not wait for those when it takes a rank. This module does not import torch,
-because the script may have to import it first.
+the other ranks need not wait for those when it takes a rank. A spare does so for any rank, and a
+new rank for its own stage (`payoff`). This module does not import torch, because the script may
+have to import it first.
 
 Kernels that only an evaluation, another TP rank or an unusual middle stage needs are still compiled
-after the spare has joined.
+after the process has joined.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,6 +25,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.base import variables
 from everstep.trainer.megatron_loop.base.moved import MOVED
+from everstep.trainer.megatron_loop.warm_up import payoff
 from everstep.trainer.megatron_loop.warm_up.isolation import Isolation
 
 VARIABLE: Final = "EVERSTEP_WARM_UP"
@@ -31,8 +35,8 @@ RunScript = Callable[[Callable[[], None]], None]
 """Runs the script until `Interrupted` and frees it. Its argument attaches hooks to Megatron."""
 
 
-def warm_up(config: RunConfig, gpu: int, run_script: RunScript) -> str:
-    """Warm this process up, and return why that failed, or "".
+def warm_up(config: RunConfig, gpu: int, run_script: RunScript, stage: int | None = None) -> str:
+    """Warm this process up for a pipeline `stage` or for any, and return why that failed, or "".
 
     After a failure the process stays isolated, since the script's threads may still be running. It
     must then be killed.
@@ -41,9 +45,12 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript) -> str:
     try:
         isolation.check_imports([*sys.modules])
         when_imported("torch", lambda: _isolate_torch(isolation))
-        for rank in ranks_to_play(config):
+        for rank in ranks_to_play(config, stage):
+            began = time.monotonic()
+            steps: list[float] = []
             with _playing(rank, config, gpu):
-                run_script(lambda: _attach_hooks(isolation))
+                run_script(partial(_attach_hooks, isolation, steps, is_spare=stage is None))
+            payoff.plays.append(payoff.Play(time.monotonic() - began, sum(steps)))
         _forget_peak_memory()
         isolation.end()
     except BaseException as error:
@@ -51,9 +58,10 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript) -> str:
     return ""
 
 
-def ranks_to_play(config: RunConfig) -> list[int]:
+def ranks_to_play(config: RunConfig, own_stage: int | None = None) -> list[int]:
     """Return a rank of the first, a middle and the last pipeline stage of each of a job's models.
 
+    A process that knows its `own_stage` needs only the first and that one.
     Rank 0 comes first, because the others need its broadcasts. All have TP rank 0, and so get their
     batches from the data set and not from a peer.
     """
@@ -64,7 +72,7 @@ def ranks_to_play(config: RunConfig) -> list[int]:
     return sorted(
         first + stage * stride
         for first, stages, stride in modules or [(0, parallel.pipeline, stage_ranks)]
-        for stage in {0, stages // 2, stages - 1}
+        for stage in ({0, stages // 2, stages - 1} if own_stage is None else {0, own_stage})
     )
 
 
@@ -117,10 +125,10 @@ def _isolate_torch(isolation: Isolation) -> None:
     isolation.forbid(torch.autograd.profiler, "_prepare_profiler", "starts torch's profiler")
 
 
-def _attach_hooks(isolation: Isolation) -> None:
+def _attach_hooks(isolation: Isolation, step_seconds: list[float], *, is_spare: bool) -> None:
     from everstep.trainer.megatron_loop.adapter.warm_up import feature
 
-    feature.attach(isolation.refuse)
+    feature.attach(isolation.refuse, step_seconds.append, is_spare=is_spare)
 
 
 def _forget_peak_memory() -> None:

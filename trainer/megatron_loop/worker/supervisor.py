@@ -3,7 +3,7 @@
 The worker carries out the decisions of `elastic.worker.restarts`. It never initializes CUDA, and
 has a thread only while it reads a dead rank's files, so it can fork. It keeps a *standby* process
 ready, which becomes the next rank unless the last one has stayed. Other children serve a TCPStore
-(`worlds`), check an update of the job's command, and test the network.
+(`worlds`), read a checkpoint ahead, check an update of the job's command, and test the network.
 
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
 heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
@@ -67,7 +67,7 @@ from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit
 from everstep.health.command_watch import CommandWatch
-from everstep.health.heartbeat import Activity, ActivityLog
+from everstep.health.heartbeat import DEFAULT_TIMEOUT_SECONDS, Activity, ActivityLog
 from everstep.health.probes.process import read_error
 from everstep.trainer.burn_in.admission import in_training
 from everstep.trainer.config.run import RunConfig
@@ -79,8 +79,10 @@ from everstep.trainer.megatron_loop.base.children import (
     end_orphans,
     exit_like_child,
 )
+from everstep.trainer.megatron_loop.checkpoints.read_ahead import read_ahead, reads_for_node
 from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
+from everstep.trainer.megatron_loop.warm_up import payoff
 from everstep.trainer.megatron_loop.worker import early
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.worker.command_exits import (
@@ -118,6 +120,7 @@ class Supervisor:
             spec.health,
             may_stay=config.megatron.may_stay,
             grace_seconds=0.0 if self._has_hooks else grace_seconds,
+            warm_up_seconds=_warm_up_seconds(spec, config),
         )
         self._assignment: RankContext
         self._pause: bytes | None = None
@@ -131,6 +134,9 @@ class Supervisor:
         self._store: Child | None = None
         self._next_store: Child | None = None
         """The store's successor, which is forked while the ranks leave their step."""
+        self._reader: Child | None = None
+        self._served = 0
+        """The generation for which the store and the reader were started."""
         self._checker: UpdateChecker | None = None
         self._tester: PairTester | None = None
         self._dying: list[Child] = []
@@ -160,8 +166,7 @@ class Supervisor:
             self._dying.append(gpu.dying)
         self._gpu = gpu.index_on_host
         if first is not None and first.gpu != self._gpu:
-            first.child.kill()
-            self._dying.append(first.child)
+            self._discard(first.child)
             self._standby = None
         if self._config.script.numa_binding:
             os.sched_setaffinity(0, gpu.cpus)
@@ -178,7 +183,7 @@ class Supervisor:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
                 self._check_store()
-                self._reap_testers()
+                self._reap_dying()
                 self._watch_command(now)
                 if now >= standby_at and self._rank is None:
                     self._fork_standby()
@@ -271,6 +276,8 @@ class Supervisor:
             if isinstance(last, WorkerHeartbeat):
                 self._is_rank_beating = True
                 self._stand_in.heard(last.heartbeat, time.monotonic())
+            if isinstance(last, PhaseDone) and last.phase is not RecoveryPhase.REBUILD:
+                self._end_reader()
             if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
                 # Forking sooner would make the standby's imports compete with the recovery.
                 self._fork_standby()
@@ -287,6 +294,9 @@ class Supervisor:
         self._rank = None
         if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
             self._may_preload = False
+            if self._standby is not None:
+                self._discard(self._standby)
+                self._standby = None
             if self._is_running:
                 self._end_orphans()
                 self._assign()
@@ -329,8 +339,8 @@ class Supervisor:
             match effect:
                 case restarts.StartRank():
                     self._start_rank(effect)
-                case restarts.StartWarmUp(command):
-                    self._start_warm_up(command)
+                case restarts.StartWarmUp(command, then):
+                    self._start_warm_up(command, then)
                 case restarts.StopRank(order):
                     if self._is_silent_too_long and self._rank is not None:
                         dump_stacks(self._rank.pid, "a command that is silent")
@@ -352,6 +362,7 @@ class Supervisor:
             self._show(Activity.AWAITING_PLAN, 0)
         if not self._restarts.needs_store:
             self._end_store()
+            self._end_reader()
         if reports:
             self._send(*reports)
 
@@ -359,12 +370,33 @@ class Supervisor:
         return debug_log.decide(self._restarts.handle, event, now)
 
     def _start_rank(self, start: restarts.StartRank) -> None:
-        assert start.plan.megatron is not None
-        config = updated(self._config, start.plan.megatron.command)
-        self._assignment = RankContext(self._spec, config, start.plan, start.place)
+        self._assignment = self._context_of(start)
         self._pause = None
         self._assign()
-        self._host_store(self._assignment)
+        self._serve_plan(self._assignment)
+
+    def _context_of(self, start: restarts.StartRank) -> RankContext:
+        assert start.plan.megatron is not None
+        config = updated(self._config, start.plan.megatron.command)
+        why_cold = self._restarts.why_cold
+        return RankContext(self._spec, config, start.plan, start.place, why_cold=why_cold)
+
+    def _serve_plan(self, assignment: RankContext) -> None:
+        """Start the children that other ranks need too, and which so must not await a warm-up."""
+        if self._served == assignment.plan.generation:
+            return
+        self._served = assignment.plan.generation
+        self._host_store(assignment)
+        self._end_reader()
+        if reads_for_node(assignment):
+            # The job can do without it, also if the node is too short of memory to fork.
+            with suppress(OSError):
+                self._reader = Child(lambda _: read_ahead(assignment), self._connections)
+
+    def _end_reader(self) -> None:
+        if self._reader is not None:
+            self._discard(self._reader)
+            self._reader = None
 
     def _assign(self) -> None:
         """Give the assignment to the resting process, or else to the standby."""
@@ -387,11 +419,15 @@ class Supervisor:
         if self._pause is not None:
             self._tell_rank(self._pause)
 
-    def _start_warm_up(self, command: Update | None) -> None:
+    def _start_warm_up(self, command: Update | None, then: restarts.StartRank | None) -> None:
         files = command.files if command else b""
-        order = WarmUp(self._spec, updated(self._config, command), files)
+        stage = then.place.stage if then else None
+        order = WarmUp(self._spec, updated(self._config, command), files, stage)
         self._wake_standby(pickle.dumps((Gpu(self._gpu), order)))
-        # A plan may need this GPU before the warm-up is over.
+        if then is not None:
+            self._assignment = self._context_of(then)
+            self._serve_plan(self._assignment)
+        # The warm-up may fail, or a plan may need this GPU before it is over.
         self._fork_standby()
 
     def _wake_standby(self, start: bytes) -> None:
@@ -465,20 +501,24 @@ class Supervisor:
 
     def _end_test(self) -> None:
         if self._tester is not None:
-            self._tester.child.kill()
-            self._dying.append(self._tester.child)
+            self._discard(self._tester.child)
             self._tester = None
 
-    def _reap_testers(self) -> None:
+    def _discard(self, child: Child) -> None:
+        """Kill a child, without waiting for the driver or the storage to let it go."""
+        child.kill()
+        self._dying.append(child)
+
+    def _reap_dying(self) -> None:
         for child in [child for child in self._dying if child.has_ended]:
             child.join()
             self._dying.remove(child)
 
     @property
     def _children(self) -> list[Child]:
-        children = self._rank, self._standby, self._store, self._next_store, *self._dying
+        children = self._rank, self._standby, self._store, self._next_store, self._reader
         checks = self._checker, self._tester
-        return [*filter(None, children), *(check.child for check in checks if check)]
+        return [*filter(None, children), *self._dying, *(check.child for check in checks if check)]
 
     @property
     def _connections(self) -> list[Connection]:
@@ -507,6 +547,14 @@ class Supervisor:
             # A rank that died meanwhile is noticed by its sentinel.
             with suppress(OSError):
                 self._rank.connection.send_bytes(data)
+
+
+def _warm_up_seconds(spec: WorkerSpec, config: RunConfig) -> float:
+    """Return the time in which a new rank must warm up, or 0 if it should not."""
+    if not payoff.may_pay(config, spec.error_file.parent) or code_archive.is_guessed():
+        return 0.0
+    # It takes two first steps.
+    return 2 * max(spec.health.progress_initial_seconds, DEFAULT_TIMEOUT_SECONDS)
 
 
 def _take_error(record: Path) -> str:

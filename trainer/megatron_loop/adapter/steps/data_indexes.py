@@ -71,6 +71,12 @@ def cache_of(dataset: Any) -> Path | None:
     return Path(prefix, "cache", f"{type(dataset).__name__}_indices") if prefix else None
 
 
+def digests_in(folder: Path) -> set[str]:
+    """Return the MD5 digests of the data sets that have an index in a directory."""
+    names = (INDEX.fullmatch(path.name) for path in folder.glob("*_index.npy"))
+    return {found[1] for found in names if found}
+
+
 @cache
 def _files_in(folder: Path | None) -> dict[str, list[Path]]:
     """Return the data index files in a directory, grouped by the MD5 hash in their names.

@@ -260,20 +260,18 @@ STRAGGLER_DETECTION: Final = Feature(
     uses=("megatron.core.transformer.dot_product_attention:DotProductAttention.forward",),
 )
 
+INDEX_BUILDERS: Final = (
+    f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices",
+    f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices",
+    f"{_DATASETS}.masked_dataset:MaskedWordPieceDataset._build_sample_index from 0.13",
+)
 DATA_INDEXES: Final = Feature(
     "atomic data indexes",
     without="If rank 0 dies while it writes a data index, delete that file.",
     permanent={
         # This also covers the data sets of forks, if they name their files as Megatron does.
         "numpy:save(file)": data_indexes.save,
-        **dict.fromkeys(
-            (
-                f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices",
-                f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices",
-                f"{_DATASETS}.masked_dataset:MaskedWordPieceDataset._build_sample_index from 0.13",
-            ),
-            data_indexes.build,
-        ),
+        **dict.fromkeys(INDEX_BUILDERS, data_indexes.build),
     },
 )
 

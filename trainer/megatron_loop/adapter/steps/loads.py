@@ -23,6 +23,11 @@ FULL_LOAD: Final = dict.fromkeys(
     ("finetune", "load_main_params_from_ckpt", "no_load_optim", "no_load_rng"), False
 )
 """The flags that load a checkpoint's full state. A script's defaults would replace None."""
+_SHARED_LOADS: Final = (
+    *("ckpt_fully_parallel_load", "fully_parallel_load"),
+    *("use_torch_fsdp2", "use_megatron_fsdp", "use_custom_fsdp"),
+)
+"""The flags with which a replica reads only a share of the weights."""
 
 
 class Folders(NamedTuple):
@@ -220,6 +225,13 @@ class MegatronLoads:
             return nullcontext()
         found = self._folders.non_persistent or -1
         return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: found)
+
+
+def read_in_full() -> tuple[bool, bool]:
+    """Return whether each replica reads all its weights, and all its optimizer state, in a load."""
+    args = library.current().arguments()
+    weights = not any(getattr(args, name, False) for name in _SHARED_LOADS)
+    return weights, weights and not getattr(args, "use_distributed_optimizer", True)
 
 
 def _hide_empty_save_from_modelopt(args: Namespace) -> None:

@@ -1,4 +1,4 @@
-"""What everstep uses of Megatron to warm up a spare. No other process installs these hooks."""
+"""What everstep uses of Megatron to warm up a process. No other process installs these hooks."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_confi
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.hooks import Feature, Table
 from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
-from everstep.trainer.megatron_loop.adapter.warm_up.single_step import SingleStep
+from everstep.trainer.megatron_loop.adapter.steps.feature import INDEX_BUILDERS, VALIDATE
+from everstep.trainer.megatron_loop.adapter.warm_up.single_step import CachedIndexes, SingleStep
 from everstep.trainer.megatron_loop.base.errors import CannotStay
 
 _BRIDGE = "megatron.bridge.training"
@@ -27,6 +27,7 @@ _IN_BOTH_LOOPS: Final[Table] = {
     f"{_FSDP}:validate_uneven_dtensor from 0.14": SingleStep.skip,
     "torch.distributed.checkpoint.filesystem:FileSystemReader.read_data": SingleStep.refuse_load,
 }
+_INDEXES: Final[Table] = dict.fromkeys(INDEX_BUILDERS, CachedIndexes.build)
 _SERVICES: Final = (
     "megatron.training.initialize:init_persistent_async_worker from 0.13",
     *in_module(
@@ -50,7 +51,8 @@ WARM_UP: Final = Feature(
             VALIDATE: SingleStep.validate,
             "load_checkpoint": SingleStep.load,
             "megatron.training.checkpointing:load_checkpoint": SingleStep.load,
-        }
+        },
+        CachedIndexes: _INDEXES,
     },
 )
 
@@ -64,15 +66,21 @@ BRIDGE_WARM_UP: Final = Feature(
             f"{_BRIDGE}.initialize:compile_helpers": SingleStep.skip,
             "_should_load_checkpoint": SingleStep.skip,
             f"{_BRIDGE}.setup:_load_checkpoint_from_path": SingleStep.skip,
-        }
+        },
+        CachedIndexes: _INDEXES,
     },
 )
 
 
-def attach(refuse: Callable[[str], NoReturn]) -> None:
+def attach(
+    refuse: Callable[[str], NoReturn], took: Callable[[float], None], *, is_spare: bool
+) -> None:
     """Make the script that is starting end after one step. Raises CannotStay."""
     feature = BRIDGE_WARM_UP if isinstance(library.current(), Bridge) else WARM_UP
     if why := feature.why_off():
         raise CannotStay(why)
     hooks.install([feature])
-    hooks.attach(library.current(), SingleStep(refuse))
+    hooks.attach(library.current(), SingleStep(refuse, took))
+    # A spare warms up only after the job has trained.
+    if not is_spare:
+        hooks.attach(CachedIndexes(refuse))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from functools import cache
 from typing import Any, Final, NoReturn
 
 import torch
@@ -10,7 +12,7 @@ import torch
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
-from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.megatron_loop.adapter.steps import arguments, data_indexes
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.errors import Interrupted
@@ -22,10 +24,14 @@ _FLAGS_OFF: Final = (
 
 
 class SingleStep:
-    """The hooks of a warm-up. `refuse` ends it, with what the script was about to do."""
+    """The hooks of a warm-up. `refuse` ends it, with what the script was about to do.
 
-    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
+    `took` gets the seconds of the step.
+    """
+
+    def __init__(self, refuse: Callable[[str], NoReturn], took: Callable[[float], None]) -> None:
         self._refuse = refuse
+        self._took = took
 
     def validate(self, call: Call) -> Any:
         arguments.edit(call.arguments["args"], _switch_off)
@@ -50,11 +56,28 @@ class SingleStep:
         self._refuse("loads a distributed checkpoint by itself")
 
     def train_step(self, call: Call) -> NoReturn:
+        began = time.monotonic()
         call()
+        torch.cuda.synchronize()
+        self._took(time.monotonic() - began)
         # A rank reads Megatron's source after its first step, and keeps what it has parsed.
         audit.why_not_by_code(library.current().arguments())
-        torch.cuda.synchronize()
         unwinding.leave(Interrupted())
+
+
+class CachedIndexes:
+    """Refuses a warm-up in which every rank would build the data indexes, and rank 0 save none."""
+
+    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
+        self._refuse = refuse
+        self._digests_in = cache(data_indexes.digests_in)
+
+    def build(self, call: Call) -> Any:
+        dataset = call.arguments["self"]
+        folder = data_indexes.cache_of(dataset)
+        if folder is not None and dataset.unique_description_hash not in self._digests_in(folder):
+            self._refuse("has yet to build its data indexes")
+        return call()
 
 
 def _switch_off(settings: object) -> None:
