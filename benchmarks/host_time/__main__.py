@@ -4,8 +4,9 @@
 
 The job has 1,000 tensors of state and one rank, which therefore has all duties: it counts the
 votes, reads the loss, and writes to TensorBoard if that is installed. All times are CPU times of
-threads. `probe.py` and `gil.c` explain how they are measured. With --against, the two versions take
-turns. The benchmark needs a C compiler.
+threads. `probe.py` and `gil.c` explain how they are measured. Heartbeats cost time by the second,
+so one step is prolonged for them. With --against, the two versions take turns. The benchmark needs
+a C compiler.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ from everstep.trainer.selftest.gpu_check import launchers
 
 TENSORS, LIMIT_SECONDS = 1000, 900.0
 TRAINING, GIL, LONGEST = "training thread", "GIL, all holds", "GIL, longest hold"
-TARGET_MILLISECONDS = {TRAINING: 2.0, GIL: 1.0, LONGEST: 1.0}
+HEARTBEAT = "GIL, heartbeat in a long step"
+TARGET_MILLISECONDS = {TRAINING: 2.0, GIL: 1.0, LONGEST: 1.0, HEARTBEAT: 1.0}
 
 Run = dict[str, Any]
 
@@ -93,25 +95,36 @@ def figures(runs: list[Run]) -> dict[str, float]:
     return {name: 1e3 * value for name, value in seconds.items()}
 
 
+def heartbeat_figures(runs: list[Run]) -> dict[str, float]:
+    """Return the milliseconds for which the heartbeat thread holds the GIL in a second."""
+    moving, stopped = map(median, zip(*(run["heartbeat"] for run in runs), strict=True))
+    return {HEARTBEAT: 1e3 * moving, "  once progress has stopped": 1e3 * stopped}
+
+
 def report(versions: dict[str, list[Run]], functions: int) -> None:
     """Print the figures of all versions, and where each spends its time."""
-    ours, columns = versions[OURS], [figures(runs) for runs in versions.values()]
+    ours = versions[OURS]
     print(
         f"{ours[0]['tensors']} tensors and {launchers.MICROBATCHES} microbatches on "
         f"{'a GPU' if launching.has_real_gpus() else 'an emulated GPU'}, "
         f"{'with' if find_spec('tensorboard') else 'without'} TensorBoard"
     )
-    print(f"{'CPU ms per step':<32}", *(f"{version:>14}" for version in versions))
+    for title, find in ("CPU ms per step", figures), ("CPU ms per second", heartbeat_figures):
+        print(f"\n{title:<32}", *(f"{version:>14}" for version in versions))
+        _print_rows([find(runs) for runs in versions.values()])
+    for version, runs in versions.items():
+        _print_largest(f"{version}, GIL by thread", [*map(_by_thread, _steps(runs, "holds"))], None)
+        title = f"{version}, training thread by function, in steps that the probe slows down more"
+        _print_largest(title, _steps(runs, "functions"), functions)
+
+
+def _print_rows(columns: list[dict[str, float]]) -> None:
     for name, value in columns[-1].items():
         cells = [f"{column[name]:14.2f}" for column in columns]
         if target := TARGET_MILLISECONDS.get(name):
             cells += [f" ratio {value / column[name]:.2f}," for column in columns[:-1]]
             cells.append(f" target {target:g}: {'met' if value <= target else 'missed'}")
         print(f"{name:<32}", *cells)
-    for version, runs in versions.items():
-        _print_largest(f"{version}, GIL by thread", [*map(_by_thread, _steps(runs, "holds"))], None)
-        title = f"{version}, training thread by function, in steps that the probe slows down more"
-        _print_largest(title, _steps(runs, "functions"), functions)
 
 
 def _steps(runs: list[Run], kind: str) -> list[Any]:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
 from threading import get_ident
-from time import thread_time
+from time import monotonic, sleep, thread_time
 from types import CodeType
 from typing import Any, Final
 from unittest.mock import patch
@@ -26,7 +26,8 @@ import everstep.trainer
 from benchmarks.host_time.gil import Holds
 
 WARM_STEPS, LEARNING_STEPS, STEPS, DETAILED_STEPS = 4, 1, 11, 3
-ALL_STEPS = WARM_STEPS + LEARNING_STEPS + 2 * STEPS + DETAILED_STEPS + 1
+ALL_STEPS = WARM_STEPS + LEARNING_STEPS + 2 * STEPS + DETAILED_STEPS + 2
+LONG_STEP_MICROBATCHES, MICROBATCH_SECONDS, STANDSTILL_SECONDS = 40, 0.25, 5.0
 EVERSTEP: Final = f"{Path(everstep.trainer.__file__).parents[1]}/"
 OURS, EMULATOR, PROBE, MEGATRON = "everstep", "emulator", "probe", "Megatron"
 WRAPPED: Final = {
@@ -62,6 +63,40 @@ def _owner_of(code: CodeType, caller: CodeType) -> str | None:
 
 def _empty() -> None:
     pass
+
+
+def _long_step(recorder: Holds) -> Generator[None, None, list[float]]:
+    """Return the heartbeat's share of the GIL while a step reads microbatches, and while it hangs.
+
+    The step's first module waits for these microbatches, as the host does for a large model's.
+    """
+    from megatron.core.rerun_state_machine import RerunDataIterator
+    from torch.nn.modules.module import register_module_forward_pre_hook
+
+    shares = []
+
+    def share_during(work: Callable[[], None]) -> float:
+        recorder.take()
+        began = monotonic()
+        work()
+        held = sum(own for thread, own, _ in recorder.take() if thread == "heartbeat")
+        return held / (monotonic() - began)
+
+    def read() -> None:
+        microbatches = RerunDataIterator(iter(range(LONG_STEP_MICROBATCHES)))
+        for _ in range(LONG_STEP_MICROBATCHES):
+            next(microbatches)
+            sleep(MICROBATCH_SECONDS)
+
+    def prolong(*_: object) -> None:
+        hook.remove()
+        shares.append(share_during(read))
+        sleep(1)
+        shares.append(share_during(lambda: sleep(STANDSTILL_SECONDS)))
+
+    hook = register_module_forward_pre_hook(prolong)
+    yield
+    return shares
 
 
 class Probe:
@@ -105,7 +140,8 @@ class Probe:
         for step in range(STEPS):
             yield step
             holds.append(recorder.take())
-        done({"totals": totals, "functions": functions, "holds": holds})
+        heartbeat = yield from _long_step(recorder)
+        done({"totals": totals, "functions": functions, "holds": holds, "heartbeat": heartbeat})
 
     def _listen(self, enters: Callable[..., None], leaves: Callable[..., None]) -> None:
         events = _monitoring.events

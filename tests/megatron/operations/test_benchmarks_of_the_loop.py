@@ -67,3 +67,4 @@ def test_the_host_time_is_measured_with_a_thousand_tensors():
     assert int(re.search(r"(\d+) tensors", said)[1]) >= 1000
     assert float(re.search(r"training thread +([\d.]+)", said)[1]) > 0
     assert "snapshot-copy" in said
+    assert 0 < float(re.search(r"heartbeat in a long step +([\d.]+)", said)[1]) <= 1
