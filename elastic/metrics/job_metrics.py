@@ -350,8 +350,8 @@ class JobMetrics:
                 yield gauge("snapshot_age_seconds", text, max(0.0, now - stats.line["at"]))
         if cost := stats.snapshot_cost:
             text = (
-                "Number of snapshots that each rank keeps in host memory: 3, or 2 if memory is "
-                "short. Each exists on `everstep_snapshot_copies` nodes."
+                "Number of snapshots that each rank keeps in host memory: 2, or 3 while every "
+                "iteration gets one. Each exists on `everstep_snapshot_copies` nodes."
             )
             yield gauge("snapshot_buffers", text, cost.buffers)
             if cost.overhead is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import mmap
 import os
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from everstep.elastic.snapshots.commits import SLOTS
@@ -59,14 +60,20 @@ class Buffers:
             memory = self.map(descriptor)
             buffer = _Buffer(os.dup(descriptor), memory)
         self._slots[slot] = buffer
-        self._most = max(self._most, slot + 1)
-        self._free(self._idle[self._most - len(self._slots) :])
+        self._free_surplus()
         return buffer.memory
+
+    def keep_only(self, slots: Collection[int]) -> None:
+        """Free all buffers except those of `slots`, and idle ones for those that have none yet."""
+        self._idle += [self._slots.pop(slot) for slot in list(self._slots) if slot not in slots]
+        self._most = len(slots)
+        self._free_surplus()
 
     def plan_ends(self) -> None:
         """Make all buffers available to the next plan."""
         self._idle += self._slots.values()
         self._slots.clear()
+        self._most = max(self._most, SLOTS)
 
     def release(self) -> None:
         """Free the buffers that no slot uses. The agent keeps those that hold a snapshot."""
@@ -82,6 +89,10 @@ class Buffers:
 
     def unmap(self, memory: mmap.mmap) -> None:
         """Prepare for the end of a mapping, which comes with its last reference."""
+
+    def _free_surplus(self) -> None:
+        self._most = max(self._most, len(self._slots))
+        self._free(self._idle[self._most - len(self._slots) :])
 
     def _free(self, buffers: list[_Buffer]) -> None:
         for buffer in buffers:

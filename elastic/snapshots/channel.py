@@ -111,6 +111,18 @@ class Release(Message, frozen=True, tag="Release"):
     """The steps whose snapshots stay for a rollback (`HeldShards.release`)."""
 
 
+class KeepSlots(Message, frozen=True, tag="KeepSlots"):
+    """A request to free the memory of a rank's slots, except those with the numbers in `kept`.
+
+    Like a Release, it is forwarded to the `buddy`.
+    """
+
+    generation: int
+    rank: Count
+    kept: tuple[int, ...]
+    buddy: str
+
+
 class Keep(Message, frozen=True, tag="Keep"):
     """A rank's request to keep only the `loaded` snapshot of the plans before its `generation`."""
 
@@ -218,6 +230,7 @@ Request = (
     | FinalizeSlot
     | CopySlot
     | Release
+    | KeepSlots
     | Keep
     | DropOlder
     | Describe

@@ -30,6 +30,7 @@ from everstep.elastic.snapshots.channel import (
     FindRoute,
     GetCopyRate,
     Keep,
+    KeepSlots,
     OpenSlot,
     ReadBlocks,
     Release,
@@ -141,6 +142,15 @@ class SnapshotWriter:
         """Let the agent and its buddy drop the snapshots before `committed`, except `older`."""
         with self._releasing.use() as agent:
             agent.send(Release(SnapshotId(self._generation, committed), self._buddy, older))
+            agent.answer(Done)
+
+    def keep_slots(self, kept: tuple[int, ...]) -> None:
+        """Free this rank's other buffers, here and on the buddy. None may be in use."""
+        # This keeps out a thread that opens a buffer.
+        with self._opening.use():
+            self._buffers.keep_only(kept)
+        with self._releasing.use() as agent:
+            agent.send(KeepSlots(self._generation, self._rank, kept, self._buddy))
             agent.answer(Done)
 
     def abort(self) -> None:

@@ -8,9 +8,10 @@ previous vote. That result is already available, because no rank can finish a st
 has not started. So the ranks agree one step late, without waiting for each other.
 
 A rank's vote lists its pending snapshots that are not yet on two nodes. A snapshot that no rank
-lists is committed, which frees the memory of all older snapshots. A rank has three snapshot buffers
-(slots): for the committed snapshot, the snapshot being voted on, and the new snapshot. If the
-network is too slow, no slot is free, and the step gets no snapshot.
+lists is committed, which makes the memory of all older snapshots available. A rank has two snapshot
+buffers (slots), for the committed snapshot and the new one. While every step gets a snapshot, it
+needs a third for the one being voted on. If the network is too slow, no slot is free, and the step
+gets no snapshot.
 
 A job that rolls back after loss spikes also keeps some committed snapshots for longer, in further
 slots. It takes two of these *older snapshots* for one to be old enough at all times.
@@ -38,6 +39,10 @@ class Commits:
         self.committed: int | None = None
         self.most_slots = SLOTS
         """The number of buffers that fit into host memory, besides those of older snapshots."""
+        self.buffers: tuple[int, ...] = ()
+        """The slots that have memory, in the order in which they got it."""
+        self.may_have_third = True
+        """A plan begins with the buffers of the last one, or allocates them ahead."""
         self._older: dict[int, int] = {}
         self._older_every = older_every
         self._next_older = first_step + older_every - 1
@@ -98,10 +103,43 @@ class Commits:
     def _is_due(self, step: int) -> bool:
         return self._older_every > 0 and step >= self._next_older
 
-    def take_slot(self, step: int) -> int | None:
-        """Reserve and return a free buffer (slot) for the snapshot of `step`, or else None."""
-        if len(self._slots) >= self.usable_slots:
+    def take_slot(self, step: int, most: int = SLOTS) -> int | None:
+        """Reserve and return a free buffer (slot) for the snapshot of `step`, or else None.
+
+        With it, pending and committed snapshots take at `most` so many.
+        """
+        if len(self._slots) >= min(most, self.usable_slots):
             return None
-        free = set(range(MAX_SLOTS)).difference(self._slots.values(), self._older.values())
-        self._slots[step] = min(free)
-        return self._slots[step]
+        taken = self._taken
+        slot = next(it for it in (*self.buffers, *range(MAX_SLOTS)) if it not in taken)
+        if slot not in self.buffers:
+            self.buffers += (slot,)
+        self._slots[step] = slot
+        self.may_have_third |= len(self._slots) > MIN_SLOTS
+        return slot
+
+    def abandon_under_way(self) -> None:
+        """Never commit the pending snapshots. Nothing may still be writing or sending them."""
+        self._slots = {step: slot for step, slot in self._slots.items() if step == self.committed}
+
+    def has_idle_third(self, needed: int) -> bool:
+        """Return whether to `give_up_third` now, if the snapshots have `needed` so many buffers."""
+        # Until then, a buffer of the last plan may be waiting for its slot.
+        is_settled = self.committed is not None and self.most_slots >= MIN_SLOTS
+        return self.may_have_third and is_settled and needed < SLOTS and not self.under_way
+
+    def give_up_third(self) -> tuple[int, ...]:
+        """Return the slots whose memory is still needed. No snapshot may be under way."""
+        assert not self.under_way
+        self.may_have_third = False
+        taken = self._taken
+        spare = min(self.most_slots, MIN_SLOTS) + len(self._older) - len(taken)
+        # The first buffers are pinned, whereas the last may be one that a node has refused.
+        idle = [it for it in dict.fromkeys((*self.buffers, *range(MAX_SLOTS))) if it not in taken]
+        kept = (*taken, *idle[:spare])
+        self.buffers = tuple(it for it in self.buffers if it in kept)
+        return kept
+
+    @property
+    def _taken(self) -> set[int]:
+        return {*self._slots.values(), *self._older.values()}

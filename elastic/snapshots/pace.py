@@ -18,7 +18,7 @@ from statistics import median
 from typing import Literal, TypeAlias
 
 from everstep.elastic.protocol.snapshots import IntervalCause
-from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.commits import MIN_SLOTS, SLOTS
 
 WINDOW_STEPS = 20
 """The fewest steps over which the interval and the cost are averaged."""
@@ -83,10 +83,10 @@ def _longest_within(seconds: float, step_seconds: float, commit_steps: int) -> i
 
 
 class Pace:
-    """The snapshots of one plan, in which each rank has `slots` buffers.
+    """The snapshots of one plan, in which each rank has memory for `slots` buffers.
 
     After each step, a rank casts its `ballot`, reads the result at once if it `awaits_vote`, takes
-    a snapshot if one `is_due`, and calls `step_ends`. `now` is a time on the rank's own clock.
+    a snapshot if `decide` says so, and calls `step_ends`. `now` is a time on the rank's own clock.
     """
 
     shortest_interval = 1
@@ -101,6 +101,8 @@ class Pace:
         self._newest: int | None = None
         self._steps = self._taken = 0
         self._was_late = False
+        self._is_every_step = False
+        """Whether snapshots have been due in a row, if only because the ranks ask for each."""
         self._achieved = 0.0
         """The interval of the last window if a due snapshot found no buffer, and otherwise 0."""
         self._commit_steps = COMMIT_STEPS
@@ -121,6 +123,11 @@ class Pace:
         return max(self._for_cost, self.shortest_interval, 1 if self.slots == SLOTS else 2)
 
     @property
+    def needed_slots(self) -> int:
+        """The number of buffers that the snapshots need at present."""
+        return self.slots if self.planned == 1 or self._is_every_step else MIN_SLOTS
+
+    @property
     def interval(self) -> float:
         """The average number of steps between two snapshots, without those that are asked for."""
         return max(float(self.planned), self._achieved)
@@ -130,6 +137,9 @@ class Pace:
         """What decides the interval."""
         if self.planned == 1 or self._achieved > self.planned:
             return "copying"
+        if self._cost is None and self._limit is not None:
+            # Two buffers are no shortage, unless the cost turns out to call for every step.
+            return "overhead"
         return "overhead" if self.planned in (self._for_cost, self.shortest_interval) else "memory"
 
     @property
@@ -174,6 +184,12 @@ class Pace:
         if flags and AS_PLANNED not in flags:
             return True
         return self._newest is None or step >= self._newest + self.planned
+
+    def decide(self, step: int, flags: Collection[str]) -> bool:
+        """Return whether a snapshot `is_due` after `step`, and update `needed_slots` for it."""
+        is_due = self.is_due(step, flags)
+        self._is_every_step = is_due and (self._is_every_step or self._newest == step - 1)
+        return is_due
 
     def count(self, flags: Collection[str], step: int, committed: int | None) -> None:
         """Take in a vote that was counted after `step`, and the snapshot that it committed."""

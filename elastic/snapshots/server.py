@@ -54,6 +54,7 @@ from everstep.elastic.snapshots.channel import (
     FindRoute,
     GetCopyRate,
     Keep,
+    KeepSlots,
     OpenSlot,
     Probe,
     ReadBlocks,
@@ -373,6 +374,8 @@ class SnapshotServer:
                     self._take_copy(client, request)
                 case Release():
                     self._release(client, request)
+                case KeepSlots():
+                    self._keep_slots(client, request)
                 case Keep():
                     self.keep(request.generation, request.loaded)
                     channel.send(Done())
@@ -486,6 +489,22 @@ class SnapshotServer:
         if request.buddy:
             buddy = self._buddy(client, request.buddy)
             buddy.send(Release(request.committed, "", request.older))
+            buddy.answer(Done)
+        client.channel.send(Done())
+
+    def _keep_slots(self, client: _Client, request: KeepSlots) -> None:
+        for number in set(range(MAX_SLOTS)).difference(request.kept):
+            slot = SlotId(request.generation, request.rank, number)
+            with self._using(client, slot), self._lock:
+                # This refuses what an overwrite could not do either, such as losing the only copy.
+                self._shards.clear(slot)
+                if slot in self._memory:
+                    self._unused.append(self._memory.pop(slot).view)
+        # After a refused buffer, another rank may need this memory for its next snapshot.
+        self._free_unused()
+        if request.buddy:
+            buddy = self._buddy(client, request.buddy)
+            buddy.send(msgspec.structs.replace(request, buddy=""))
             buddy.answer(Done)
         client.channel.send(Done())
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from everstep.elastic.snapshots.commits import MIN_SLOTS, SLOTS
+from everstep.elastic.snapshots.commits import MIN_SLOTS
 from everstep.elastic.snapshots.host_memory import RESERVE_BYTES
 from tests.cluster.cluster import running_cluster
 from tests.cluster.job import VALUES
@@ -32,7 +32,7 @@ class Memory(NamedTuple):
     """What an agent's cgroup holds, without the page cache."""
 
     used: int
-    snapshot: int
+    snapshots: int
     kills: int
 
 
@@ -43,7 +43,7 @@ def memory_of(cluster, pod):
     usage, *lines = cluster.kubectl("exec", pod.name, "--", "cat", *files).splitlines()
     stat = {name: int(value) for name, value in map(str.split, lines)}
     cached = stat["total_active_file"] + stat["total_inactive_file"]
-    return Memory(int(usage) - cached, stat["total_shmem"] // SLOTS, stat["oom_kill"])
+    return Memory(int(usage) - cached, stat["total_shmem"], stat["oom_kill"])
 
 
 def starts(job):
@@ -79,9 +79,10 @@ def installed(tmp_path_factory):
 @pytest.fixture(scope="module")
 def job(installed):
     """The job in its new image."""
+    installed.wait_until(lambda: installed.status().snapshot_buffers == MIN_SLOTS)
     memory = max(memory_of(installed.cluster, it) for it in installed.cluster.pods.named(AGENTS))
-    # Half a snapshot is the node's own state, of which Megatron's save takes a copy.
-    limit = memory.used + memory.snapshot // 2 + RESERVE_BYTES
+    # A third snapshot just fits, and Megatron's save. That copies the node's own half of one.
+    limit = memory.used + memory.snapshots // MIN_SLOTS * 3 // 2 + RESERVE_BYTES
     installed.values["agent"]["resources"]["limits"] = {"memory": f"{limit >> 20}Mi"}
     installed.values["image"]["tag"] = "2"
     installed.run(UPGRADE)
@@ -115,7 +116,7 @@ def test_a_killed_rank_resumes_from_snapshots_that_just_fit_the_memory_limit(job
     check_snapshots_fit(job)
     limit = int(job.values["agent"]["resources"]["limits"]["memory"].removesuffix("Mi")) << 20
     memory = max(memory_of(job.cluster, pod) for pod in job.cluster.pods.named(AGENTS))
-    assert limit - memory.used - RESERVE_BYTES < SLOTS * memory.snapshot, "The limit is not tight."
+    assert limit - memory.used - RESERVE_BYTES < memory.snapshots, "The limit is not tight."
 
     before = job.steps()
     generation = job.status().generation

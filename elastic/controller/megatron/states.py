@@ -80,7 +80,8 @@ class MegatronStates:
         """The reason that a rank has given for taking no snapshots, if any has."""
         self._off_in = 0
         """The latest generation that gave up snapshots. A later one may have the memory again."""
-        self._is_memory_short = False
+        self._has_room_for_fallback = True
+        """Whether a third snapshot fits into host memory, however many the ranks keep."""
         self._spacing: dict[int, tuple[float, str, bool] | None] = {}
         """The latest reported spacing, under its generation. None if an earlier leader got it."""
 
@@ -150,13 +151,15 @@ class MegatronStates:
             )
         if report.buffers:
             self._why_off = ""
-            self._is_memory_short = report.buffers < SLOTS
+            self._has_room_for_fallback = report.buffers >= SLOTS
+            held = report.held or report.buffers
             effects.append(
                 SnapshotCostEntry(
                     generation=generation,
                     step=step,
-                    buffers=report.buffers,
+                    buffers=held,
                     overhead=report.overhead,
+                    room=report.buffers if report.buffers > held else UNSET,
                 )
             )
         return effects
@@ -177,7 +180,8 @@ class MegatronStates:
         for cost in journaled.of(SnapshotCostEntry):
             if cost.generation > self._off_in:
                 self._why_off = ""
-                self._is_memory_short = cost.buffers < SLOTS
+                room = cost.buffers if cost.room is UNSET else cost.room
+                self._has_room_for_fallback = room >= SLOTS
             # The next report is news even if it says that every step has a snapshot.
             self._spacing = {cost.generation: None}
 
@@ -243,7 +247,7 @@ class MegatronStates:
         self, plan: Plan, state: RestorePoint, *, has_warm_spare: bool
     ) -> tuple[Check | None, RestorePoint]:
         """Return the check that `plan` needs, and the state to load for it instead of `state`."""
-        restart = self.restart_from(state) if self._is_memory_short else None
+        restart = None if self._has_room_for_fallback else self.restart_from(state)
         if restart and restart.fallback and not restart.saves_first:
             # Keeping both would leave no room for a new one. The fallback has all committed steps.
             state = restart.fallback

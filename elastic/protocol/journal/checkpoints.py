@@ -166,6 +166,8 @@ class SnapshotCostEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_c
     """The number of snapshots that each rank keeps in host memory, without backups."""
     overhead: float | None
     """The fraction that snapshots add to the step time, or null until it is measured."""
+    room: int | UnsetType = UNSET
+    """The number of snapshots that each rank has host memory for, if that is above `buffers`."""
 
 
 class NoSnapshotsEntry(JournalEntry, frozen=True, kw_only=True, tag="no_snapshots"):

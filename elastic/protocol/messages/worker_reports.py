@@ -306,9 +306,9 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):
     """A report of the average number of `steps` between snapshots, as of `step`.
 
-    The first rank of Megatron's loop sends it with a plan's first commit, and when the interval
-    or the overhead changes. If the job takes no snapshots at all, any rank sends the report with
-    the reason in `why_none`.
+    The first rank of Megatron's loop sends it with a plan's first commit, and when the interval,
+    the buffers or the overhead change. If the job takes no snapshots at all, any rank sends the
+    report with the reason in `why_none`.
     """
 
     generation: int
@@ -322,6 +322,8 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
     overhead: float | None = None
     avoided_overhead: float | None = None
     """The overhead of risking only two minutes of work, if the ranks risk more because of it."""
+    held: int = 0
+    """The number of snapshots that each rank keeps, or 0 if it keeps all `buffers`."""
 
     @property
     def spacing(self) -> tuple[float, IntervalCause, bool]:

@@ -220,6 +220,33 @@ def test_the_committed_share_is_never_overwritten(nodes: Nodes) -> None:
     assert whole(nodes.reader(0)) == whole(nodes.reader(1)) == state(0)
 
 
+def test_a_third_buffer_is_freed_in_the_rank_its_agent_and_the_buddy(nodes: Nodes) -> None:
+    writer = nodes.writer()
+    mapped = [weakref.ref(take(writer, step)) for step in range(SLOTS)]
+    held = [weakref.ref(server._find(FIRST, 0).memory.view.obj) for server in nodes.servers]
+    writer.release(2)
+    writer.keep_slots((1, 2))
+    assert [each() for each in (mapped[0], *held)] == [None] * 3
+    assert take(writer, 4) is mapped[1]()
+    take(writer, 6)
+    assert nodes.steps() == [[2, 4, 6], [2, 4, 6]]
+    assert whole(nodes.reader(1, snapshot=SnapshotId(1, 2))) == state(2)
+
+
+def test_the_committed_share_is_never_freed_nor_that_of_an_earlier_plan(nodes: Nodes) -> None:
+    writer = nodes.writer()
+    take(writer, 0)
+    writer.release(0)
+    with pytest.raises(ConnectionError, match="committed snapshot of step 0"):
+        writer.keep_slots((1, 2))
+    take(writer, 1)
+    nodes.steps()
+    with pytest.raises(ConnectionError, match="generation 1 is over"):
+        writer.keep_slots(())
+    nodes.writer(2).keep_slots(())
+    assert nodes.steps() == [[0, 1], [0, 1]]
+
+
 def run_first_plan(nodes: Nodes, kept: Buffers, *steps_to_keep: int) -> list[mmap.mmap]:
     with closing(nodes.writer(kept=kept)) as writer:
         mapped = [take(writer, step) for step in range(SLOTS)]
@@ -242,6 +269,18 @@ def test_the_next_plan_reuses_buffers_but_not_the_restored_snapshot_or_its_fallb
     join_threads("snapshots")
     writer = nodes.writer(3, kept=kept)
     assert sum(take(writer, step) in old for step in range(SLOTS)) == 2
+
+
+@pytest.mark.parametrize("used", [1, 2])
+def test_a_rank_that_stays_frees_the_last_plans_third_buffer(nodes: Nodes, used: int) -> None:
+    old = [*map(weakref.ref, run_first_plan(nodes, kept := Buffers(), 0))]
+    writer = nodes.writer(2, kept=kept)
+    for step in range(3, 3 + used):
+        take(writer, step)
+    writer.release(2 + used)
+    writer.keep_slots((0, 1))
+    assert kept.count == sum(each() is not None for each in old) == 2
+    assert take(writer, 6 if used == 2 else 4) in [each() for each in old]
 
 
 def test_a_dropped_buffer_is_not_reused_while_the_agent_still_reads_it(nodes: Nodes) -> None:

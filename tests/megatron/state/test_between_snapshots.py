@@ -1,6 +1,7 @@
 """Jobs with the default interval, which after step 20 is longer than any of these jobs."""
 
 import json
+import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -18,7 +19,7 @@ from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 from tests.megatron.support.reruns import anomalies, wrong
 
-STEPS = 38
+STEPS = 46
 FLAGS = *TINY, f"--train-iters {STEPS}"
 BOTH_REPLICAS = ["parallel.min_replicas=2"]
 
@@ -62,6 +63,24 @@ def plotted_iterations(folder):
     return [it.step for it in events if any(value.tag == "grad-norm" for value in it.summary.value)]
 
 
+def count_buffers(*numbers):
+    """A patch: before these steps, each rank lists its own snapshot buffers and its node's."""
+    from everstep.elastic.snapshots.allocated import _buffers_of, allocated
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+
+    def begin(steps, number, plain=StepCoordinator.step_begins):
+        if number + 1 in numbers and (freed := steps._snapshots._freed):
+            freed.result()
+        if number in numbers:
+            own = [*_buffers_of(os.getpid()).values()]
+            on_node = round(sum(allocated(steps._assignment.megatron.servers[0])) / own[0])
+            with Path("buffers").open("a") as file:
+                print(steps._assignment.plan.generation, len(own), on_node, file=file)
+        plain(steps, number)
+
+    StepCoordinator.step_begins = begin
+
+
 def test_progress_is_shown_and_a_kill_ends_on_stocks_bits(stock, tmp_path, monkeypatch):
     def status_of_step_28():
         status = json.loads(everstep("status", tmp_path / "run", "--json").stdout)
@@ -73,9 +92,8 @@ def test_progress_is_shown_and_a_kill_ends_on_stocks_bits(stock, tmp_path, monke
 
     monkeypatch.syspath_prepend(add_on("optional"))
     options = {"faults": [kill(32, "backward", 1, heal_at_step=0)]}
-    job, status = run_with_break(
-        tmp_path, 30, look, "--tensorboard-dir curves", patches=[find_optional_packages], **options
-    )
+    options["patches"] = [find_optional_packages, partial(count_buffers, 29, STEPS - 1)]
+    job, status = run_with_break(tmp_path, 30, look, "--tensorboard-dir curves", **options)
 
     check_same_bits(job, stock(*FLAGS, ranks=2))
     assert status["step"] == status["progress"]["step"] <= 20
@@ -84,6 +102,12 @@ def test_progress_is_shown_and_a_kill_ends_on_stocks_bits(stock, tmp_path, monke
     assert (plan["resume_step"], plan["lost_steps"]) == (status["step"] + 1, 0)
     assert job.entries("recovery_checked")[0]["outcome"] == "verified"
     assert plotted_iterations(tmp_path) == [*range(1, STEPS + 1)]
+
+    # The third buffer is there for the first 20 steps of each plan. Rank 0 has stayed.
+    assert job.processes[0][0] == job.processes[1][0]
+    counts = (tmp_path / "buffers").read_text().splitlines()
+    assert counts[:2] == ["1 2 4"] * 2 and counts[-2:] == ["2 2 4"] * 2
+    assert status["snapshot_buffers"] == job.entries("snapshot_cost")[-1]["buffers"] == 2
 
 
 def end_only_on_request(*numbers):

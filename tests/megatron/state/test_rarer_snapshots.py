@@ -125,12 +125,12 @@ def test_offloading_leaves_fewer_snapshots_or_none(stock, tmp_path, snapshots, b
     assert [*buffers_by_plan(job).values()] == buffers
 
 
-def refuse_second_buffer(on_node):
+def refuse_buffer(on_node, number):
     """A patch: a node's memory is gone just when it allocates that buffer for rank 0."""
     from everstep.elastic.snapshots import server
 
     def allocate(slot, size, node, plain=server._allocate):
-        is_refused = (node, slot.rank, slot.number) == (on_node, 0, 1)
+        is_refused = (node, slot.rank, slot.number) == (on_node, 0, number)
         return plain(slot, 1 << 60 if is_refused else size, node)
 
     server._allocate = allocate
@@ -140,10 +140,29 @@ def refuse_second_buffer(on_node):
     "node", [pytest.param(0, marks=pytest.mark.chaos), 1], ids=["own", "buddy"]
 )
 def test_a_refused_buffer_ends_the_snapshots_but_not_the_job(stock, tmp_path, node):
-    job = run_job(tmp_path, *TINY, gpus=1, nodes=2, patches=[partial(refuse_second_buffer, node)])
+    job = run_job(tmp_path, *TINY, gpus=1, nodes=2, patches=[partial(refuse_buffer, node, 1)])
     check_same_bits(job, stock(*TINY, ranks=2))
     assert len(job.entries("plan")) == 1
     assert f"because host memory has run out (Node {node} " in job.run.output
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("node", [0, 1], ids=["own", "buddy"])
+def test_a_job_whose_third_buffer_is_refused_recovers_with_two(stock, tmp_path, node):
+    flags = *TINY, "--train-iters 18"
+    job = run_job(
+        tmp_path,
+        *flags,
+        gpus=1,
+        nodes=2,
+        faults=[kill(9, "backward", 1, heal_at_step=0)],
+        settings=["parallel.min_replicas=2"],
+        patches=[partial(refuse_buffer, node, 2)],
+    )
+    check_same_bits(job, stock(*flags, ranks=2))
+    plan = job.entries("plan")[-1]
+    assert plan["state_source"] == "peers" and plan["resume_step"] > 4
+    assert buffers_by_plan(job)[1] == 2 and not job.entries("no_snapshots")
 
 
 def leave_half_a_snapshot_free():

@@ -27,12 +27,23 @@ def test_a_commit_that_does_not_wait_for_the_buddy_is_found(monkeypatch) -> None
 def test_a_rank_that_never_skips_a_snapshot_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     take_slot = Commits.take_slot
 
-    def else_the_oldest(commits: Commits, step: int) -> int | None:
+    def else_the_oldest(commits: Commits, step: int, most: int) -> int | None:
         """If the network is slow and no slot is free, it takes that of the committed snapshot."""
-        slot = take_slot(commits, step)
+        slot = take_slot(commits, step, most)
         return commits._slots.get(commits.committed) if slot is None else slot
 
     monkeypatch.setattr(Commits, "take_slot", else_the_oldest)
+    assert "the committed snapshot is overwritten" in first_violation(world=MegatronWorld)[0]
+
+
+def test_a_rank_that_frees_the_committed_snapshot_as_its_third_is_found(monkeypatch) -> None:
+    give_up = Commits.give_up_third
+
+    def without_the_committed(commits: Commits) -> tuple[int, ...]:
+        return tuple({*give_up(commits)} - {commits._slots[commits.committed]})
+
+    monkeypatch.setattr(MegatronWorld, "snapshot_interval", 4)
+    monkeypatch.setattr(Commits, "give_up_third", without_the_committed)
     assert "the committed snapshot is overwritten" in first_violation(world=MegatronWorld)[0]
 
 

@@ -37,12 +37,12 @@ class SnapshotCost:
         return self._snapshots > SLOTS
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
-        """Time the block in which the training thread starts a snapshot."""
+    def starting(self, *, is_typical: bool = True) -> Iterator[None]:
+        """Time the block in which the training thread starts a snapshot, if that `is_typical`."""
         began = time.perf_counter()
         yield
         self._snapshots += 1
-        if self._is_warm:
+        if self._is_warm and is_typical:
             self._start_seconds = time.perf_counter() - began
 
     @contextmanager

@@ -137,6 +137,11 @@ class SnapshotMemory:
             )
         return fits
 
+    def warn_of_two_buffers(self, why: str) -> None:
+        """Say `why` there is no third buffer, if the user has asked for what needs it."""
+        if self._config.megatron.max_snapshot_overhead is None:
+            print(f"everstep: WARNING: At most every second step gets a snapshot, because {why}.")
+
     def _exchange_sizes(self, bytes_of_rank: int) -> None:
         """Learn what this node holds, whose backups may be of a larger pipeline stage."""
         assignment = self._assignment
@@ -173,6 +178,6 @@ class SnapshotMemory:
             return
         lack = host_memory.describe_lack(self._node, self._slot_bytes, in_buffers, self._save_bytes)
         if slots:
-            print(f"everstep: WARNING: At most every second step gets a snapshot, because {lack}.")
+            self.warn_of_two_buffers(lack)
         else:
             self.problem = lack

@@ -16,7 +16,7 @@ from typing import Any
 from everstep.elastic.protocol.messages import SnapshotInterval, SnapshotRequested
 from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.snapshots.client import SnapshotWriter
-from everstep.elastic.snapshots.commits import SLOTS, Commits
+from everstep.elastic.snapshots.commits import MIN_SLOTS, SLOTS, Commits
 from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
@@ -38,6 +38,7 @@ from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
 NO_SNAPSHOTS = "no snapshots"
 NO_OLDER = "no older snapshots"
+NO_THIRD = "no third buffer"
 
 # The starts of the flags in which ranks say what a snapshot costs, and how long a step takes.
 COST = "cost "
@@ -87,6 +88,10 @@ class SnapshotSchedule:
         self.cost = SnapshotCost()
         self._note = NetworkNote(assignment)
         self._votes_on_cost = False
+        self._last_buffers: tuple[int, ...] = ()
+        """The slots that had memory at the latest snapshot."""
+        self._lacks_memory = False
+        """Whether the snapshots' `problem` is a lack of host memory."""
         self._measures_again = True
         """Whether host memory is yet to be measured after the plan's first step."""
         self._lacks_memory_since: int | None = None
@@ -137,9 +142,10 @@ class SnapshotSchedule:
         assert self._snapshots is not None
         self.is_suspended = False
         self._snapshots.start_anew(self._done())
-        slots = self._commits.most_slots
+        before = self._commits
         self._commits = Commits(self._memory.older_every, self._done())
-        self._commits.most_slots = slots
+        self._commits.most_slots = before.most_slots
+        self._commits.buffers = before.buffers
         self._reported = None
         self._pace.ask()
 
@@ -178,8 +184,33 @@ class SnapshotSchedule:
         slots = self._memory.still_fitting(self._pace.slots)
         if not slots:
             snapshots.problem = self._memory.problem
-            snapshots.lacks_memory = True
+            self._lacks_memory = True
         return [f"{BUFFERS}{slots}"] if 0 < slots < self._pace.slots else []
+
+    def _answer_refusal(self, snapshots: Snapshots) -> list[str]:
+        """Return this rank's vote after a node has refused a buffer. Two may still fit."""
+        if self._pace.slots > MIN_SLOTS:
+            self._memory.warn_of_two_buffers(snapshots.refusal)
+            return [NO_THIRD]
+        snapshots.problem = snapshots.problem or snapshots.refusal
+        self._lacks_memory = True
+        return []
+
+    def _do_without_third(self, snapshots: Snapshots) -> None:
+        """Drop the pending snapshots, of which some rank lacks one, and go on with two buffers."""
+        commits = self._commits
+        # A copy may take longer than a step may last.
+        with self._watch.during(Activity.SAVING):
+            snapshots.abandon()
+        commits.abandon_under_way()
+        loaded = self._assignment.plan.resume_step - 1
+        self.newest = loaded if commits.committed is None else commits.committed
+        self._pace.slots = MIN_SLOTS
+        self._pace.ask()
+        commits.most_slots = min(commits.most_slots, MIN_SLOTS)
+        if commits.committed is None and self._assignment.megatron.restore is not None:
+            self._begin_with_one_slot()
+        snapshots.keep_slots(commits.give_up_third())
 
     def use_freed_memory(self) -> None:
         """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.
@@ -279,7 +310,7 @@ class SnapshotSchedule:
         if not self._snapshots.are_on:
             self.take()
             return commits_at_once(flags)
-        has_snapshot = self._pace.is_due(step, flags) and self.take()
+        has_snapshot = self._pace.decide(step, flags) and self.take()
         self._votes_on_cost = self._pace.step_ends(step, has_snapshot)
         self._note.step_ends(self._pace.planned, has_committed=self._commits.committed is not None)
         return commits_at_once(flags)
@@ -292,10 +323,13 @@ class SnapshotSchedule:
         # This cannot wait for the next ballot, since a recovery also loads uncommitted snapshots.
         if self._snapshots.are_on and (why := self._replicas.why_unlike()):
             self.give_up(why)
-        slot = self._commits.take_slot(step)
+        most = self._pace.needed_slots if self._snapshots.are_on else SLOTS
+        slot = self._commits.take_slot(step, most)
         if slot is not None and self._snapshots.are_on:
-            with self.cost.starting():
+            # Allocating or freeing a buffer takes time that later snapshots will not.
+            with self.cost.starting(is_typical=self._commits.buffers == self._last_buffers):
                 self._snapshots.take(step, slot, self._small_state(), self._proof())
+            self._last_buffers = self._commits.buffers
             self.newest = step
         return slot is not None
 
@@ -319,8 +353,10 @@ class SnapshotSchedule:
             # Two digits leave few different flags in the vote, however many ranks there are.
             flags.append(f"{COST}{cost:.2g}")
         self._votes_on_cost = False
+        if self._snapshots.are_on and self._snapshots.refusal:
+            flags += self._answer_refusal(self._snapshots)
         if self._snapshots.are_on and self._snapshots.problem:
-            if self._snapshots.lacks_memory:
+            if self._lacks_memory:
                 self._refuse_update(self._snapshots.problem)
                 self._lacks_memory_since = self._done()
             self._report_none(self._snapshots.problem)
@@ -347,10 +383,15 @@ class SnapshotSchedule:
         incomplete = [int(flag) for flag in flags if flag.isdigit()]
         committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in flags)
         self._pace.count(flags, self._done(), committed)
-        if self._snapshots.are_on and self._assignment.rank == 0:
-            self._report_pace()
         if committed is not None:
             self._snapshots.release(committed, self._commits.older)
+        if self._snapshots.are_on:
+            if NO_THIRD in flags:
+                self._do_without_third(self._snapshots)
+            elif self._commits.has_idle_third(self._pace.needed_slots):
+                self._snapshots.keep_slots(self._commits.give_up_third())
+            if self._assignment.rank == 0:
+                self._report_pace()
         return committed
 
     # Reports.
@@ -362,7 +403,13 @@ class SnapshotSchedule:
             return
         origin = self._assignment.plan.generation, self._assignment.spec.member, self._done()
         report = SnapshotInterval(
-            *origin, pace.interval, "", pace.cause, pace.slots, pace.overhead, pace.avoided_overhead
+            *origin,
+            pace.interval,
+            cause=pace.cause,
+            buffers=pace.slots,
+            overhead=pace.overhead,
+            avoided_overhead=pace.avoided_overhead,
+            held=pace.slots if self._commits.may_have_third else MIN_SLOTS,
         )
         if self._reported is None or _differ(self._reported, report):
             self._reported = report
@@ -381,7 +428,7 @@ def _numbers_after(start: str, flags: Collection[str]) -> list[float]:
 
 def _differ(old: SnapshotInterval, new: SnapshotInterval) -> bool:
     """Return whether two reports differ by more than noise, which would only fill the journal."""
-    if (old.spacing, old.buffers) != (new.spacing, new.buffers):
+    if (old.spacing, old.buffers, old.held) != (new.spacing, new.buffers, new.held):
         return True
     if old.overhead is None or new.overhead is None:
         return old.overhead != new.overhead

@@ -6,7 +6,7 @@ stream. The next optimizer step waits for that copy on the GPU, but the copy has
 long before. Another thread checks the weights and passes the snapshot shard to the agent, which
 copies it to the buddy node.
 
-If the state contains something that a snapshot cannot hold, or if host memory runs out, the ranks
+If the state contains something that a snapshot cannot hold, or if two buffers do not fit, the ranks
 agree to turn snapshots off. A step is then committed once all ranks have finished it, and a
 recovery loads a checkpoint.
 """
@@ -123,6 +123,9 @@ class Memory(Protocol):
     def release(self, committed: int, older: tuple[int, ...] | None) -> None:
         """Release the snapshots before step `committed`, except those of the steps `older`."""
 
+    def keep_slots(self, kept: tuple[int, ...]) -> None:
+        """Free this rank's other buffers, and their backups."""
+
     def abort(self) -> None:
         """Make all calls fail, also those in progress."""
 
@@ -169,8 +172,8 @@ class Snapshots:
     ) -> None:
         self.are_on = are_on
         self.problem = ""
-        self.lacks_memory = False
-        """Whether the `problem` is a lack of host memory."""
+        self.refusal = ""
+        """The lack of host memory for which `is_complete` has found a snapshot to have failed."""
         self._state = state
         self._memory = memory
         self._interruption = interruption
@@ -186,6 +189,7 @@ class Snapshots:
         self._launched: Future[torch.cuda.Event] | None = None
         self._arrived: Future[Any] | None = None
         self._sent: dict[int, Future[None]] = {}
+        self._freed: Future[None] | None = None
         self._is_awaited = threading.Event()
         """Set while training waits for the copy, which then need not be throttled."""
         self._was_read_back = False
@@ -256,6 +260,8 @@ class Snapshots:
         # An allocation unpins the buffers of the last plan that it replaces.
         for _, allocation in list(self._allocated.values()):
             self._interruption.wait(allocation)
+        if self._freed is not None:
+            self._interruption.wait(self._freed)
         pinned_buffers.OF_PROCESS.pause_pinning()
 
     def is_complete(self, step: int) -> bool:
@@ -269,10 +275,11 @@ class Snapshots:
             return False
         try:
             return self._sent[step].done() and self._sent[step].result() is None
+        except _NoRoom as error:
+            self.refusal = str(error)
         except StateUnsupported as error:
             self.problem = str(error)
-            self.lacks_memory = isinstance(error, _NoRoom)
-            return False
+        return False
 
     def wait(self) -> None:
         """Wait until all snapshots in progress are complete."""
@@ -290,10 +297,22 @@ class Snapshots:
             self._releaser.submit(self._memory.release, committed, older)
             self._releaser = self._sender
 
-    def start_anew(self, step: int) -> None:
-        """Turn snapshots on again, and free those before `step`, which no recovery may load."""
+    def keep_slots(self, kept: tuple[int, ...]) -> None:
+        """Free all other buffers in the background. No snapshot may be in progress."""
+        debug_log.debug("snapshots keep only the buffers %s", kept)
+        # The copier opens the next snapshot's buffer, which must not overtake this.
+        self._freed = self._copier.submit(self._keep_slots, kept)
+
+    def abandon(self) -> None:
+        """Wait for the snapshots in progress, and forget them."""
         self.wait()
         self._sent = {}
+        self._arrived = None
+        self.refusal = ""
+
+    def start_anew(self, step: int) -> None:
+        """Turn snapshots on again, and free those before `step`, which no recovery may load."""
+        self.abandon()
         self.are_on = True
         self._copier.submit(self._memory.release, step, None)
 
@@ -309,6 +328,14 @@ class Snapshots:
         self._stream.synchronize()
         self._allocated.clear()
         self._slots.clear()
+
+    def _keep_slots(self, kept: tuple[int, ...]) -> None:
+        wait([allocation for _, allocation in self._allocated.values()])
+        self._allocated = {number: it for number, it in self._allocated.items() if number in kept}
+        self._slots = {number: it for number, it in self._slots.items() if number in kept}
+        # If the agent or its buddy node is gone, the next snapshot detects that.
+        self._memory.keep_slots(kept)
+        pinned_buffers.OF_PROCESS.resume_pinning()
 
     def _launch(
         self, number: int, updated: torch.cuda.Event, bulky: dict[str, Tensor]

@@ -48,6 +48,23 @@ def test_a_plan_that_is_short_of_memory_frees_all_earlier_snapshots_with_its_fir
     assert steps_of(node.fence(3)) == [20]
 
 
+@pytest.mark.parametrize("last", range(20, 20 + EVERY))
+def test_giving_up_the_third_buffer_keeps_the_older_snapshots_and_a_free_one(last):
+    commits, slots = Commits(EVERY), {}
+    for step in range(last + 2):
+        commits.count([])
+        commits.begin_vote()
+        if step <= last:
+            slots[step] = commits.take_slot(step)
+    commits.count([])
+    kept = commits.give_up_third()
+    assert len(kept) == MAX_SLOTS - 1 and {slots[it] for it in (last, *commits.older)} < {*kept}
+    for step in range(last + 1, last + 4 * EVERY):
+        assert commits.take_slot(step, most=2) in kept
+        commits.begin_vote()
+        commits.count([])
+
+
 def test_a_snapshot_is_always_old_enough_despite_recoveries_and_a_slow_network():
     rng = random.Random(0)
     train(node := HeldShards(), 1, range(20))

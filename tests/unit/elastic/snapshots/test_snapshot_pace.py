@@ -20,10 +20,11 @@ from everstep.trainer.views.event_text import describe
 STEPS = 400
 
 
-def train(*paces, cost, copy_steps=1, ends=range(STEPS), asks=()):
+def train(*paces, cost, copy_steps=1, ends=range(STEPS), asks=(), counts=None):
     """Return the steps that got a snapshot, and for each step those that a failure would find.
 
     Each pace is that of a rank, and `asks` has the pairs (step, rank) in which one gets a request.
+    The list `counts` gets the number of buffers that a rank has after each step.
     """
     commits, buffers, taken, held, flags, is_measured = Commits(), {}, [], [], set(), False
     commits.most_slots = paces[0].slots
@@ -31,6 +32,9 @@ def train(*paces, cost, copy_steps=1, ends=range(STEPS), asks=()):
         committed = commits.count(flags)
         for pace in paces:
             pace.count(flags, step, committed)
+        if commits.has_idle_third(paces[0].needed_slots):
+            kept = commits.give_up_third()
+            buffers = {slot: it for slot, it in buffers.items() if slot in kept}
         flags = {it for it in commits.begin_vote() if step < it + copy_steps}
         step_seconds = paces[0].step_seconds
         for rank, pace in enumerate(paces):
@@ -39,15 +43,17 @@ def train(*paces, cost, copy_steps=1, ends=range(STEPS), asks=()):
             if (step, rank) in asks:
                 pace.ask()
             flags.update(pace.ballot(step, now))
-        [is_due] = {pace.is_due(step, flags if pace.awaits_vote else ()) for pace in paces}
-        slot = commits.take_slot(step) if is_due else None
+        [is_due] = {pace.decide(step, flags if pace.awaits_vote else ()) for pace in paces}
+        slot = commits.take_slot(step, paces[0].needed_slots) if is_due else None
         if slot is not None:
             buffers[slot] = step
             taken.append(step)
         [is_measured] = {pace.step_ends(step, slot is not None) for pace in paces}
         assert commits.committed is None or commits.committed in buffers.values()
         held.append([it for it in buffers.values() if it >= (commits.committed or 0)])
-    assert len(buffers) <= commits.most_slots
+        assert len(buffers) <= commits.most_slots
+        if counts is not None:
+            counts.append(len(buffers))
     return taken, held
 
 
@@ -72,9 +78,46 @@ def test_the_interval_follows_memory_and_the_limit(limit, slots, interval, cause
         assert step - interval - 1 <= min(found) <= step - 2
 
 
+@pytest.mark.parametrize("copy_steps", [1, 9])
+@pytest.mark.parametrize("limit", ["auto", 0.1, 0.03])
+def test_the_third_buffer_is_freed_once_snapshots_are_spaced(limit, copy_steps):
+    train(Pace(limit), cost=0.2, copy_steps=copy_steps, counts=(counts := []))
+    assert counts[WINDOW_STEPS - 1] == 3
+    assert set(counts[WINDOW_STEPS + 2 * copy_steps + 1 :]) == {2}
+
+
+@pytest.mark.parametrize(("limit", "seconds"), [(None, 1.0), ("auto", 500.0)])
+def test_the_third_buffer_stays_while_every_step_gets_a_snapshot(limit, seconds):
+    ends = [seconds * it for it in range(STEPS)]
+    taken, _ = train(Pace(limit), cost=0.2, ends=ends, counts=(counts := []))
+    assert taken == [*range(STEPS)] and set(counts[2:]) == {3}
+
+
+@pytest.mark.parametrize("copy_steps", [1, 3])
+def test_requests_in_a_row_bring_the_third_buffer_back_until_they_end(copy_steps):
+    asks = [(step, 0) for step in range(50, 80)]
+    counts = []
+    taken, _ = train(Pace("auto"), cost=0.2, copy_steps=copy_steps, asks=asks, counts=counts)
+    assert {*range(50, 80)} <= {*taken} or copy_steps > 1
+    assert ({*counts[40:51]}, {*counts[51:80]}, {*counts[90:]}) == ({2}, {3}, {2})
+
+
+def test_a_single_request_needs_no_third_buffer():
+    taken, _ = train(Pace("auto"), cost=0.2, asks=[(50, 0)], counts=(counts := []))
+    assert 50 in taken and set(counts[40:]) == {2}
+
+
+def test_two_buffers_are_a_shortage_only_if_every_step_should_get_a_snapshot():
+    pace = Pace("auto", slots=2)
+    assert (pace.planned, pace.cause, Pace(None, slots=2).cause) == (2, "overhead", "memory")
+    pace.adopt(0.2, 500.0)
+    assert (pace.planned, pace.cause) == (2, "memory")
+
+
 def test_a_slow_network_is_named_although_there_is_a_limit():
     train(pace := Pace(0.1), cost=0.2, copy_steps=9)
-    assert (pace.interval, pace.cause) == (5, "copying")
+    # With two buffers, each copy waits for the commit of the one before it.
+    assert (pace.interval, pace.cause) == (10, "copying")
 
 
 def test_the_interval_grows_at_once_and_ignores_a_small_drop_in_the_cost():

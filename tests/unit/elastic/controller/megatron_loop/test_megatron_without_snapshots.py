@@ -22,10 +22,12 @@ def test_a_stop_leaves_all_of_the_grace_period_to_megatrons_save(successors):
 
 
 @pytest.mark.parametrize("successors", [False, True], ids=["one leader", "new leaders"])
-@pytest.mark.parametrize(("buffers", "kept"), [(3, [(1, 6), (1, 4)]), (2, [(1, 4), None])])
-def test_a_job_that_is_short_of_memory_keeps_only_the_safe_snapshot(successors, buffers, kept):
+@pytest.mark.parametrize("held", [0, 2], ids=["older ranks", "two held"])
+@pytest.mark.parametrize(("room", "kept"), [(3, [(1, 6), (1, 4)]), (2, [(1, 4), None])])
+def test_a_job_that_is_short_of_memory_keeps_only_the_safe_snapshot(successors, held, room, kept):
     stage = MegatronStage(successors=successors)
-    stage.report(0, SnapshotInterval(1, stage.ranks[0], 2, 2.0, buffers=buffers))
+    stage.report(0, SnapshotInterval(1, stage.ranks[0], 2, 2.0, buffers=room, held=held))
+    assert [entry["buffers"] for entry in stage.entries("snapshot_cost")] == [held or room]
     stage.commit(4)
     stage.snapshot(6, copied=False)
     stage.replace(stage.kill(stage.ranks[1].device))
