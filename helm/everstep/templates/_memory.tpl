@@ -1,10 +1,10 @@
-{{/* The GiB that a node's six snapshots and Megatron's save take, or 0 unless a dry run has estimated the state. */}}
+{{/* The GiB that a node's four snapshots and Megatron's save take, or 0 unless a dry run has estimated the state. */}}
 {{- define "everstep.snapshotGiB" -}}
 {{- $megatron := .Values.job.megatron | default dict -}}
 {{- $state := eq (toJson $megatron.snapshots) "false" | ternary 0 $megatron.state_bytes | int64 -}}
 {{- $nodes := include "everstep.nodes" . | max 1 -}}
 {{- /* A single node holds no backups. */ -}}
-{{- divf (mul $state (eq $nodes 1 | ternary 4 7)) $nodes 1073741824 | ceil | int -}}
+{{- divf (mul $state (eq $nodes 1 | ternary 3 5)) $nodes 1073741824 | ceil | int -}}
 {{- end -}}
 
 {{/* agent.resources, with the memory limit `auto` resolved. */}}

@@ -80,8 +80,8 @@ def test_a_value_that_would_be_ignored_is_rejected(changes: Values, message: str
         (container(securityContext={"runAsUser": 0}), "user 0 and the controllers as 10001"),
         (
             container(resources={"limits": {"memory": "0.5Ti"}})
-            | {"job": {"megatron": {"state_bytes": 342 << 30}}},
-            "limit is 0.5Ti, but each node's snapshots and saves need 599Gi",
+            | {"job": {"megatron": {"state_bytes": 480 << 30}}},
+            "limit is 0.5Ti, but each node's snapshots and saves need 600Gi",
         ),
     ],
 )

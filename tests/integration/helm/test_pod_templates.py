@@ -114,8 +114,8 @@ def test_the_agent_replaces_the_shell_that_sourced_the_script(tmp_path: Path) ->
         (merged(MEGATRON, {"agent": {"resources": {"limits": {"memory": "1Ti"}}}}), "1Ti"),
         (example("values-spot"), "256Gi"),
         (LARGE_JOB, "256Gi"),
-        (merged(LARGE_JOB, {"upgradeHook": True}), "956Gi"),
-        (merged(LARGE_JOB, {"agent": {"workload": "statefulset"}}), "956Gi"),
+        (merged(LARGE_JOB, {"upgradeHook": True}), "756Gi"),
+        (merged(LARGE_JOB, {"agent": {"workload": "statefulset"}}), "756Gi"),
     ],
 )
 def test_the_memory_limit_leaves_room_for_snapshots(values: Values, limit: str | None) -> None:
