@@ -3,7 +3,7 @@
 The seconds are from TrainMover (OSDI 2026). On 8,192 GPUs, Megatron needs 65 s for all NCCL groups,
 and 108 s for the CUDA context, allocations, JIT compilation and data loader (section 2.3). These
 are split as on the paper's 64 GPUs, where a job has seven groups (5.1), and the first iteration
-takes 44 of 150 s (4.1).
+takes 44 of 150 s (4.1). A process that only tests a GPU pays only for a bare context.
 """
 
 from __future__ import annotations
@@ -23,16 +23,26 @@ COMMUNICATOR_SECONDS = 65 / 7
 FIRST_STEP_SECONDS = 108 * 44 / 150
 CONTEXT_SECONDS = 108 - FIRST_STEP_SECONDS
 """This includes allocations and the data loader, for which there is no separate figure."""
+BARE_CONTEXT_SECONDS = 8 * 1.4
+"""The part without those. A node creates its eight one at a time (rapidsai/dask-cuda, 198)."""
 
 _connecting = threading.Lock()
+_with_context: set[int] = set()
 
 
 def install() -> None:
-    """Charge a process for a first step when it first calls a module at some TP degree."""
+    """Charge a process when it first builds a model, and first calls one at some TP degree."""
     if _scale() or LEDGER in os.environ:
-        from torch.nn.modules.module import register_module_forward_pre_hook
+        from torch.nn.modules import module
 
-        register_module_forward_pre_hook(_charge_first_step)
+        module.register_module_parameter_registration_hook(_charge_set_up)
+        module.register_module_forward_pre_hook(_charge_first_step)
+
+
+def _charge_set_up(*_: object) -> None:
+    # A launcher that only reads the script builds its model without a GPU.
+    if os.getpid() in _with_context:
+        _charge_once(os.getpid(), "set-up", CONTEXT_SECONDS - BARE_CONTEXT_SECONDS)
 
 
 def _charge_first_step(*_: object) -> None:
@@ -43,7 +53,8 @@ def _charge_first_step(*_: object) -> None:
 
 def charge_context() -> None:
     """Wait, unless this process has chosen a GPU before."""
-    _charge_once(os.getpid(), "context", CONTEXT_SECONDS)
+    _with_context.add(os.getpid())
+    _charge_once(os.getpid(), "context", BARE_CONTEXT_SECONDS)
 
 
 def charge_communicator(name: str, size: int, aborted: threading.Event) -> None:

@@ -25,7 +25,9 @@ JOB = f"{FLAGS} --num-layers 1 --eval-iters 0 --global-batch-size 4 --use-distri
 TP2 = "--tensor-model-parallel-size 2"
 PP2 = "--pipeline-model-parallel-size 2 --num-layers 2 --untie-embeddings-and-output-weights"
 SCRIPT, RESTART = "megatron.warm_up=script", "megatron.recovery=restart"
-UNCHARGED = dict.fromkeys(("step", "detect", "hang", "stuck_rank", "script_rerun", "fallback"), 0)
+UNCHARGED = dict.fromkeys(
+    ("step", "detect", "hang", "stuck_rank", "script_rerun", "fallback", "imports"), 0
+)
 """The simulator adds these to a pause, but the emulator has no price for them."""
 
 
