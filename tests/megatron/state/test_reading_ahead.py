@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
-from tests.megatron.support.jobs import run_job
+from tests.megatron.support.jobs import kill, run_job
 from tests.megatron.support.layouts import EXPERTS
 from tests.megatron.support.spares import chaos
 
@@ -29,6 +29,7 @@ def record_reads():
     """A patch: notes what the readers and the loads read, and has each load wait for its reader."""
     from torch.distributed.checkpoint import FileSystemReader
 
+    from everstep.elastic.snapshots.client import SnapshotReader
     from everstep.trainer.megatron_loop.checkpoints import read_ahead
     from everstep.trainer.megatron_loop.worker import supervisor
 
@@ -49,6 +50,13 @@ def record_reads():
                 note("load", int(node), it.relative_path, [range(it.offset, it.offset + it.length)])
         return plain(reader, plan, planner)
 
+    def restoring(reader, rank, ranges, plain=SnapshotReader.read):
+        until(Path(f"done{reader._node}").exists)
+        found = [range(offset, offset + len(view)) for offset, view in ranges]
+        note("load", reader._node, reader._files[rank], found)
+        plain(reader, rank, ranges)
+
+    SnapshotReader.read = restoring
     supervisor.read_ahead = reading
     FileSystemReader.read_data = loading
 
@@ -84,6 +92,20 @@ def test_node_reads_ahead_what_its_ranks_load_from_a_checkpoint(tmp_path, flags,
         assert len(ahead - loaded) == 0
         # What remains are the flags and other small objects in rank 0's file.
         assert len(loaded - ahead) < 0.1 * len(loaded)
+
+
+@pytest.mark.chaos
+def test_node_reads_ahead_its_own_files_of_a_snapshot(tmp_path):
+    settings = "parallel.min_replicas=2", "cluster.return_timeout_seconds=0.1"
+    flags = *FLAGS, TUNED, "--save-interval 100 --exit-interval 100"
+    start = partial(run_job, tmp_path, *flags, gpus=1, nodes=2, settings=settings)
+    start(faults=[kill(3, "backward", replica=1)])
+    job = start(patches=[record_reads])
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    found = bytes_read(tmp_path)
+    for node in range(2):
+        (name,) = {name for name, _ in found["ahead", node]}
+        assert {name for name, _ in found["load", node]} == {name}
 
 
 def stall_reader():
