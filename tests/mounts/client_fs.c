@@ -1,5 +1,8 @@
-/* client_fs FOLDER CONTROL [programs]: covers FOLDER with one node's view of it, which can fail as
- * shared storage does. A folder of programs only stalls, and only for calls by name.
+/* client_fs FOLDER CONTROL [programs|cached]: covers FOLDER with one node's view of it, which can
+ * fail as shared storage does. A folder of programs only stalls, and only for calls by name.
+ *
+ * A cached folder, whose files stay in the page cache, must not change elsewhere. Its reads share
+ * the bytes per second of the word rate=N, and each prints its size.
  *
  * CONTROL is a symbolic link whose target is a list of words, and may change at any time.
  * storage.py explains the words, and record.py reads the calls that this program prints.
@@ -29,6 +32,7 @@ static const char *folder;
 static const char *control;
 static int covered_folder;
 static bool has_programs;
+static bool is_cached;
 static __thread char words[PATH_MAX];
 
 static double now(void) {
@@ -126,6 +130,23 @@ static int ask_servers(const char *call, const char *path, int needs) {
         int error = ask_servers(__func__ + strlen("on_"), path, needs); \
         if (error) return error;                                        \
     } while (0)
+
+/* The link to the servers, which carries one read after another. */
+
+static double link_is_free_at;
+static pthread_mutex_t link_lock = PTHREAD_MUTEX_INITIALIZER;
+
+static void transfer(long size) {
+    char rate[256];
+    double seconds = read_value(" rate=", rate) ? size / atof(rate) : 0;
+    pthread_mutex_lock(&link_lock);
+    if (link_is_free_at < now()) link_is_free_at = now();
+    double ends_at = link_is_free_at += seconds;
+    pthread_mutex_unlock(&link_lock);
+    struct timespec end = {ends_at, (ends_at - (long)ends_at) * 1e9};
+    while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &end, NULL) == EINTR) continue;
+    dprintf(STDOUT_FILENO, "%ld\n", size);
+}
 
 /* NFS's cache of attributes and missing names. */
 
@@ -229,7 +250,9 @@ static int on_create(const char *path, mode_t mode, OpenFile *file) {
 static int on_read(const char *path, char *data, size_t size, off_t at, OpenFile *file) {
     /* No program can avoid its page faults. */
     if (!has_programs) ASK_SERVERS(path, DATA);
-    return result(pread(file->fh, data, size, at));
+    int value = result(pread(file->fh, data, size, at));
+    if (is_cached && value > 0) transfer(value);
+    return value;
 }
 
 static int on_write(const char *path, const char *data, size_t size, off_t at, OpenFile *file) {
@@ -336,14 +359,15 @@ static int on_statfs(const char *path, struct statvfs *found) {
 
 static void *on_start(struct fuse_conn_info *connection, struct fuse_config *config) {
     /* Without the kernel's caches, importing torch would take minutes. */
-    double seconds = has_programs ? CACHE_SECONDS : 0;
+    bool keeps_caches = has_programs || is_cached;
+    double seconds = keeps_caches ? CACHE_SECONDS : 0;
     config->entry_timeout = seconds;
     config->attr_timeout = seconds;
     config->negative_timeout = seconds;
-    config->kernel_cache = has_programs;
+    config->kernel_cache = keeps_caches;
     config->use_ino = true;
     connection->want &= ~FUSE_CAP_READDIRPLUS;
-    if (has_programs) connection->want &= ~FUSE_CAP_AUTO_INVAL_DATA;
+    if (keeps_caches) connection->want &= ~FUSE_CAP_AUTO_INVAL_DATA;
     if (fchdir(covered_folder)) exit(1);
     return NULL;
 }
@@ -374,12 +398,13 @@ static const struct fuse_operations operations = {
 
 int main(int count, char **given) {
     if (count < 3) {
-        fputs("usage: client_fs FOLDER CONTROL [programs]\n", stderr);
+        fputs("usage: client_fs FOLDER CONTROL [programs|cached]\n", stderr);
         return 2;
     }
     folder = given[1];
     control = given[2];
-    has_programs = count > 3;
+    has_programs = count > 3 && !strcmp(given[3], "programs");
+    is_cached = count > 3 && !strcmp(given[3], "cached");
     covered_folder = open(folder, O_DIRECTORY);
     umask(0);
     char *mounting = "-oallow_other,max_threads=500,max_idle_threads=20";

@@ -38,11 +38,22 @@ from tests.mounts.record import Record
 HERE = Path(__file__).parent
 
 
-def require_mounts():
+def can_mount():
     probe = "pkg-config --atleast-version 3.12 fuse3 && test -w /dev/fuse && unshare -mn ip link"
-    if subprocess.run(probe, shell=True, capture_output=True).returncode:
+    return not subprocess.run(probe, shell=True, capture_output=True).returncode
+
+
+def require_mounts():
+    if not can_mount():
         give_up = pytest.fail if os.environ.get("CI") and os.geteuid() == 0 else pytest.skip
         give_up("needs root, /dev/fuse and make system-tools")
+
+
+def build_client(folder):
+    """Compile client_fs.c into `folder`, and return the program."""
+    build = 'gcc -O1 -Wall -o client_fs "$0" $(pkg-config --cflags --libs fuse3)'
+    subprocess.run(["sh", "-c", build, HERE / "client_fs.c"], cwd=folder, check=True)
+    return folder / "client_fs"
 
 
 def next_line(process):
@@ -68,8 +79,7 @@ class SharedStorage(ExitStack):
         self._record = Record(local, self.nodes)
         shared.mkdir(parents=True, exist_ok=True)
         local.mkdir()
-        build = 'gcc -O1 -Wall -o client_fs "$0" $(pkg-config --cflags --libs fuse3)'
-        subprocess.run(["sh", "-c", build, HERE / "client_fs.c"], cwd=local, check=True)
+        self._program = build_client(local)
         self.heal()
         try:
             self._hosts = hosts or self.enter_context(BareNodes(count, has_network=has_network))
@@ -146,7 +156,7 @@ class SharedStorage(ExitStack):
         namespace = self._hosts.mount_namespace(node)
         # Outside a host's other namespaces, it records the test's process IDs and times.
         inside = "nsenter", f"--mount={namespace}", "setpriv", "--pdeathsig=KILL"
-        command = self._local / "client_fs", folder, self._local / f"words{node}", *options
+        command = self._program, folder, self._local / f"words{node}", *options
         environment = {"PATH": os.environ["PATH"], "MACHINE_PROC": self._proc}
         with (self._local / f"calls{node}.txt").open("a") as record:
             daemon = subprocess.Popen([*inside, *command], stdout=record, env=environment)
