@@ -206,7 +206,7 @@ bench: kube-install $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VE
 	$(BIN)/python -m benchmarks.time_limits
 	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)
 	$(call path) $(CONDA)/bin/python -m benchmarks.recovery --loop megatron --runs $(RUNS)
-	$(if $(PRETRAIN_GPT),$(call path) $(CONDA)/bin/python -m benchmarks.launch --megatron-lm $(MEGATRON_LM) --runs $(RUNS), \
+	$(if $(PRETRAIN_GPT),$(SUDO) env $(call path) $(CONDA)/bin/python -m benchmarks.launch --megatron-lm $(MEGATRON_LM) --runs $(RUNS), \
 		@echo "benchmarks.launch is skipped. It needs a checkout in MEGATRON_LM.")
 	$(BIN)/python -m benchmarks.device_work
 	$(BIN)/python -m benchmarks.sanity

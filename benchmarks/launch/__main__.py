@@ -1,15 +1,24 @@
-"""Measures the seconds from a launcher's command until every rank has begun its first step.
+"""Measures the seconds from a launcher's command until its job trains.
 
-    python -m benchmarks.launch --megatron-lm CHECKOUT [--nodes 1 3] [--runs 3]
+    python -m benchmarks.launch --megatron-lm CHECKOUT [--only PART] [--against VERSION]
 
-The checkout's pretrain_gpt.py trains a tiny model with Transformer Engine, on nodes of one emulated
-GPU that share this machine. everstep, with its defaults, and torchrun take turns at a first start
-and at a resume. Each time is given with a core for every process (timeline.py), by the wall clock,
-and as the CPU time of a node. everstep's start is also divided into its serial phases.
+The checkout's pretrain_gpt.py trains a small model with Transformer Engine, on emulated GPUs.
+everstep, with its defaults, and torchrun take turns. There are three parts:
 
-File caches are warm, the emulator shrinks the burn-in, and a CUDA context costs nothing. Assuming a
-core for every process favors everstep where imports that two cores slow down cover a wait, such as
-etcd's election. On three nodes, single times differ from their median by up to 15%.
+    warm  A first start and a resume on --nodes of one GPU, until the first step begins (warm.py).
+    cold  A resume of one node's --replicas with a cold page cache, until the first iteration ends
+          (resumes.py). Nothing else is slow, so reading ahead has little to gain.
+    slow  The same with the published start costs, on storage whose rate makes the load a third of
+          torchrun's start. It runs once, since most of its four minutes per launcher are fixed.
+
+The last two take root and `make system-tools`.
+
+Each time is given with a core for every process (timeline.py), by the wall clock, and as the CPU
+time of a node. everstep's start is also divided into its serial phases. Assuming a core for every
+process favors everstep where imports that two cores slow down cover a wait, such as etcd's election
+or a start cost. On two cores, the wall clock favors the launcher that needs less CPU time, which is
+torchrun with few GPUs and everstep with many. On three nodes, single times differ from their median
+by up to 15%.
 """
 
 from __future__ import annotations
@@ -17,58 +26,74 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections import defaultdict
-from collections.abc import Sequence
-from itertools import product
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from statistics import median
 
-from rich.console import Console
-from rich.table import Table
-
-from benchmarks.launch.jobs import EVERSTEP, PHASES, SCRIPT, TORCHRUN, Job, Start, prepare
+from benchmarks.launch import warm
+from benchmarks.launch.jobs import SCRIPT, prepare
+from benchmarks.launch.launchers import EVERSTEP, TORCHRUN, other_version
+from benchmarks.launch.resumes import Resumes
 from benchmarks.lib.common import ROOT, run_main
-from benchmarks.lib.samples import results_table, spread
+from benchmarks.lib.slow_storage import check_machine
 from everstep.trainer.emulator.build import CannotEmulate
-from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.emulator.environment import MAX_GPUS
+from everstep.trainer.selftest.commands import RunError, scratch_folder
 from tests.emulator.environment import emulated_gpus
 
-FIRST_START, RESUME = "first start", "resume"
-MEASURES = ("with a core for every process", "by the wall clock", "CPU time of a node")
+PARTS = WARM, COLD, SLOW = "warm", "cold", "slow"
 ETCD = ROOT / ".venv/bin"
 """Where `make setup` installs etcd, which .venv-conda lacks."""
 
 
 def main() -> None:
-    """Measure each number of nodes, and print its tables as soon as they are complete."""
+    """Measure each part and size, and print its tables as soon as they are complete."""
     options = _options()
     checkout = options.megatron_lm.resolve()
+    has_resumes = COLD in options.only or SLOW in options.only
+    if has_resumes:
+        check_machine()
     with scratch_folder() as scratch:
+        others = [other_version(options.against, scratch)] if options.against else []
+        launchers = [EVERSTEP, *others, TORCHRUN]
+        for launcher in EVERSTEP, *others:
+            launcher.compile()
         _set_environment(checkout, scratch)
-        try:
-            gpus = emulated_gpus(1, transformer_engine=True)
-        except CannotEmulate as error:
-            raise RunError(str(error)) from None
-        with gpus:
-            inputs = scratch / "inputs"
+        inputs = scratch / "inputs"
+        with _gpus(1):
             prepare(inputs, checkout)
-            for nodes in dict.fromkeys(options.nodes):
-                folders = [scratch / f"{nodes}-{run}" for run in range(options.runs)]
-                _compare([Job(inputs, folder, nodes) for folder in folders])
+            for nodes in dict.fromkeys(options.nodes) if WARM in options.only else ():
+                warm.compare(launchers, inputs, nodes, options.runs)
+        for replicas in dict.fromkeys(options.replicas) if has_resumes else ():
+            with _gpus(replicas):
+                resumes = Resumes(launchers, inputs, replicas)
+                if COLD in options.only:
+                    resumes.compare_without_costs(options.runs)
+                if SLOW in options.only:
+                    resumes.compare_with_costs(options.start_costs)
 
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--megatron-lm", type=Path, required=True, metavar="CHECKOUT")
-    parser.add_argument("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes of the job")
-    parser.add_argument("--runs", type=int, default=3, help="the repetitions of each start")
+    add = parser.add_argument
+    add("--megatron-lm", type=Path, required=True, metavar="CHECKOUT")
+    add("--only", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=", ".join(PARTS))
+    add("--against", metavar="VERSION", help="a commit or checkout to add to `warm` and `cold`")
+    add("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes of the job in `warm`")
+    add("--replicas", type=int, nargs="+", default=[2, 8], help="its sizes in `cold` and `slow`")
+    add("--runs", type=int, default=3, help="the repetitions of each start in `warm` and `cold`")
+    add("--start-costs", type=float, default=1.0, metavar="FACTOR", help="scales those of `slow`")
     options = parser.parse_args()
     if not (options.megatron_lm / SCRIPT).is_file():
         parser.error(f"{options.megatron_lm} has no {SCRIPT}. Name a checkout of Megatron-LM.")
-    if min(options.runs, *options.nodes) < 1:
-        parser.error("--runs and --nodes must be at least 1.")
+    if min(options.runs, *options.nodes, *options.replicas) < 1:
+        parser.error("--runs, --nodes and --replicas must be at least 1.")
+    if max(options.replicas) > MAX_GPUS:
+        parser.error(f"--replicas must be at most {MAX_GPUS}.")
+    if not 0 <= options.start_costs <= 1:
+        parser.error("--start-costs must be between 0 and 1.")
     return options
 
 
@@ -86,36 +111,14 @@ def _set_environment(checkout: Path, scratch: Path) -> None:
     )
 
 
-def _compare(jobs: Sequence[Job]) -> None:
-    nodes = jobs[0].nodes
-    size = "1 node" if nodes == 1 else f"{nodes} nodes"
-    found: dict[tuple[str, str], list[Start]] = defaultdict(list)
-    for job, kind, launcher in product(jobs, (FIRST_START, RESUME), (EVERSTEP, TORCHRUN)):
-        start = job.start(launcher, resumes=kind == RESUME)
-        found[kind, launcher].append(start)
-        progress(f"{size}, {kind}, {launcher}: {_describe(start)}")
-    for kind in FIRST_START, RESUME:
-        title = f"Seconds of a {kind} on {size}, median (min .. max) of {len(jobs)}"
-        Console(width=100).print(_table(title, found[kind, TORCHRUN], found[kind, EVERSTEP]))
-
-
-def _describe(start: Start) -> str:
-    with_cores, wall, cpu = start.seconds
-    phases = " + ".join(f"{seconds:.1f}" for seconds in start.phases)
-    return f"{phases}{phases and ' = '}{with_cores:.1f} s, wall {wall:.1f} s, CPU {cpu:.1f} s"
-
-
-def _table(title: str, torchrun: Sequence[Start], everstep: Sequence[Start]) -> Table:
-    table = results_table(title, TORCHRUN, EVERSTEP, "ratio")
-    for index, measure in enumerate(MEASURES):
-        theirs = [start.seconds[index] for start in torchrun]
-        ours = [start.seconds[index] for start in everstep]
-        table.add_row(measure, spread(theirs), spread(ours), f"{median(ours) / median(theirs):.2f}")
-    table.add_section()
-    for index, phase in enumerate(PHASES):
-        table.add_row(phase, "", spread([start.phases[index] for start in everstep]))
-    table.caption = "The phases are with a core for every process."
-    return table
+@contextmanager
+def _gpus(count: int) -> Iterator[None]:
+    try:
+        gpus = emulated_gpus(count, transformer_engine=True)
+    except CannotEmulate as error:
+        raise RunError(str(error)) from None
+    with gpus:
+        yield
 
 
 if __name__ == "__main__":

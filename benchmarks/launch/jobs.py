@@ -1,14 +1,14 @@
-"""Starts Megatron-LM's pretrain_gpt.py under either launcher, and times it to its first step."""
+"""Starts Megatron-LM's pretrain_gpt.py under a launcher, and times it to its first iteration."""
 
 from __future__ import annotations
 
-import compileall
+import os
 import re
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, chdir
 from dataclasses import dataclass
 from itertools import pairwise
@@ -16,8 +16,8 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.launch.launchers import TORCHRUN, Launcher
 from benchmarks.launch.timeline import INTERVAL_SECONDS, Sample, Seconds, seconds_until, take_sample
-from benchmarks.lib.common import ROOT
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.data.token_file import write_index
@@ -26,18 +26,18 @@ from everstep.trainer.selftest.commands import RunError, command, log_tail, wait
 from everstep.trainer.selftest.gpu_check.launchers import TINY
 from everstep.trainer.selftest.offspring import no_offspring
 
-EVERSTEP, TORCHRUN = "everstep", "torchrun"
 PHASES = (
     "before the read",
     "the read, and all beside it",
     "to the plan, with the burn-in",
     "the ranks' set-up",
 )
+FIRST_ITERATION = "the first iteration"
 SCRIPT = "pretrain_gpt.py"
 READING = "everstep.trainer.inspection.model"
 """What the command line of the process that reads the script contains."""
 STEPS = 3
-LIMIT_SECONDS = 600.0
+LIMIT_SECONDS = 900.0
 FLAGS = f"""{TINY} --bf16 --micro-batch-size 1 --lr 1e-3 --train-iters 1000 --exit-interval {STEPS}
 --save-interval 1000 --eval-iters 0 --eval-interval 1000 --tokenizer-type NullTokenizer
 --split 8,1,1 --num-workers 0 --no-gradient-accumulation-fusion"""
@@ -56,10 +56,11 @@ _NOTE_STEP = """
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The time until all ranks have begun a step. Only everstep has `phases`, as in PHASES."""
+    """The time of a start, and of its serial parts. Only everstep has those in PHASES."""
 
     seconds: Seconds
-    phases: Sequence[float] = ()
+    phases: Mapping[str, Seconds]
+    bytes_read: int | None = None
 
 
 def prepare(inputs: Path, checkout: Path) -> None:
@@ -78,8 +79,6 @@ def prepare(inputs: Path, checkout: Path) -> None:
     with (inputs / "corpus.idx").open("wb") as index:
         write_index(index, tokens.dtype, [lengths])
 
-    for package in "elastic", "health", "ntp", "trainer":
-        compileall.compile_dir(ROOT / "src/everstep" / package, quiet=1)
     log = inputs / "imports.log"
     with chdir(inputs), command([sys.executable, "-c", _WARM_UP], log) as process:
         wait_for(process, log, lambda: "Filling the caches", LIMIT_SECONDS)
@@ -87,65 +86,99 @@ def prepare(inputs: Path, checkout: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job with one GPU on each node, which both launchers run in `folder`.
+    """A job with one replica on each GPU, which all launchers run in `folder`.
 
-    everstep trains, saves and exits. torchrun is killed in its first step, and later resumes from
-    everstep's checkpoint, because its own save would take as long as a start.
+    torchrun never saves, because that would take as long as a start. It resumes from the checkpoint
+    of this checkout's everstep.
     """
 
     inputs: Path
     folder: Path
-    nodes: int
+    nodes: int = 1
+    gpus_per_node: int = 1
+    flags: str = ""
 
-    def start(self, launcher: str, *, resumes: bool) -> Start:
-        """Run the job once. Raises RunError unless it is healthy, and resumes if it should."""
-        output = self.folder / f"{launcher}-{'resume' if resumes else 'first'}"
+    @property
+    def ranks(self) -> int:
+        """The size of the world."""
+        return self.nodes * self.gpus_per_node
+
+    def checkpoints(self, launcher: Launcher) -> Path:
+        """Return the folder from which this launcher resumes."""
+        return self.folder / f"saved-{launcher.resumes_from.key}"
+
+    def start(
+        self,
+        launcher: Launcher,
+        *,
+        resumes: bool,
+        saves: bool,
+        ends_iteration: bool = False,
+        variables: Mapping[str, str] | None = None,
+    ) -> Start:
+        """Time the job until its first iteration begins, or ends. Unless it `saves`, kill it then.
+
+        Raises RunError unless it is healthy, and resumes if it should.
+        """
+        output = self.folder / f"{launcher.key}-{'resume' if resumes else 'first'}"
         output.mkdir(parents=True)
         notes = output / "steps.txt"
         notes.touch()
+        environment = {**(variables or {}), "STEP_NOTES": str(notes)}
+        environment["PYTHONPATH"] = launcher.path_before((os.environ | environment)["PYTHONPATH"])
         lines = self._command_lines(launcher, resumes=resumes)
+        # Each rank has one microbatch, and none begins the next before all have begun this one.
+        wanted = self.ranks * (2 if ends_iteration else 1)
         with chdir(self.folder), ExitStack() as running, no_offspring():
             samples = [take_sample()]
             processes = {}
             for node, line in enumerate(lines):
                 log = output / f"node{node}.log"
-                started = command(line, log, {"STEP_NOTES": str(notes)})
-                processes[log] = running.enter_context(started)
-            while len(steps := notes.read_text().splitlines()) < self.nodes:
+                processes[log] = running.enter_context(command(line, log, environment))
+            while len(steps := notes.read_text().splitlines()) < wanted:
                 _check_running(processes, samples[-1].at - samples[0].at)
                 time.sleep(INTERVAL_SECONDS)
                 samples.append(take_sample())
-            if launcher == EVERSTEP:
+            if saves:
                 for log, process in processes.items():
                     wait_for(process, log, lambda: "Saving", LIMIT_SECONDS, ExitCode.SAVED)
 
-        first_step, consumed = map(float, steps[self.nodes - 1].split())
-        if bool(consumed) != resumes:
+        first_step, consumed = map(float, steps[self.ranks - 1].split())
+        end, consumed_at_end = map(float, steps[wanted - 1].split())
+        if bool(consumed) != resumes or (consumed_at_end > consumed) != ends_iteration:
             raise RunError(f"{output.name} has begun after {consumed:g} samples:\n{log_tail(log)}")
-        phases = self._phases(samples, first_step) if launcher == EVERSTEP else ()
-        seconds = seconds_until(first_step, samples)
-        return Start(seconds._replace(cpu=seconds.cpu / self.nodes), phases)
+        periods = {}
+        if launcher != TORCHRUN:
+            moments = *self._moments(launcher, samples), first_step
+            periods = dict(zip(PHASES, pairwise(moments), strict=True))
+        if ends_iteration:
+            periods[FIRST_ITERATION] = first_step, end
+        phases = {name: self._seconds(*period, samples) for name, period in periods.items()}
+        return Start(self._seconds(samples[0].at, end, samples), phases)
 
-    def _command_lines(self, launcher: str, *, resumes: bool) -> list[list[str]]:
+    def _command_lines(self, launcher: Launcher, *, resumes: bool) -> list[list[str]]:
         program = "torch.distributed.run"
-        if launcher == EVERSTEP:
-            program = "everstep megatron --run-dir run"
+        if launcher != TORCHRUN:
+            program = f"everstep megatron --run-dir run-{launcher.key}"
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]
-        options = f"""-m {program} --nproc-per-node 1 --nnodes {self.nodes}
+        options = f"""-m {program} --nproc-per-node {self.gpus_per_node} --nnodes {self.nodes}
         --master-addr 127.0.0.1 --master-port {port}"""
-        flags = f"""{FLAGS} --global-batch-size {self.nodes} --data-cache-path indexes-{launcher}
-        --save saved-{launcher} --load saved-{EVERSTEP if resumes else launcher}"""
+        source = launcher.resumes_from if resumes else launcher
+        flags = f"""{FLAGS} {self.flags} --global-batch-size {self.ranks}
+        --data-cache-path indexes-{source.key} --save saved-{launcher.key}
+        --load saved-{source.key}"""
         script = str(self.inputs / SCRIPT), "--data-path", str(self.inputs / "corpus")
         return [
             [sys.executable, *options.split(), "--node-rank", str(node), *script, *flags.split()]
             for node in range(self.nodes)
         ]
 
-    def _phases(self, samples: Sequence[Sample], first_step: float) -> list[float]:
+    def _moments(self, launcher: Launcher, samples: Sequence[Sample]) -> list[float]:
+        """Return when each of the PHASES began."""
         began = samples[0].at
-        journal = read_journal(self.folder / "run")
-        plans = [it.at for it in journal if isinstance(it, PlanEntry) and it.at > began]
+        journal = read_journal(self.folder / f"run-{launcher.key}")
+        plans = [it.at for it in journal if isinstance(it, PlanEntry) and began < it.at]
         if len(plans) != 1:
             raise RunError(f"everstep has made {len(plans)} plans, but a healthy start has one.")
         reading = [
@@ -156,9 +189,12 @@ class Job:
         if not reading:
             raise RunError(f"No process has run {READING}, so the read cannot be timed.")
         margin = INTERVAL_SECONDS / 2
-        moments = began, reading[0] - margin, reading[-1] + margin, plans[0], first_step
-        times = [seconds_until(moment, samples).with_cores for moment in moments]
-        return [end - begin for begin, end in pairwise(times)]
+        return [began, reading[0] - margin, reading[-1] + margin, plans[0]]
+
+    def _seconds(self, begin: float, end: float, samples: Sequence[Sample]) -> Seconds:
+        before, after = seconds_until(begin, samples), seconds_until(end, samples)
+        cpu = (after.cpu - before.cpu) / self.nodes
+        return Seconds(after.with_cores - before.with_cores, after.wall - before.wall, cpu)
 
 
 def _check_running(processes: dict[Path, subprocess.Popen[bytes]], seconds: float) -> None:
