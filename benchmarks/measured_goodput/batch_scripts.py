@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.measured_goodput.schedules import FIRST_LIMIT_MINUTES
+from benchmarks.measured_goodput.schedules import Schedule
 from everstep.elastic.allocation.requeues import EARLY_START
 from tests.e2e.marathon.job import NODES
 from tests.e2e.marathon.on_slurm import script_of_the_manual
@@ -12,8 +12,6 @@ from tests.integration.store.servers import free_ports
 
 EVERSTEP = "everstep"
 TORCHRUN = "torchrun"
-SHRINKING_TORCHRUN = "torchrun-shrinking"
-"""It accepts a smaller allocation, which works only if the batch divides among fewer replicas."""
 FT_LAUNCHER = "ft_launcher"
 
 PEERS_SAVE_INTERVAL = 5
@@ -27,17 +25,19 @@ LOCAL_DISKS = "local"
 # Like the peers' intervals and timeouts, these suit failures that are minutes apart.
 _TUNED_SETTINGS = "--set megatron.max_snapshot_overhead=null --set slurm.sinfo_seconds=5"
 
-# The peers save before their time limit as Megatron's examples do, and requeue as everstep does.
-# The flag adds an all-reduce, so an array's task that joins later must not have it.
+# The peers save and exit as before a time limit, and requeue as everstep does. Their usual flag,
+# --exit-duration-in-mins, could hit the iteration of a local checkpoint, and then saves no other.
+# An array's task that joins later must not have the flag.
 _LIMIT = f"""if ((SLURM_RESTART_COUNT == 0 && SLURM_ARRAY_TASK_ID < {NODES})); then
-    ARGS+=" --exit-duration-in-mins {FIRST_LIMIT_MINUTES - 1}"
+    ARGS+=" --exit-interval {2 * PEERS_SAVE_INTERVAL - 1}"
 fi"""
 _REQUEUE = f"""trap '' TERM
 scontrol requeue $SLURM_JOB_ID && scontrol update JobId=$SLURM_JOB_ID {EARLY_START}"""
 
 # torchrun restarts ranks inside the allocation. A lost node ends only the step, since Slurm's own
 # requeue would hold the job for two minutes. If the ranks shared their agent's store, they would
-# find the stale keys of their previous start.
+# find the stale keys of their previous start. The job accepts a smaller allocation, which works
+# only because its batch divides among fewer replicas.
 _TORCHRUN = """#!/bin/bash
 #SBATCH --nodes={min_nodes}-{nodes} --gpus-per-node=1 --exclusive
 #SBATCH --no-kill --requeue --open-mode=append
@@ -54,7 +54,7 @@ srun --ntasks-per-node=1 --cpu-bind=none bash -c 'exec python -m torch.distribut
 # As in NVRx's reference deployment, each node is a task of a job array. The queued tasks are cold
 # spares, which join the running launchers without a requeue. The replication factor must divide
 # the number of ranks, and each launcher needs an address of its own. The timeouts are five
-# iterations, by NVRx's own safety factor.
+# iterations, by NVRx's own safety factor. The slow first iteration is outside the sections.
 _FT_LAUNCHER = """#!/bin/bash
 #SBATCH --array=0-9%{nodes} --nodes=1 --gpus-per-node=1 --exclusive --requeue --open-mode=append
 {limit}
@@ -64,8 +64,8 @@ srun --ntasks-per-node=1 --cpu-bind=none python -m nvidia_resiliency_ext.fault_t
     --rdzv-id $SLURM_ARRAY_JOB_ID --rdzv-endpoint 127.0.0.1:{port} \
     --rdzv-conf is_host=$((SLURM_ARRAY_TASK_ID == 0)),join_timeout=1200 \
     --ft-rank-section-timeouts setup:900,step:20,checkpointing:20 \
-    --ft-rank-out-of-section-timeout 20 \
-    {script} $ARGS --enable-ft-package \
+    --ft-rank-out-of-section-timeout 100 \
+    {script} $ARGS --enable-ft-package --ft-num-warmup-iters 1 \
     --non-persistent-ckpt-type local --non-persistent-save-interval {interval} \
     --non-persistent-local-ckpt-dir {disks}/$SLURMD_NODENAME \
     --replication --replication-jump 1 --replication-factor {nodes}
@@ -73,18 +73,18 @@ srun --ntasks-per-node=1 --cpu-bind=none python -m nvidia_resiliency_ext.fault_t
 """
 
 
-def batch_script(launcher: str, script: Path) -> str:
+def batch_script(launcher: str, schedule: Schedule, script: Path) -> str:
     """Return what to submit to train with `script`, whose flags are in the variable ARGS."""
     if launcher == EVERSTEP:
         return str(script_of_the_manual(f"{_TUNED_SETTINGS} {script}"))
     template = _FT_LAUNCHER if launcher == FT_LAUNCHER else _TORCHRUN
     return template.format(
         nodes=NODES,
-        min_nodes=NODES - 1 if launcher == SHRINKING_TORCHRUN else NODES,
+        min_nodes=NODES - 1,
         port=free_ports(1)[0],
         script=script,
         interval=PEERS_SAVE_INTERVAL,
         disks=LOCAL_DISKS,
-        limit=_LIMIT,
+        limit=_LIMIT if schedule.has_limit_and_kill else "",
         requeue=_REQUEUE,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import groupby, pairwise
 from statistics import median
 from typing import NamedTuple
@@ -21,6 +22,26 @@ class Pass(msgspec.Struct, frozen=True):
     pid: int
 
 
+def attempts(passes: Iterable[Pass]) -> list[Pass]:
+    """Return rank 0's first microbatch in each attempt at an iteration."""
+    of_rank_0 = (each for each in passes if each.rank == 0)
+    grouped = groupby(of_rank_0, lambda each: (each.iteration, each.ranks, each.pid))
+    return [next(attempt) for _, attempt in grouped]
+
+
+def has_recovered(passes: Iterable[Pass], since: float, ranks: int) -> bool:
+    """Return whether the last finished iteration began after `since`, on this many ranks."""
+    match attempts(passes):
+        case [*_, this, following]:
+            return this.at > since and this.ranks == ranks and _is_finished(this, following)
+    return False
+
+
+def _is_finished(this: Pass, following: Pass) -> bool:
+    is_same_job = (this.pid, this.ranks) == (following.pid, following.ranks)
+    return is_same_job and following.iteration == this.iteration + 1
+
+
 class Losses(NamedTuple):
     """The seconds that each event of a schedule has cost."""
 
@@ -31,22 +52,21 @@ class Losses(NamedTuple):
 
 
 class Record(msgspec.Struct, frozen=True):
-    """A finished run, on its schedule's clock."""
+    """A finished run. Times are the seconds since its submission."""
 
     schedule: Schedule
     passes: list[Pass]
     allocated_at: dict[str, float]
     """When Slurm last handed out each node."""
-
-    def iterations(self) -> list[Pass]:
-        """Return rank 0's first microbatch in each attempt at an iteration."""
-        passes = (each for each in self.passes if each.rank == 0)
-        attempts = groupby(passes, lambda each: (each.iteration, each.ranks, each.pid))
-        return [next(attempt) for _, attempt in attempts]
+    killed_at: float | None
+    lost_at: float
+    ended_at: float
+    bytes_read: int = 0
+    """What the job has read from the slow storage."""
 
     def progress(self, at: float, step_seconds: float) -> float:
         """Return the iteration that the job is in at this time, with the fraction that is done."""
-        begun = [each for each in self.iterations() if each.at <= at]
+        begun = [each for each in attempts(self.passes) if each.at <= at]
         if not begun:
             return self.passes[0].iteration
         return begun[-1].iteration + min(1.0, (at - begun[-1].at) / step_seconds)
@@ -58,24 +78,33 @@ class Record(msgspec.Struct, frozen=True):
 
     def losses(self, step_seconds: float) -> Losses:
         """Divide the lost time among the events. Each also gets the saves until the next one."""
-        schedule = self.schedule
-        started_at = self.iterations()[1].at
-        times = (0, started_at, schedule.kill_at, schedule.lose_at, schedule.seconds)
+        started_at = killed_at = self.lost_at
+        if self.killed_at is not None:
+            started_at, killed_at = attempts(self.passes)[1].at, self.killed_at
+        times = (0, started_at, killed_at, self.lost_at, self.ended_at)
         return Losses(*(self.lost_seconds(*period, step_seconds) for period in pairwise(times)))
 
     def step_and_save(self, save_interval: int) -> tuple[float, float]:
         """Return the median seconds of an iteration at full size, and what a save adds to them."""
         plain: list[float] = []
         saving: list[float] = []
-        for this, following in pairwise(self.iterations()):
-            if this.pid == following.pid and this.ranks == following.ranks == self.passes[0].ranks:
+        for this, following in pairwise(attempts(self.passes)):
+            if _is_finished(this, following) and this.ranks == self.passes[0].ranks:
                 kind = plain if this.iteration % save_interval else saving
                 kind.append(following.at - this.at)
         return median(plain), max(0.0, median(saving or plain) - median(plain))
 
-    def resumes_after(self, at: float) -> float:
-        """Return when the job first trains on other processes than before this time."""
+    def resumes_after(self, at: float, step_seconds: float) -> float:
+        """Return when the job first trains on other processes than before this time.
+
+        What makes their first iteration slow counts as a part of the pause.
+        """
         before = [each for each in self.passes if each.at <= at]
         pids = {each.pid for each in before}
         later = (each for each in self.passes if each.at > at)
-        return min(it.at for it in later if it.pid not in pids or it.ranks != before[-1].ranks)
+        first = next(it for it in later if it.pid not in pids or it.ranks != before[-1].ranks)
+        usual = step_seconds * self.passes[0].ranks / first.ranks
+        for this, following in pairwise(attempts(self.passes)):
+            if following.at > first.at and this.at > at and this.ranks == first.ranks:
+                return following.at - usual if _is_finished(this, following) else first.at
+        return first.at

@@ -14,24 +14,40 @@ import msgspec
 import psutil
 
 import everstep
-from benchmarks.measured_goodput.batch_scripts import FT_LAUNCHER, LOCAL_DISKS, batch_script
-from benchmarks.measured_goodput.records import Pass, Record
+from benchmarks.lib.slow_storage import SlowStorage, slow_storage
+from benchmarks.measured_goodput.batch_scripts import (
+    EVERSTEP,
+    FT_LAUNCHER,
+    LOCAL_DISKS,
+    PEERS_SAVE_INTERVAL,
+    TORCHRUN,
+    batch_script,
+)
+from benchmarks.measured_goodput.records import Pass, Record, attempts, has_recovered
 from benchmarks.measured_goodput.schedules import (
     FIRST_LIMIT_MINUTES,
     KILLED_RANK,
+    LOAD_SECONDS,
     LOST_NODE,
+    START_COSTS,
     Schedule,
 )
+from everstep.trainer.emulator import start_costs
 from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 from tests.add_ons import add_on
 from tests.e2e.marathon.job import NODES, Job, node_variables
 from tests.e2e.slurm.cluster import Slurm, local_slurm
 
 SCRIPT = Path(__file__).with_name("pretrain_paced.py")
-FLAGS = "--train-iters 100000 --eval-interval 100000"
-"""The run is far from its end, and never evaluates."""
-MAX_SILENT_SECONDS = 10
-"""A job must be training at each event, or else its loss would count toward the next one."""
+HIDDEN = 128
+FLAGS = f"--train-iters 100000 --eval-interval 100000 --hidden-size {HIDDEN}"
+"""The run is far from its end, and never evaluates. Its tensors dwarf a checkpoint's metadata."""
+CHECKPOINT_BYTES = 14 * (12 * HIDDEN + 256) * HIDDEN
+"""Each parameter of the layer and of the embeddings takes 14 bytes."""
+LONG_LIMIT = "4:00:00"
+MAX_PAUSE_SECONDS = 400
+HALF_STEP_SECONDS = 1.5
+"""The wait for the next poll adds the rest."""
 
 
 def measure(launcher: str, schedule: Schedule, folder: Path) -> Record:
@@ -42,8 +58,12 @@ def measure(launcher: str, schedule: Schedule, folder: Path) -> Record:
     script = Path(shutil.copy(SCRIPT, job.script.parent))
     nodes = NODES if schedule.repair_seconds else NODES + 1
     # The paths of Slurm's sockets must be short.
-    with scratch_folder() as scratch, local_slurm(scratch, nodes, has_gpus=True) as slurm:
-        slurm.environment |= node_variables()
+    with (
+        slow_storage(job.checkpoints, CHECKPOINT_BYTES / LOAD_SECONDS) as storage,
+        scratch_folder() as scratch,
+        local_slurm(scratch, nodes, has_gpus=True) as slurm,
+    ):
+        slurm.environment |= node_variables() | {start_costs.VARIABLE: str(START_COSTS)}
         slurm.environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         slurm.environment["ARGS"] = " ".join([*job.flags, FLAGS])
         if launcher == FT_LAUNCHER:
@@ -53,7 +73,7 @@ def measure(launcher: str, schedule: Schedule, folder: Path) -> Record:
             compileall.compile_dir(package, quiet=2)
         slurm("python", "-c", f"import {script.stem}", cwd=script.parent)
         try:
-            return _Run(job, slurm, batch_script(launcher, script)).play(schedule)
+            return _Run(job, slurm, storage, launcher, schedule).play()
         finally:
             shutil.copy(scratch / "slurmctld.log", folder)
 
@@ -61,26 +81,45 @@ def measure(launcher: str, schedule: Schedule, folder: Path) -> Record:
 class _Run:
     """A submitted job, and what its cluster does to it."""
 
-    def __init__(self, job: Job, slurm: Slurm, script: str) -> None:
+    def __init__(
+        self, job: Job, slurm: Slurm, storage: SlowStorage, launcher: str, schedule: Schedule
+    ) -> None:
         self._job = job
         self._slurm = slurm
+        self._storage = storage
+        self._launcher = launcher
+        self._schedule = schedule
         self._allocated_at: dict[str, float] = {}
         self._began = time.monotonic()
-        options = ("--parsable", f"--time={FIRST_LIMIT_MINUTES}")
+        # The peers' batch scripts end their first allocation with a flag instead.
+        reads_limit = schedule.has_limit_and_kill and launcher == EVERSTEP
+        options = "--parsable", f"--time={FIRST_LIMIT_MINUTES if reads_limit else LONG_LIMIT}"
+        script = batch_script(launcher, schedule, job.script.with_name(SCRIPT.name))
         self._id = slurm("sbatch", *options, input=script, cwd=job.folder)
 
-    def play(self, schedule: Schedule) -> Record:
-        self._pass_time_limit(schedule.kill_at)
-        self._train_until(schedule.kill_at)
-        self._kill_rank()
-        self._train_until(schedule.lose_at)
+    def play(self) -> Record:
+        schedule = self._schedule
+        killed_at = None
+        if schedule.has_limit_and_kill:
+            self._pass_time_limit()
+            self._train_to_middle()
+            killed_at = self._now()
+            self._kill_rank()
+        self._await_recovery(killed_at or 0, NODES)
+        self._train_to_middle()
+        lost_at = self._now()
         node = self._lose_node()
         if schedule.repair_seconds:
-            self._watch_until(schedule.lose_at + schedule.repair_seconds)
+            self._watch_until(lost_at + schedule.repair_seconds)
             self._slurm.boot(node)
             self._say(f"repaired n{node}")
-        self._train_until(schedule.seconds)
-        return Record(schedule, self._passes(), self._allocated_at)
+        self._watch_until(lost_at + schedule.watched_seconds)
+        # Nothing requeues torchrun for a repaired node.
+        stays_small = self._launcher == TORCHRUN and schedule.repair_seconds
+        self._await_recovery(lost_at, NODES - 1 if stays_small else NODES)
+        times = killed_at, lost_at, self._now()
+        read = self._storage.bytes_read()
+        return Record(schedule, self._passes(), self._allocated_at, *times, read)
 
     def _now(self) -> float:
         return time.monotonic() - self._began
@@ -90,15 +129,19 @@ class _Run:
         passes = msgspec.json.Decoder(Pass).decode_lines(whole_lines)
         return [msgspec.structs.replace(each, at=each.at - self._began) for each in passes]
 
-    def _pass_time_limit(self, spares_from: float) -> None:
-        """Wait until the job has requeued itself, and give its next allocations four hours."""
+    def _pass_time_limit(self) -> None:
+        """Wait until the job has requeued itself and resumed, in an allocation of four hours."""
         self._wait_for(self._passes, "begun to train")
         # An array's queued tasks would take the places of the requeued ones.
-        for spare in self._jobs("PENDING"):
-            self._update(spare, f"StartTime=now+{spares_from - self._now():.0f}")
+        spares = self._jobs("PENDING")
+        for spare in spares:
+            self._update(spare, "StartTime=now+3600")
         self._wait_for(lambda: not self._jobs("RUNNING"), "requeued itself")
-        self._update(self._id, "TimeLimit=4:00:00")
+        self._update(self._id, f"TimeLimit={LONG_LIMIT}")
         self._say("reached the time limit")
+        self._await_recovery(self._now(), NODES)
+        for spare in spares:
+            self._update(spare, "StartTime=now")
 
     def _jobs(self, state: str) -> list[str]:
         return str(self._slurm("squeue", "-h", "--array", "-t", state, "-o", "%i")).split()
@@ -107,20 +150,35 @@ class _Run:
         self._slurm("scontrol", "update", f"JobId={job}", change)
 
     def _wait_for(self, condition: Callable[[], object], done: str) -> None:
+        deadline = self._now() + MAX_PAUSE_SECONDS
         while not condition():
-            if self._now() > 60 * FIRST_LIMIT_MINUTES:
+            if self._now() > deadline:
                 raise RunError(f"The job has not {done} in time. See {self._job.folder}.")
             self._watch_until(self._now() + 1)
 
-    def _train_until(self, end: float) -> None:
-        self._watch_until(end)
-        if self._passes()[-1].at < end - MAX_SILENT_SECONDS:
-            raise RunError(f"The job is not training after {end:.0f} s. See {self._job.folder}.")
+    def _await_recovery(self, since: float, ranks: int) -> None:
+        self._wait_for(
+            lambda: has_recovered(self._passes(), since, ranks), f"trained on {ranks} nodes"
+        )
+
+    def _train_to_middle(self) -> None:
+        """Wait for the middle between two of the peers' saves, so that none is lucky or unlucky."""
+
+        def is_halfway() -> bool:
+            present = attempts(self._passes())[-1]
+            saves, done = divmod(present.iteration - 1, PEERS_SAVE_INTERVAL)
+            is_midway = self._now() > present.at + HALF_STEP_SECONDS
+            return saves > 0 and done == PEERS_SAVE_INTERVAL // 2 and is_midway
+
+        self._wait_for(is_halfway, "trained on")
 
     def _watch_until(self, end: float) -> None:
         while self._now() < end:
             nodes = self._slurm("sinfo", "-hN", "-t", "allocated", "-o", "%N").split()
             now = self._now()
+            if set(nodes) - self._allocated_at.keys():
+                # A new allocation finds nothing in the page cache, and its imports take seconds.
+                self._storage.evict()
             self._allocated_at = {node: self._allocated_at.get(node, now) for node in nodes}
             if not nodes and self._id in self._jobs("PENDING"):
                 # Without accounting, Slurm 22.05 refuses the request of a job that has lost a node.

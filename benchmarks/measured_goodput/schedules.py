@@ -1,11 +1,15 @@
-"""What happens to a job, in seconds from its submission."""
+"""What happens to a job, and what its starts cost."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-FIRST_LIMIT_MINUTES = 2
-"""The time limit of the first allocation. Later ones have the manual's four hours."""
+START_COSTS = 1 / 3
+"""The share of the published costs that every launcher is charged."""
+LOAD_SECONDS = 94 * START_COSTS
+"""The time to read a checkpoint that is not in the page cache (TrainMover, 2.3)."""
+FIRST_LIMIT_MINUTES = 3
+"""The time limit that everstep meets. It saves after three quarters, and must train by then."""
 KILLED_RANK = 1
 LOST_NODE = 2
 """Its position in the job. ft_launcher could not replace the first node."""
@@ -13,15 +17,18 @@ LOST_NODE = 2
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """The failures after the time limit. Every launcher has time to recover from each of them."""
+    """The events after the first start. Each waits until the job has recovered from the last."""
 
     name: str
-    seconds: float
-    kill_at: float = 160
-    lose_at: float = 220
+    has_limit_and_kill: bool
+    """Whether a time limit and a killed rank come before the lost node."""
     repair_seconds: float | None = None
     """If this is None, the node never returns, but the cluster has an idle one."""
+    watched_seconds: float = 0
+    """The least time from that loss to the end of the run."""
 
 
-IDLE_REPLACEMENT = Schedule("idle-replacement", seconds=340)
-SLOW_REPAIR = Schedule("slow-repair", seconds=600, repair_seconds=300)
+IDLE_REPLACEMENT = Schedule("idle-replacement", has_limit_and_kill=True)
+SLOW_REPAIR = Schedule(
+    "slow-repair", has_limit_and_kill=False, repair_seconds=180, watched_seconds=300
+)

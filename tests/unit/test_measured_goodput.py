@@ -3,12 +3,11 @@
 import pytest
 
 from benchmarks.measured_goodput.batch_scripts import EVERSTEP, FT_LAUNCHER, TORCHRUN
-from benchmarks.measured_goodput.records import Pass, Record
+from benchmarks.measured_goodput.records import Pass, Record, has_recovered
 from benchmarks.measured_goodput.replay import measured_costs, simulated_loss
-from benchmarks.measured_goodput.schedules import SLOW_REPAIR, Schedule
+from benchmarks.measured_goodput.schedules import IDLE_REPLACEMENT
 
 STEP = 4
-SCHEDULE = Schedule("test", seconds=480, kill_at=15, lose_at=165)
 
 
 def training(start, end, iteration, pid, ranks=3):
@@ -19,34 +18,57 @@ def training(start, end, iteration, pid, ranks=3):
     ]
 
 
+def record(passes, allocated_at=0, killed_at=None, lost_at=0):
+    times = killed_at, lost_at, passes[-1].at + 2
+    return Record(IDLE_REPLACEMENT, passes, {"n3": allocated_at}, *times)
+
+
 def test_repeated_iterations_count_once():
-    run = Record(SCHEDULE, training(0, 40, 1, pid=1) + training(60, 100, 6, pid=2), {})
+    run = record(training(0, 40, 1, pid=1) + training(60, 100, 6, pid=2))
     assert run.lost_seconds(0, 38, STEP) == 0
     assert run.lost_seconds(0, 100, STEP) == 40
 
 
 def test_iterations_on_fewer_nodes_count_at_their_speed():
-    run = Record(SCHEDULE, training(0, 60, 1, pid=1, ranks=2), {})
-    assert run.lost_seconds(0, 60, STEP) == 20
+    assert record(training(0, 60, 1, pid=1, ranks=2)).lost_seconds(0, 60, STEP) == 20
 
 
 def test_first_start_and_time_limit_count_as_lost():
     passes = training(30, 70, 1, pid=1) + training(110, 150, 11, pid=2)
     passes += training(160, 200, 21, pid=3) + training(250, 290, 26, pid=4)
-    run = Record(Schedule("test", seconds=290, kill_at=150, lose_at=200), passes, {})
-    assert run.losses(STEP) == (30, 40, 10, 70)
+    assert record(passes, killed_at=150, lost_at=200).losses(STEP) == (30, 40, 10, 70)
+
+
+def test_events_that_a_schedule_lacks_cost_nothing():
+    passes = training(30, 70, 1, pid=1) + training(110, 150, 11, pid=2)
+    assert record(passes, lost_at=70).losses(STEP) == (30, 0, 0, 40)
+
+
+def test_recovery_needs_a_whole_iteration_at_the_wanted_size():
+    passes = training(0, 20, 1, pid=1) + training(30, 40, 5, pid=1, ranks=2)
+    assert not has_recovered(passes, since=19, ranks=3)
+    assert has_recovered(passes, since=19, ranks=2)
+    assert not has_recovered(passes + training(50, 54, 6, pid=2), since=19, ranks=3)
+    assert has_recovered(passes + training(50, 56, 6, pid=2), since=19, ranks=3)
+
+
+def test_slow_first_iteration_is_part_of_a_restart():
+    passes = training(0, 40, 1, pid=1) + training(100, 104, 6, pid=2) + training(120, 160, 7, pid=2)
+    costs = measured_costs(TORCHRUN, record(passes, allocated_at=70, lost_at=39), STEP)
+    assert (costs["detect"], costs["restart"]) == (31, 46)
 
 
 def test_costs_tell_a_recovery_from_the_requeue_that_follows_it():
-    passes = training(0, 15, 1, pid=1) + training(35, 165, 4, pid=2)
-    passes += training(170, 230, 30, pid=2, ranks=2) + training(430, 480, 40, pid=3)
-    costs, replacement = measured_costs(EVERSTEP, Record(SCHEDULE, passes, {"n3": 350}), STEP)
-    expected = {"in_place": 5, "requeue": 120, "restart": 80, "rank_restart": 20}
+    passes = training(1, 165, 1, pid=1) + training(170, 230, 39, pid=1, ranks=2)
+    passes += training(430, 480, 49, pid=2)
+    costs = measured_costs(EVERSTEP, record(passes, allocated_at=350, lost_at=165), STEP)
+    expected = {"in_place": 5, "requeue": 120, "restart": 80, "redo": 8}
     assert {name: costs[name] for name in expected} == expected
-    assert replacement == 65
 
 
-@pytest.mark.parametrize(("launcher", "lost"), [(EVERSTEP, 1 / 3), (TORCHRUN, 1), (FT_LAUNCHER, 1)])
-def test_replay_without_costs_loses_only_the_time_of_the_repair(launcher, lost):
-    seconds = simulated_loss(launcher, SLOW_REPAIR, {"step": 0.001}, 0)
-    assert seconds == pytest.approx(lost * SLOW_REPAIR.repair_seconds, abs=3)
+@pytest.mark.parametrize(
+    ("launcher", "lost"), [(EVERSTEP, 180 / 3), (TORCHRUN, 300 / 3), (FT_LAUNCHER, 180)]
+)
+def test_replay_without_costs_loses_only_the_missing_node(launcher, lost):
+    seconds = simulated_loss(launcher, {"step": 0.001}, repair_seconds=180, watched_seconds=300)
+    assert seconds == pytest.approx(lost, abs=3)
