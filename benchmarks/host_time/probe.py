@@ -73,7 +73,7 @@ def _long_step(recorder: Holds) -> Generator[None, None, list[float]]:
     from megatron.core.rerun_state_machine import RerunDataIterator
     from torch.nn.modules.module import register_module_forward_pre_hook
 
-    shares = []
+    shares: list[float] = []
 
     def share_during(work: Callable[[], None]) -> float:
         recorder.take()

@@ -111,7 +111,7 @@ class Commits:
         if len(self._slots) >= min(most, self.usable_slots):
             return None
         taken = self._taken
-        slot = next(it for it in (*self.buffers, *range(MAX_SLOTS)) if it not in taken)
+        slot: int = next(it for it in (*self.buffers, *range(MAX_SLOTS)) if it not in taken)
         if slot not in self.buffers:
             self.buffers += (slot,)
         self._slots[step] = slot
