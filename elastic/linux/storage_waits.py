@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 
 import psutil
 
+READ_AHEAD: Final = "read-ahead"
+"""The name of the threads whose waits hold up nobody."""
 _SLEEPS: Final = re.compile("futex|poll|select|nanosleep|pipe|do_wait$")
 """The kernel functions in which nearly all threads are, so that one read rules them out."""
 _OF_STORAGE: Final = re.compile(
@@ -64,6 +66,8 @@ def waits_below(pid: int, but: Collection[int] = (), proc: str = "/proc") -> Ite
     folders = [f"{proc}/{pid}/task/{thread}" for thread in threads]
     for thread, folder in zip(threads, folders, strict=True):
         what = _awaited(folder)
+        if what and read_proc(f"{folder}/comm").strip() == READ_AHEAD:
+            continue
         if what and (
             sleeps := re.search(r"\nvoluntary\w+:\s*(\d+)", read_proc(f"{folder}/status"))
         ):

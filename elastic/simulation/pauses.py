@@ -36,7 +36,6 @@ class Pauses:
         self._costs = scenario.all_costs
         self._tried = _share_tried_in_place(scenario)
         self._groups = groups.of_job(self._shape)
-        self._rank_restart = max(0.0, self._costs.rank_restart - scenario.warm_up_gain)
         self._warm = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
 
@@ -116,7 +115,7 @@ class Pauses:
     def _restart(self, layout: Layout) -> float:
         """Return the time of a restart of all ranks, which includes some number of groups."""
         unused = max(0, RESTART_GROUPS - self._groups) * self._costs.communicator
-        return self._rank_restart + max(0.0, self._link(layout) - unused)
+        return self._costs.rank_restart + max(0.0, self._link(layout) - unused)
 
     def _with_fallbacks(self, in_place: float, layout: Layout) -> float:
         costs = self._costs

@@ -84,7 +84,7 @@ class Scenario:
     in_place: bool = True  # whether its healthy ranks keep their processes
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
     snapshot_limit: Limit = "auto"  # megatron.max_snapshot_overhead
-    warm_spares: bool = False  # whether spares and new ranks warm up: megatron.warm_up=script
+    warm_spares: bool = False  # whether spares and starts warm up: megatron.warm_up=script
     time_limit: float | None = None  # of a Slurm allocation; None: nodes can join the running job
     requeue_to_grow: bool = False  # slurm.requeue_to_grow
     job_array: bool = False  # whether Megatron's loop runs as a Slurm job array, as NVRx does
@@ -208,9 +208,9 @@ class Scenario:
 
     @property
     def warm_up_gain(self) -> float:
-        """The seconds that new ranks on Megatron's loop save if all stages warm up side by side.
+        """The seconds that a start on Megatron's loop saves if all stages warm up side by side.
 
-        The last stage then runs the script's set-up and a step twice more, so they do that only
+        The last stage then runs the script's set-up and a step twice more, so a job does so only
         where it pays.
         """
         costs = self.all_costs

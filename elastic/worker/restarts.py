@@ -12,8 +12,9 @@ A plan in place is an *attempt* until it commits a step. Any rank's error may th
 kept process, so the worker reports it only as `InPlaceFailed`. A real error comes back with the
 new processes that follow. The exception is an anomaly that the plan had reason to expect.
 
-A new process may warm up before it becomes its plan's rank, and its start is then an attempt too.
-If the warm-up fails, another process takes the rank without one.
+At a job's start, a process may warm up before it becomes its rank. If that fails, another process
+takes the rank, and if the script raises afterwards, that too is only a failed attempt. A recovery
+with new processes never warms them up, since it may be meant to rule out a script that ran twice.
 """
 
 from __future__ import annotations
@@ -44,7 +45,6 @@ from everstep.elastic.protocol.messages import (
     RankMessage,
     RankStarted,
     RecoveryPhase,
-    Relaunch,
     ScriptRaised,
     SnapshotInterval,
     StepDone,
@@ -158,8 +158,8 @@ class Restarts:
     """The state machine that starts, keeps and ends the training script's processes on one GPU.
 
     `may_stay` is the job's `megatron.may_stay`. An urgent order leaves a command without hooks
-    `grace_seconds` to handle SIGTERM. New ranks get `warm_up_seconds` to warm up, unless that is 0.
-    `now` is a time on the job's clock.
+    `grace_seconds` to handle SIGTERM. The job's first ranks get `warm_up_seconds` to warm up,
+    unless that is 0. `now` is a time on the job's clock.
     """
 
     def __init__(
@@ -177,11 +177,11 @@ class Restarts:
         self.pause_seconds = health.pause_timeout_seconds * 2 / 3
         """The time for finishing a step. An evaluation may outlast the controller's patience."""
         self.why_cold = ""
-        """Why the warm-up of a new rank has failed, if one has. No other is tried then."""
+        """Why the warm-up at the job's start has come to nothing, until a step is committed."""
         self._member = member
-        self._warm_up_seconds = warm_up_seconds
-        self._has_unproven_start = member.incarnation % INCARNATIONS_PER_LIFE != 1
-        """Whether the last start on this GPU may have failed, so that the next is a plain one."""
+        is_first = member.incarnation % INCARNATIONS_PER_LIFE == 1
+        self._warm_up_seconds = warm_up_seconds if is_first else 0.0
+        self._is_warm_up_unproven = False
         self._may_stay = may_stay
         self._leave_seconds = health.leave_seconds
         self._grace_seconds = grace_seconds
@@ -270,26 +270,21 @@ class Restarts:
 
     def _start(self, start: StartRank, now: float) -> Effect:
         plan = start.plan
-        warms_up = self._should_warm_up(start)
-        self._has_unproven_start = True
+        seconds = self._warm_up_seconds
+        self._warm_up_seconds = 0.0
         self.needs_store = True
-        if warms_up:
-            self._enter(Stage.WARMING, now, self._warm_up_seconds)
+        if seconds and _is_first_start(start):
+            self._is_warm_up_unproven = True
+            self._enter(Stage.WARMING, now, seconds)
             return StartWarmUp(self._command, start)
         is_resting = self.stage is Stage.RESTING
+        if self._is_warm_up_unproven and not is_resting:
+            self.why_cold = self.why_cold or "the start with one has failed"
         self._run = _Run(plan, plan.is_in_place or is_resting, listens=is_resting)
         self._next = None
         self._enter(Stage.RUNNING, now)
         self._begin_phase(plan, now)
         return start
-
-    def _should_warm_up(self, start: StartRank) -> bool:
-        plan = start.plan
-        if not self._warm_up_seconds or self.why_cold or self._has_unproven_start:
-            return False
-        assert plan.megatron is not None
-        is_guest = plan.guest_of(start.place.replica) is not None
-        return not (plan.is_in_place or plan.megatron.saves_first or is_guest)
 
     # The controller's orders.
 
@@ -297,7 +292,10 @@ class Restarts:
         self._generation = order.generation
         self._order = order
         self._is_answered = False
+        is_for_rank = self._next is not None
         self._next = None
+        if self.stage is Stage.WARMING and is_for_rank:
+            return self._kill(now)
         if self._run is None or self.stage is Stage.KILLED:
             return []
         if order.urgent and order.in_place and self._run.is_starting:
@@ -402,16 +400,17 @@ class Restarts:
                 self._begin_phase(run.plan, now)
             case StepDone() if message.step >= run.plan.resume_step:
                 run.is_attempt = False
-                self._has_unproven_start = False
+                self._is_warm_up_unproven = False
+                self.why_cold = ""
             case FaultFired():
                 run.has_fault = True
+            case _ if not (run.plan.is_in_place or _is_exception(message)):
+                # After a warm-up, all else is what a plain start would find too.
+                pass
             case GuestsRefused() if run.is_attempt and not run.plan.guests:
                 # The rank continues, and finds the same again if a plan has guests.
                 return []
             case Anomaly() if _is_expected(message, run.plan):
-                pass
-            case SnapshotInterval() | ScriptRaised(relaunch=Relaunch()) if not run.plan.is_in_place:
-                # A healthy job may find these out at any start.
                 pass
             case _ if run.is_attempt and (error := _error_in(message)):
                 return self._give_up(error, now) if is_running else []
@@ -512,6 +511,19 @@ class Restarts:
         kill = KillRank(may_hang or now >= self.deadline)
         self._enter(Stage.KILLED, now)
         return [kill]
+
+
+def _is_first_start(start: StartRank) -> bool:
+    """Return whether this is a full replica's rank in a job that has not trained yet, but will."""
+    plan = start.plan
+    assert plan.megatron is not None
+    is_recovery = bool(plan.megatron.start_seconds) or plan.pending_rerun is not None
+    is_guest = plan.guest_of(start.place.replica) is not None
+    return not (is_recovery or plan.is_in_place or plan.megatron.saves_first or is_guest)
+
+
+def _is_exception(message: RankMessage) -> bool:
+    return isinstance(message, ScriptRaised) and message.relaunch is None
 
 
 def _is_expected(anomaly: Anomaly, plan: Plan) -> bool:

@@ -216,8 +216,8 @@ class MegatronConfig(Settings):
     warm_up: Literal["imports", "script"] = "imports"
     """How far a spare warms up (docs/in-place.md). With `imports`, it loads the script's libraries,
     and runs none of your code. With `script`, it runs your script for one step, which also starts
-    CUDA and compiles kernels. New ranks then do so too, so that pipeline stages compile side by
-    side. That is for scripts that write and send nothing through native code while
+    CUDA and compiles kernels. The ranks then do so too when a job starts, so that pipeline stages
+    compile side by side. That is for scripts that write and send nothing through native code while
     EVERSTEP_WARM_UP is 1."""
     snapshots: bool = True
     """Copy the training state to host memory between steps. Without these snapshots, a recovery

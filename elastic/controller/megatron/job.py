@@ -260,7 +260,8 @@ class MegatronJob(Job):
             case InPlaceFailed() if is_current:
                 self.errors.add(Error(ErrorKind.IN_PLACE, note.reason, now, note.member))
                 sign = f"on {note.member.device}, {note.reason}"
-                self._restart_for = self._restart_for or f"the recovery in place failed {sign}"
+                what = "recovery in place" if self.plan and self.plan.is_in_place else "start"
+                self._restart_for = self._restart_for or f"the {what} failed {sign}"
                 return self._cut_pause_short(now)
             case RankStarted() if self._kept is not None:
                 self._kept.record(note)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.linux.storage_waits import READ_AHEAD
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.megatron.support.jobs import kill, run_job
@@ -113,6 +114,7 @@ def stall_reader():
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     def stall(_):
+        assert Path("/proc/thread-self/comm").read_text().strip() == READ_AHEAD
         Path("reader.partial").write_text(str(os.getpid()))
         Path("reader.partial").rename("reader")
         threading.Event().wait()

@@ -43,7 +43,7 @@ class RankContext:
     save_request: SaveRequested | None = None
     """A checkpoint request that the worker received before the rank started."""
     why_cold: str = ""
-    """Why the worker no longer warms up its new ranks, if one has failed."""
+    """Why the warm-up at the job's start has come to nothing, if it has."""
 
     @cached_property
     def rank(self) -> int:

@@ -17,10 +17,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from setproctitle import setproctitle
+from setproctitle import setproctitle, setthreadtitle
 
 from everstep.elastic.checkpoint.last_load import LastLoad, read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import METADATA, folder_of
+from everstep.elastic.linux.storage_waits import READ_AHEAD
 from everstep.elastic.linux.system_calls import is_cached
 from everstep.elastic.snapshots import files, host_memory
 from everstep.trainer.config.parallel_sizes import parallel_sizes
@@ -60,6 +61,8 @@ def reads_for_node(assignment: RankContext) -> bool:
 def read_ahead(assignment: RankContext) -> None:
     """Read the state of the node's ranks, and ignore any error, which the load will meet again."""
     setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} reader")
+    # The threads that follow inherit it.
+    setthreadtitle(READ_AHEAD)
     parts = _of_snapshot if assignment.megatron.folder else _of_checkpoint
     with suppress(Exception):
         # The ranks are still growing, and pages that they push out would be read twice.

@@ -83,7 +83,7 @@ def has_stages_to_warm(config: RunConfig) -> bool:
 
 
 def may_pay(config: RunConfig, logs: Path) -> bool:
-    """Return whether the job's new ranks should warm up. This reads the run directory."""
+    """Return whether the job's first ranks should warm up. This reads the run directory."""
     if config.megatron.warm_up != "script" or not has_stages_to_warm(config):
         return False
     last = _read(logs)
@@ -91,14 +91,14 @@ def may_pay(config: RunConfig, logs: Path) -> bool:
 
 
 class FirstIterationTimer:
-    """Times the first two iterations of new processes, on the last rank."""
+    """Times the first two iterations after a job's start, on the last rank."""
 
     def __init__(self, assignment: RankContext) -> None:
         self._assignment = assignment
         self._seconds: list[float] = []
         is_last = assignment.rank == assignment.world_size - 1
-        is_new = not assignment.plan.is_in_place
-        self._is_timing = is_last and is_new and has_stages_to_warm(assignment.config)
+        is_start = not assignment.megatron.start_seconds or bool(assignment.why_cold)
+        self._is_timing = is_last and is_start and has_stages_to_warm(assignment.config)
 
     def add(self, seconds: float) -> None:
         """Note the duration of an iteration."""

@@ -550,11 +550,11 @@ class Supervisor:
 
 
 def _warm_up_seconds(spec: WorkerSpec, config: RunConfig) -> float:
-    """Return the time in which a new rank must warm up, or 0 if it should not."""
+    """Return the time in which the job's first ranks must warm up, or 0 if they should not."""
     if not payoff.may_pay(config, spec.error_file.parent) or code_archive.is_guessed():
         return 0.0
-    # It takes two first steps.
-    return 2 * max(spec.health.progress_initial_seconds, DEFAULT_TIMEOUT_SECONDS)
+    # Ranks that are ready wait under Megatron's timeout, also for the plain start that may follow.
+    return max(spec.health.progress_initial_seconds, 0.75 * DEFAULT_TIMEOUT_SECONDS)
 
 
 def _take_error(record: Path) -> str:

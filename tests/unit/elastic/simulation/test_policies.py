@@ -134,7 +134,7 @@ def test_given_restart_includes_the_stages_and_scales_the_read_ahead():
     [
         pytest.param(ONE_KILLED, {}, 300 - 100, id="one cold rank compiles alone"),
         pytest.param(ALL_KILLED, {}, 300, id="all ranks compile in turn"),
-        pytest.param(ALL_KILLED, {"warm_spares": True}, 300 - 100 + 40, id="unless they warm up"),
+        pytest.param(ALL_KILLED, {"warm_spares": True}, 300, id="only a start warms them up"),
     ],
 )
 def test_pause_with_stages_that_compile_slowly(failure, fields, seconds):

@@ -7,6 +7,7 @@ import pytest
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
     Adopt,
+    GuestsRefused,
     InPlaceFailed,
     Left,
     Origin,
@@ -16,6 +17,7 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     Relaunch,
     ScriptRaised,
+    SnapshotInterval,
     StepDone,
 )
 from everstep.elastic.protocol.topology import Member
@@ -32,10 +34,18 @@ from everstep.health.events import DeviceId
 ME = Member(DeviceId(0, 0), 1)
 
 
-def plan(generation, member=ME, *, is_in_place=False, guest=None, saves_first=False):
-    megatron = Mock(command=None, stage_seconds=100.0, saves_first=saves_first)
+def plan(generation, member=ME, *, is_in_place=False, guest=None, saves_first=False, took=0):
+    megatron = Mock(command=None, stage_seconds=100.0, saves_first=saves_first, start_seconds=took)
     fields = {"is_in_place": is_in_place, "resume_step": 5, "placement": [(Mock(), member)]}
-    return Adopt(Mock(generation=generation, megatron=megatron, guest_of=lambda _: guest, **fields))
+    return Adopt(
+        Mock(
+            generation=generation,
+            megatron=megatron,
+            guest_of=lambda _: guest,
+            pending_rerun=None,
+            **fields,
+        )
+    )
 
 
 def new_worker(member=ME):
@@ -81,7 +91,7 @@ def test_failed_warm_up_is_followed_by_a_plain_start_and_blames_no_gpu(warming, 
     assert [it for it in kinds(effects) if it is not KillRank] == [StartRank]
     assert why in warming.why_cold and warming.needs_store
     warming.handle(Mock(StepDone, step=5), 601)
-    assert restart(warming) == [StartRank]
+    assert not warming.why_cold
 
 
 def test_error_after_a_warm_up_is_not_yet_the_scripts(warming):
@@ -91,28 +101,38 @@ def test_error_after_a_warm_up_is_not_yet_the_scripts(warming):
     assert restart(warming) == [StartRank]
 
 
-def test_request_to_launch_again_reaches_the_controller(warming):
+@pytest.mark.parametrize(
+    "report",
+    [
+        ScriptRaised(1, ME, 5, "", "", relaunch=Relaunch("its flags differ")),
+        GuestsRefused(1, ME, "a layer is unknown"),
+        SnapshotInterval(1, ME, 5, 1.0, "the script has its own state"),
+    ],
+)
+def test_what_any_start_may_find_reaches_the_controller(warming, report):
     warming.handle(Left(), 1)
-    request = ScriptRaised(1, ME, 5, "", "", relaunch=Relaunch("its flags differ"))
-    assert warming.handle(request, 2) == [request]
+    assert warming.handle(report, 2) == [report]
 
 
-@pytest.mark.parametrize(("has_trained", "first"), [(True, StartWarmUp), (False, StartRank)])
-def test_next_process_warms_up_only_if_the_last_start_has_worked(warming, has_trained, first):
+@pytest.mark.parametrize("has_trained", [True, False])
+def test_recovery_starts_plainly_and_knows_whether_the_warm_up_has_worked(warming, has_trained):
     warming.handle(Left(), 1)
     if has_trained:
         warming.handle(Mock(StepDone, step=5), 2)
-    assert restart(warming) == [first]
+    assert restart(warming) == [StartRank]
+    assert bool(warming.why_cold) != has_trained
 
 
-def test_order_to_stop_does_not_wait_for_a_warm_up(warming):
-    assert kinds(warming.handle(Quiesce(2, True, (), "a failure"), 1)) == [Quiesced]
-    assert warming.handle(plan(2), 2) == [KillRank()]
-    assert kinds(warming.handle(RankEnded(), 3)) == [StartRank]
+def test_order_to_stop_ends_a_warm_up(warming):
+    assert warming.handle(Quiesce(2, True, (), "a failure"), 1) == [KillRank()]
+    assert kinds(warming.handle(RankEnded(), 2)) == [Quiesced]
+    assert kinds(warming.handle(plan(2), 3)) == [StartRank] and warming.why_cold
 
 
-@pytest.mark.parametrize("options", [{"is_in_place": True}, {"guest": 1}, {"saves_first": True}])
-def test_no_warm_up_where_it_cannot_pay(options):
+@pytest.mark.parametrize(
+    "options", [{"is_in_place": True}, {"guest": 1}, {"saves_first": True}, {"took": 90}]
+)
+def test_only_a_full_replica_at_the_jobs_start_warms_up(options):
     assert kinds(new_worker().handle(plan(1, **options), 0)) == [StartRank]
 
 

@@ -20,10 +20,16 @@ def start(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr(payoff, "plays", runs)
         megatron = SimpleNamespace(warm_up=setting, may_stay=True, modules=())
         config = SimpleNamespace(parallel=SimpleNamespace(pipeline=8), megatron=megatron)
-        plan = SimpleNamespace(is_in_place=False, resume_step=resume_step)
+        plan = SimpleNamespace(resume_step=resume_step, start_seconds=0.0)
         timer = FirstIterationTimer(
             SimpleNamespace(
-                rank=7, world_size=8, config=config, plan=plan, logs=tmp_path, why_cold=why_cold
+                rank=7,
+                world_size=8,
+                config=config,
+                plan=plan,
+                megatron=plan,
+                logs=tmp_path,
+                why_cold=why_cold,
             )
         )
         for seconds in USUAL + excess, USUAL, 1000.0:
