@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from everstep.elastic.allocation import node_rendezvous
+from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_rendezvous import StartFolder
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.emulator import ROOT
@@ -34,6 +35,7 @@ def lose_rendezvous_while(marker):
         raise OSError(errno.EIO, "Input/output error")
 
     node_rendezvous.changed_at = failing(node_rendezvous.changed_at, fail)
+    LaunchWatch._look = failing(LaunchWatch._look, lambda: (False, None))
     StartFolder.decide = failing(StartFolder.decide, fail)
     StartFolder.read = failing(StartFolder.read, lambda: None)
     StartFolder.show_life = failing(StartFolder.show_life, lambda: None)
