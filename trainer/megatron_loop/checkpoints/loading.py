@@ -35,7 +35,7 @@ from everstep.trainer.config.parallel_sizes import parallel_sizes
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads, read_in_full
+from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
@@ -155,11 +155,14 @@ def check_load(assignment: RankContext, iteration: int) -> None:
         raise RuntimeError(f"Megatron loaded iteration {iteration} instead of {plan.resume_step}.")
 
 
-def move_skipped(assignment: RankContext, iteration: int) -> None:
+def move_skipped(
+    assignment: RankContext, iteration: int, in_full: tuple[bool, bool] = (False, False)
+) -> None:
     """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
 
     A job that can load nothing thus leaves them where they are. No rank can save a later iteration
-    before rank 0 is done with this. It also records the skipped iterations, and the load.
+    before rank 0 is done with this. It also records the skipped iterations, and the load, in
+    which a replica reads its weights and its optimizer's state `in_full` or not.
     """
     plan = assignment.plan
     config = assignment.config
@@ -184,10 +187,10 @@ def move_skipped(assignment: RankContext, iteration: int) -> None:
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
             f"moved to {folder}. It stays there until you delete it."
         )
-    _in_save(assignment, partial(_record_load, assignment, iteration))
+    _in_save(assignment, partial(_record_load, assignment, iteration, in_full))
 
 
-def _record_load(assignment: RankContext, iteration: int) -> None:
+def _record_load(assignment: RankContext, iteration: int, in_full: tuple[bool, bool]) -> None:
     """Record the load, so that no later start carries out the same order. Raises OSError."""
     plan = assignment.plan
     config = assignment.config
@@ -218,7 +221,7 @@ def _record_load(assignment: RankContext, iteration: int) -> None:
     options = attempt_options(config.script.arguments)
     data = training_data(config.script.arguments) if config.megatron.load.step else []
     sizes = parallel_sizes(config)
-    reads_all_weights, reads_all_optimizer_state = read_in_full()
+    reads_all_weights, reads_all_optimizer_state = in_full
     record = LastLoad(
         flags=flags,
         generation=plan.generation,

@@ -48,6 +48,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
     FinishedData,
 )
+from everstep.trainer.megatron_loop.adapter.steps.loads import read_in_full
 from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
 from everstep.trainer.megatron_loop.base import sigterm
@@ -284,7 +285,7 @@ class StepCoordinator:
         assignment = self._assignment
         self._confirm_resume()
         self._state.optimizer.find_again()
-        move_skipped(assignment, self._done + 1)
+        move_skipped(assignment, self._done + 1, read_in_full())
         self._saves.training_begins()
         self._snapshots = self._schedule.start(
             self._state.optimizer, self._loggers, self._resources
