@@ -45,7 +45,7 @@ FLAGS = f"--train-iters 100000 --eval-interval 100000 --hidden-size {HIDDEN}"
 CHECKPOINT_BYTES = 14 * (12 * HIDDEN + 256) * HIDDEN
 """Each parameter of the layer and of the embeddings takes 14 bytes."""
 LONG_LIMIT = "4:00:00"
-MAX_PAUSE_SECONDS = 400
+MAX_PAUSE_SECONDS = 900
 HALF_STEP_SECONDS = 1.5
 """The wait for the next poll adds the rest."""
 

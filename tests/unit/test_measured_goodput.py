@@ -1,7 +1,9 @@
 """How the goodput benchmark counts progress, and what it tells the simulator."""
 
+import msgspec
 import pytest
 
+from benchmarks.measured_goodput.__main__ import RECORD, RUNS, main
 from benchmarks.measured_goodput.batch_scripts import EVERSTEP, FT_LAUNCHER, TORCHRUN
 from benchmarks.measured_goodput.records import Pass, Record, has_recovered
 from benchmarks.measured_goodput.replay import measured_costs, simulated_loss
@@ -72,3 +74,17 @@ def test_costs_tell_a_recovery_from_the_requeue_that_follows_it():
 def test_replay_without_costs_loses_only_the_missing_node(launcher, lost):
     seconds = simulated_loss(launcher, {"step": 0.001}, repair_seconds=180, watched_seconds=300)
     assert seconds == pytest.approx(lost, abs=3)
+
+
+def test_finished_runs_are_reported_without_running_again(tmp_path, monkeypatch, capsys):
+    passes = training(30, 70, 1, pid=1) + training(75, 99, 11, pid=1, ranks=2)
+    passes += training(180, 200, 15, pid=2)
+    for name, (_, schedule) in RUNS.items():
+        run = msgspec.structs.replace(record(passes, 120, lost_at=70), schedule=schedule)
+        (tmp_path / name).mkdir()
+        (tmp_path / name / RECORD).write_bytes(msgspec.json.encode(run))
+    monkeypatch.setattr("sys.argv", ["measured_goodput", "--folder", str(tmp_path)])
+    main()
+    output = capsys.readouterr().out
+    assert output.count("38.0%") == len(RUNS), output
+    assert output.count("The simulator forecasts") == 3
