@@ -330,16 +330,15 @@ def show_config(
 ) -> None:
     """List the settings for `--set` and job files, with defaults and allowed values.
 
-    For a Megatron script, run `everstep config --loop megatron`.
+    The settings of a Megatron job come first, with the defaults that such a job gets.
 
-    In a pipe, each setting is one line, so you can search them with grep.
+    In a pipe, each setting is one line, so you can search them with grep. Headings begin with `#`.
 
     To have an editor complete and check a job file, run `everstep config --schema >
     everstep.schema.json` in the file's directory, and make `# yaml-language-server:
     $schema=everstep.schema.json` the file's first line.
 
-    On the frozen loop, run `everstep config --loop everstep`. Without `--loop`, the list has all
-    settings with that loop's defaults, and says what differs for a Megatron job.
+    On the frozen loop, run `everstep config --loop everstep`, because some defaults differ.
     """
     import json
 

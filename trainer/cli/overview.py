@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup
 
+from everstep.trainer.cli.value_labels import label_values
 from everstep.trainer.config.frozen_notes import FROZEN, split_note
 
 GROUPS: Final = {
@@ -68,17 +69,10 @@ class GroupedCommands(TyperGroup):
                 command.rich_help_panel = title
                 command.short_help = summary
                 _move_notes_last(command)
-                _label_paths(command)
                 self.add_command(command, name)
         missing = commands.keys() - self.commands.keys()
         assert not missing, f"Add {missing} to GROUPS."
-
-
-def _label_paths(command: Any) -> None:
-    """Show a path as <path>, also where typer names its class because it has its own parser."""
-    for parameter in command.params:
-        if hasattr(parameter, "bare_type") and parameter.bare_type() == "Path":
-            parameter.bare_type = lambda: "path"
+        label_values(self)
 
 
 def _move_notes_last(command: Any) -> None:

@@ -27,6 +27,30 @@ def test_the_version_names_what_a_report_of_a_bug_needs() -> None:
     assert ended.stdout.startswith(f"everstep {version('everstep')} (torch {version('torch')}, ")
 
 
+def with_subcommands(command, *words):
+    yield " ".join(words)
+    for name, inner in getattr(command, "commands", {}).items():
+        yield from with_subcommands(inner, *words, name)
+
+
+def help_of(command: str) -> str:
+    ended = CliRunner().invoke(app, [*command.split(), "--help"], env={"COLUMNS": "200"})
+    assert ended.exit_code == 0, ended.output
+    return re.sub(r"\x1b\[[\d;]*m", "", ended.stdout)
+
+
+@pytest.mark.parametrize("command", [*with_subcommands(get_command(app))])
+def test_help_shows_no_name_of_a_python_type(command: str) -> None:
+    labels = set(re.findall(r"<([^>|]*)>", help_of(command)))
+    assert labels <= {"text", "integer", "number", "path"}
+
+
+def test_help_labels_values_and_leaves_flags_bare() -> None:
+    text = help_of("plan")
+    assert re.search(r"--lose +<integer> \[x>=1\]", text) and re.search(r"config +<path>", text)
+    assert re.search(r"--help +-h +Show this message", text)
+
+
 def test_the_help_of_run_has_an_example_that_works() -> None:
     example = re.search(r"`everstep run (.*?)`", COMMANDS["run"].help)
     assert example is not None

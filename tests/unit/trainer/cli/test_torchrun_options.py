@@ -143,11 +143,6 @@ def test_parse_without_torch_equals_torchruns_or_leaves_the_line_to_it(monkeypat
         assert parse_usual(words, OWN) in (None, parse(words, OWN)), words
 
 
-def test_help_has_one_name_for_paths():
-    for command in "megatron", "run", "agent":
-        assert "<Path>" not in CliRunner().invoke(app, [command, "--help"]).output
-
-
 def test_usual_options_need_no_subprocess_and_no_torch():
     code = (
         "import sys; from typer.main import get_command; from everstep.trainer.cli.main import app;"
