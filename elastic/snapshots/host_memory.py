@@ -35,6 +35,8 @@ class Available(NamedTuple):
     bytes: int
     source: str
     remedy: str
+    total: int = 0
+    """The limit itself, including what is in use."""
 
 
 class Slots(NamedTuple):
@@ -58,6 +60,41 @@ def slots_for(slot_bytes: int, free: int, held: int = 0) -> Slots:
 def room(root: Path = Path("/")) -> int:
     """Return how many more bytes may be allocated for snapshots."""
     return min((limit.bytes for limit in _limits(root)), default=sys.maxsize) - RESERVE_BYTES
+
+
+def least_need(own_bytes: int, *, has_buddy: bool, saves: bool) -> int:
+    """Return what a node needs for the fewest snapshots, if one of its own takes `own_bytes`."""
+    return own_bytes * (MIN_SLOTS * (2 if has_buddy else 1) + saves)
+
+
+def describe_need(
+    own_bytes: int, *, has_buddy: bool, saves: bool, later: int = 0, root: Path = Path("/")
+) -> str:
+    """Say how much host memory each node of a job needs, and how much this machine has.
+
+    `later` is a node's need after a failure.
+    """
+    needed = least_need(own_bytes, has_buddy=has_buddy, saves=saves)
+    text = f"Each node needs at least {_size(needed)} of host memory for {MIN_SLOTS} snapshots"
+    if has_buddy:
+        text += f"{',' if saves else ' and'} {MIN_SLOTS} backups for another node"
+    if saves:
+        text += " and Megatron's saves"
+    text += ", on top of what the script uses."
+    most = max(needed, later)
+    if most > needed:
+        text += f" On fewer replicas, as above, that grows to {_size(most)}."
+    least = min(_limits(root), key=lambda limit: limit.total, default=None)
+    if least is None:
+        return text
+    has = "This machine has" if least.remedy == _HOST_REMEDY else "This machine's cgroup allows"
+    if most + RESERVE_BYTES <= least.total:
+        return f"{text} {has} {_size(least.total)}."
+    when = " after such a failure" if needed + RESERVE_BYTES <= least.total else ""
+    return (
+        f"{text} {has} only {_size(least.total)}, so nodes like it could take no snapshots{when}. "
+        "If yours have as little, give them more memory, or use more nodes."
+    )
 
 
 def describe_lack(
@@ -112,11 +149,12 @@ def shortage(needed: int, root: Path = Path("/")) -> str | None:
 def _limits(root: Path) -> Iterator[Available]:
     """Yield the available memory under each host or cgroup limit that can be read."""
     with suppress(OSError, KeyError, ValueError):
-        kibibytes = _numbers(root / "proc/meminfo")["MemAvailable:"]
-        on_gpus = _available_on_gpus(root)
+        kibibytes = _numbers(root / "proc/meminfo")
+        total = (kibibytes["MemTotal:"] << 10) - _on_gpus(root, "MemTotal")
+        on_gpus = _on_gpus(root, "MemFree", "Active(file)", "Inactive(file)")
         source = "MemAvailable in /proc/meminfo"
         source += f", without {_size(on_gpus)} of GPU memory" if on_gpus else ""
-        yield Available((kibibytes << 10) - on_gpus, source, _HOST_REMEDY)
+        yield Available((kibibytes["MemAvailable:"] << 10) - on_gpus, source, _HOST_REMEDY, total)
     with suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, group = line.split(":", 2)
@@ -126,13 +164,10 @@ def _limits(root: Path) -> Iterator[Available]:
                 yield from _cgroup_limits(root, group, *_CGROUP_V1)
 
 
-def _available_on_gpus(root: Path) -> int:
-    """Return the bytes of MemAvailable that are GPU memory, which GH200 and GB200 give to Linux."""
-    return sum(
-        memory.get(kind, 0) << 10
-        for memory in gpu_memory_nodes(root).values()
-        for kind in ("MemFree", "Active(file)", "Inactive(file)")
-    )
+def _on_gpus(root: Path, *kinds: str) -> int:
+    """Return the bytes of these `kinds` in the GPU memory that GH200 and GB200 give to Linux."""
+    nodes = gpu_memory_nodes(root).values()
+    return sum(memory.get(kind, 0) << 10 for memory in nodes for kind in kinds)
 
 
 def _cgroup_limits(
@@ -148,7 +183,7 @@ def _cgroup_limits(
             cached = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
             used = int((folder / usage_file).read_text()) - cached
             source = f"the cgroup limit of {_size(limit)} in {folder / limit_file}"
-            yield Available(limit - used, source, _CGROUP_REMEDY)
+            yield Available(limit - used, source, _CGROUP_REMEDY, limit)
 
 
 def _numbers(file: Path) -> dict[str, int]:

@@ -76,9 +76,9 @@ DryRun = Annotated[
     bool,
     typer.Option(
         "--dry-run",
-        help="Print the job file, the level of protection and the cost of a lost "
-        "GPU, without training. "
-        "The dry run assumes that the job will have GPUs, but needs none itself.",
+        help="Print the job file, the level of protection, the cost of a lost GPU and the host "
+        "memory that each node needs, without training. The dry run assumes that the job will have "
+        "GPUs, but needs none itself.",
     ),
 ]
 WhichLoop = Annotated[

@@ -55,7 +55,8 @@ def plan(
 ) -> None:
     """Preview how a job would continue after losing GPUs, without running it.
 
-    The command shows the new layout, the split of the batch and the expected throughput.
+    The command shows the new layout, the split of the batch and the expected throughput. It also
+    estimates each node's host memory for snapshots, and warns if the GPUs' memory may not suffice.
 
     The exit code is 0 if the job would continue, 2 if the command was refused, and 3 if the job
     would halt or wait for GPUs.

@@ -1,9 +1,12 @@
-"""The output of `everstep plan` on Megatron's loop: the effect of losing a GPU or a node."""
+"""The output of `everstep plan` on Megatron's loop: the effect of losing a GPU or a node.
+
+The dry run shares the sentences on host and GPU memory.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from rich.console import Group
 from rich.text import Text
@@ -25,6 +28,7 @@ from everstep.elastic.planning.megatron.memory import (
 from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
 from everstep.ntp.layout.groups import Coordinate
@@ -78,15 +82,20 @@ def forecast_losses(
         if config.cluster.nodes > 1:
             losses["if a node is lost"] = [[device for device in devices if device.node == 0]]
     rows = list[Row]()
-    waits = False
+    outcomes = list[ForecastLayout | NoPlan]()
     for name, draws in losses.items():
         results = _results(shape, devices, draws)
-        waits |= any(isinstance(result, NoPlan) for result in results)
+        outcomes += results
         for result, times in results.most_common():
             often = f" (in {times} of {len(draws)} trials)" if len(results) > 1 else ""
             rows.append((name, loss_outcome(shape, result, saves) + often))
             if len(results) == 1 and isinstance(result, ForecastLayout):
-                rows += _memory(shape, result)
+                rows += _gpu_state(shape, result)
+        if warning := gpu_memory_warning(shape, results):
+            rows.append(("", warning))
+    if need := host_memory_need(config, outcomes):
+        rows.append(("host memory", need))
+    waits = any(isinstance(outcome, NoPlan) for outcome in outcomes)
     grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
     grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
     spares = counted(len(devices) - shape.workers, "spare GPU")
@@ -108,36 +117,81 @@ def restart_after_a_loss(config: RunConfig) -> str:
     )
 
 
-def memory_warning(shape: JobShape, devices: Sequence[DeviceId]) -> str:
-    """Warn that no measurement backs the forecast for a lost GPU, or return "" if it needs none."""
-    outcome = outcome_of_loss(shape, devices, devices[:1])
-    if isinstance(outcome, NoPlan) or outcome.modules or outcome.whole == shape.replicas:
+def host_memory_need(config: RunConfig, outcomes: Iterable[ForecastLayout | NoPlan]) -> str:
+    """Say what a node needs for snapshots, also after `outcomes`, or "" if the job takes none."""
+    megatron = config.megatron
+    parallel = config.parallel
+    if megatron.without_snapshots:
+        return ""
+    if not megatron.state_bytes:
+        return (
+            "The flags do not show how much host memory the snapshots need. The job checks that "
+            "before its first iteration."
+        )
+    per_node = config.cluster.devices_per_node
+    saves = config.checkpoint.is_on
+
+    def of_a_node(ranks: int) -> int:
+        return megatron.state_bytes * min(ranks, per_node) // ranks
+
+    # The full replicas that remain divide the whole state among themselves.
+    left = [
+        parallel.devices * it.whole // parallel.replicas
+        for it in outcomes
+        if isinstance(it, ForecastLayout) and not it.modules
+    ]
+    later = [
+        host_memory.least_need(of_a_node(n), has_buddy=n > per_node, saves=saves) for n in left
+    ]
+    text = host_memory.describe_need(
+        of_a_node(parallel.devices),
+        has_buddy=parallel.devices > per_node,
+        saves=saves,
+        later=max(later, default=0),
+    )
+    model = megatron.guests.model
+    if model is None or model.attention_layers is not None:
+        text += " Of a hybrid or heterogeneous model, this estimate counts only the embedding."
+    return text
+
+
+def gpu_memory_warning(shape: JobShape, outcomes: Iterable[ForecastLayout | NoPlan]) -> str:
+    """Warn about the outcome that needs the most GPU memory, or return "" if none needs more."""
+    smaller = [
+        it
+        for it in outcomes
+        if isinstance(it, ForecastLayout) and not it.modules and it.whole < shape.replicas
+    ]
+    if not smaller:
         return ""
     text = "WARNING: This forecast assumes enough GPU memory, which only a running job can measure."
-    if rules_of(shape).model is not None:
-        grows = whole_peak(shape, outcome.whole) > whole_peak(shape, shape.replicas)
-        if not (grows or outcome.guests):
+    if rules_of(shape).model is None:
+        outcome = min(smaller, key=lambda it: it.whole)
+    else:
+        outcome = max(smaller, key=lambda it: max(_peaks(shape, it)))
+        before = whole_peak(shape, shape.replicas)
+        if not outcome.guests and whole_peak(shape, outcome.whole) <= before:
             return ""
-        text += f" With activations, {_peaks(shape, outcome)}."
+        after, in_guest = _peaks(shape, outcome)
+        change = "as before" if amount(after) == amount(before) else f"instead of {amount(before)}"
+        if in_guest > before:
+            text = "WARNING: A guest may not fit its GPUs, which only a running job can measure."
+        text += f" With activations, a GPU needs about {amount(after)} {change}"
+        text += f", or {amount(in_guest)} in a guest." if in_guest else "."
     plain = plan_step(shape.with_megatron(keeps_microbatch_group=True), outcome.whole).throughput
     if plain < outcome.throughput:
         text += f" With little memory to spare, the throughput may fall to {plain:.0%}."
     return text
 
 
-def _peaks(shape: JobShape, outcome: ForecastLayout) -> str:
+def _peaks(shape: JobShape, outcome: ForecastLayout) -> tuple[int, int]:
+    """Return the bytes on the fullest GPU of a full replica, and of a guest or else 0."""
     step = plan_step(shape, outcome.whole, outcome.guests)
     runs = [it.whole for it in (step, step.catch_up) if it]
     schedules = (Schedule(run.microbatches, run.group) for run in runs)
-    after = max(whole_peak(shape, outcome.whole, len(outcome.guests), it) for it in schedules)
-    before = whole_peak(shape, shape.replicas)
-    change = "as before" if amount(after) == amount(before) else f"instead of {amount(before)}"
-    text = f"a GPU needs about {amount(after)} {change}"
-    if outcome.guests:
-        guests = zip(outcome.guests, step.guests, strict=True)
-        largest = max(guest_peak(shape, size, run.group) for size, run in guests)
-        text += f", or {amount(largest)} in a guest"
-    return text
+    whole = max(whole_peak(shape, outcome.whole, len(outcome.guests), it) for it in schedules)
+    guests = zip(outcome.guests, step.guests, strict=True)
+    return whole, max((guest_peak(shape, size, run.group) for size, run in guests), default=0)
 
 
 def _grid_of(module: ModuleGrid) -> str:
@@ -151,11 +205,8 @@ def _results(
     return Counter(outcome_of_loss(shape, devices, lost) for lost in draws)
 
 
-def _memory(shape: JobShape, outcome: ForecastLayout) -> Iterator[Row]:
-    """Yield table rows with the memory per GPU after a failure, if the model's sizes are known.
-
-    The first row counts weights, gradients and optimizer state.
-    """
+def _gpu_state(shape: JobShape, outcome: ForecastLayout) -> Iterator[Row]:
+    """Yield a row with a GPU's weights, gradients and optimizer state, if their sizes are known."""
     before = whole_bytes(shape, shape.replicas)
     if before and outcome.whole < shape.replicas:
         after = whole_bytes(shape, outcome.whole, len(outcome.guests))
@@ -164,7 +215,6 @@ def _memory(shape: JobShape, outcome: ForecastLayout) -> Iterator[Row]:
             largest = max(guest_bytes(shape, size) for size in outcome.guests)
             text += f", and a GPU of a guest holds {amount(largest)}"
         yield "", text
-        yield "", f"with activations, {_peaks(shape, outcome)}"
 
 
 def _state(config: RunConfig, shape: JobShape, waits: bool) -> Iterator[Row]:

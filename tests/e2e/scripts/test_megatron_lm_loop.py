@@ -48,6 +48,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         f"--tensorboard-dir {tmp_path}/curves",
         "--moe-token-dispatcher-type flex --moe-router-dtype fp32 --tp-comm-overlap",
     )
+    assert "of host memory for 2 snapshots, 2 backups for another node and Megatron's" in output
     assert job["script"]["fallback"]
     assert "# If a GPU is lost, spares take the lost ranks" in output
     assert "# --enable-ft-package: Switched off" in output

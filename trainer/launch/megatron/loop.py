@@ -15,6 +15,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.megatron.choice import choose_on_nodes
+from everstep.elastic.planning.megatron.forecast import outcome_of_loss
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.ntp.layout.model_metadata import ModelRefused
@@ -46,7 +47,7 @@ from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.script import code_archive
 from everstep.trainer.views.plan_formatting import after_a_loss
-from everstep.trainer.views.plan_megatron import memory_warning
+from everstep.trainer.views.plan_megatron import gpu_memory_warning, host_memory_need
 from everstep.trainer.views.progress_text import no_snapshots
 from everstep.trainer.views.recoveries_text import how_ranks_recover
 
@@ -164,15 +165,18 @@ class MegatronLoop(Loop[MegatronStart]):
         return self.config
 
     def dry_run_notes(self) -> Iterator[str]:
-        """Name the level of protection, and say what a lost GPU would cost."""
+        """Name the level of protection, the cost of a lost GPU, and the memory that is needed."""
         config = self.config
         yield str(obstacles_of(config).protection)
         yield how_ranks_recover(config.megatron)
         shape = job_shape(config)
         devices = cluster_devices(config)
         yield after_a_loss(shape, devices, config.checkpoint.is_on)
-        if warning := memory_warning(shape, devices):
+        outcomes = [outcome_of_loss(shape, devices, devices[:1])]
+        if warning := gpu_memory_warning(shape, outcomes):
             yield warning
+        if need := host_memory_need(config, outcomes):
+            yield need
         if config.megatron.why_no_snapshots == TRAINS_NOTHING:
             return
         if why := config.megatron.without_snapshots:

@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from everstep.elastic.snapshots.host_memory import RESERVE_BYTES, problem, room, slots_for
+from everstep.elastic.snapshots.host_memory import (
+    RESERVE_BYTES,
+    describe_need,
+    problem,
+    room,
+    slots_for,
+)
 
 GIB = 1 << 30
 
@@ -61,6 +67,40 @@ def test_the_limit_of_an_enclosing_cgroup_counts_without_its_cached_files(
     found = problem(GIB, 13, False, root) or ""
     assert "only 25.0 GiB are available (the cgroup limit of 64.0 GiB" in found
     assert "--mem" in found
+    need = describe_need(GIB, has_buddy=True, saves=True, root=root)
+    assert need.endswith("This machine's cgroup allows 64.0 GiB.")
+
+
+@pytest.mark.parametrize(
+    ("has_buddy", "saves", "words"),
+    [
+        (True, True, "60.0 GiB of host memory for 2 snapshots, 2 backups for another node and Meg"),
+        (True, False, "48.0 GiB of host memory for 2 snapshots and 2 backups for another node, on"),
+        (False, True, "36.0 GiB of host memory for 2 snapshots and Megatron's saves, on top of"),
+        (False, False, "24.0 GiB of host memory for 2 snapshots, on top of what the script uses."),
+    ],
+)
+def test_the_need_counts_backups_and_saves_only_if_the_job_has_them(
+    tmp_path, has_buddy, saves, words
+) -> None:
+    need = describe_need(12 * GIB, has_buddy=has_buddy, saves=saves, root=tmp_path)
+    assert words in need and "This machine" not in need
+
+
+@pytest.mark.parametrize(
+    ("own_gib", "words"),
+    [
+        (100, "grows to 800.0 GiB. This machine has 953.7 GiB."),
+        (150, "only 953.7 GiB, so nodes like it could take no snapshots after such a failure."),
+        (200, "only 953.7 GiB, so nodes like it could take no snapshots. If yours have as little"),
+    ],
+)
+def test_the_need_is_compared_with_all_of_the_memory_even_if_it_is_in_use(
+    tmp_path, own_gib, words
+) -> None:
+    root = host(tmp_path, 1, {})
+    own = own_gib * GIB
+    assert words in describe_need(own, has_buddy=True, saves=True, later=8 * own, root=root)
 
 
 def test_a_host_that_tells_nothing_is_not_refused(tmp_path: Path) -> None:
@@ -91,3 +131,5 @@ def test_gpu_memory_is_not_host_memory_but_cxl_memory_is(tmp_path, gpus, availab
         files[f"sys/devices/system/node/node{node}/meminfo"] = "\n".join(lines)
         files[f"sys/devices/system/node/node{node}/cpulist"] = cpus
     assert room(host(tmp_path, 1000, files)) == available * GIB - RESERVE_BYTES
+    total = "585.7" if available == 700 else "953.7"
+    assert f"has {total} GiB" in describe_need(1, has_buddy=False, saves=False, root=tmp_path)

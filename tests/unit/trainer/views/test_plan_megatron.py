@@ -7,12 +7,19 @@ from megatron_stage import shape_of
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
+from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_formatting import after_a_loss
+
+MODEL = {"hidden": 1000, "ffn": 1000, "heads": 2, "query_groups": 2, "optimizer_instances": 1}
+GUESTS = {"degrees": [1, 2], "model": MODEL}
+WORTH_A_GUEST = "megatron.network_gbps=1e12", "train.global_batch_size=28"
+WITH_A_GUEST = [f"--set={setting}" for setting in WORTH_A_GUEST]
 
 
 @pytest.fixture
@@ -46,17 +53,51 @@ def test_the_loss_of_a_gpu_and_of_a_node_are_shown_with_their_throughput(plan):
 
 
 def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
-    model = {"hidden": 1000, "ffn": 1000, "heads": 2, "query_groups": 2, "optimizer_instances": 1}
-    code, text = plan(
-        "--set", "megatron.network_gbps=1e12", "--set", "train.global_batch_size=28",
-        guests={"degrees": [1, 2], "model": model},
-    )  # fmt: skip
+    code, text = plan(*WITH_A_GUEST, guests=GUESTS)
     assert code == 0, text
     assert (
         "with 3 of 4 replicas at full TP, 1 guest at TP1 and the same global batch, at 87% of its "
         "throughput (70% without guests) a GPU of a full replica then holds 14.7 MB instead of "
         "11.0 MB, and a GPU of a guest holds 284 MB"
     ) in text
+
+
+@pytest.mark.parametrize("options", [(), ("--fail", "1.0"), ("--lose", "3")])
+def test_plan_warns_that_a_guest_may_not_fit(plan, options):
+    code, text = plan(*WITH_A_GUEST, *options, guests=GUESTS)
+    assert code == 0, text
+    assert "WARNING: A guest may not fit its GPUs" in text and "GB in a guest." in text
+
+
+@pytest.mark.parametrize(
+    ("options", "most"), [(("--fail", "1.0"), "6.7"), (("--fail=0.0", "--fail=1.0"), "6.0")]
+)
+def test_plan_shows_the_host_memory_of_a_node_before_and_after_the_failure(plan, options, most):
+    text = plan(*options, state_bytes=2 << 30, guests={"model": MODEL})[1]
+    assert "host memory Each node needs at least 5.0 GiB of host memory" in text
+    assert f"grows to {most} GiB. This machine" in text and "hybrid" not in text
+
+
+@pytest.mark.parametrize(
+    ("megatron", "words"),
+    [
+        ({}, "The flags do not show how much host memory the snapshots need."),
+        ({"state_bytes": 1 << 30}, "this estimate counts only the embedding."),
+    ],
+)
+def test_plan_admits_what_it_does_not_know_about_host_memory(plan, megatron, words):
+    assert words in plan(**megatron)[1]
+
+
+def test_a_job_without_snapshots_needs_no_host_memory_for_them(plan):
+    assert "Each node needs" not in plan(state_bytes=1 << 30, snapshots=False)[1]
+
+
+def test_the_dry_run_and_plan_say_the_same_about_memory(plan, tmp_path):
+    text = plan(*WITH_A_GUEST, "--fail", "0.0", state_bytes=1 << 30, guests=GUESTS)[1]
+    *_, warning, need = loop_of(load(tmp_path / "job.yaml", WORTH_A_GUEST)).dry_run_notes()
+    assert warning.startswith("WARNING: A guest may not fit") and warning in text
+    assert need.startswith("Each node needs") and need in text
 
 
 @pytest.mark.parametrize(

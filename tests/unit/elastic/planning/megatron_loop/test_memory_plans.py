@@ -8,6 +8,7 @@ from megatron_cluster import Cluster
 from megatron_jobs import MegatronJob, llama
 
 from benchmarks.lib.megatron_losses import PublishedJob
+from everstep.elastic.planning.megatron.forecast import outcome_of_loss
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import (
     STAGING_BYTES,
@@ -24,7 +25,7 @@ from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.views.plan_megatron import memory_warning
+from everstep.trainer.views.plan_megatron import gpu_memory_warning
 
 GB = 10**9
 FLEXIBLE = job_shape(MegatronJob("70B", 8, 8, 4, 32, 8192, llama(80, 8192, 28672)).config())
@@ -129,7 +130,18 @@ def test_a_reading_with_recomputation_does_not_show_that_the_job_fits_without():
     assert again.megatron.recomputed == plan.megatron.recomputed == (True, 0)
 
 
+def after_losing(count, spares=0):
+    devices = Cluster(SHAPE, per_node=8, spares=spares).devices
+    return outcome_of_loss(SHAPE, devices, devices[:count])
+
+
+def test_the_warning_about_gpu_memory_names_the_outcome_that_needs_the_most():
+    outcomes = [after_losing(1), after_losing(2), after_losing(1, spares=8)]
+    warnings = [gpu_memory_warning(SHAPE, [outcome]) for outcome in outcomes]
+    assert warnings[0] != warnings[1] == gpu_memory_warning(SHAPE, outcomes)
+
+
 def test_the_dry_run_warns_unless_spares_keep_the_layout():
-    warning = memory_warning(SHAPE, Cluster(SHAPE, per_node=8).devices)
+    warning = gpu_memory_warning(SHAPE, [after_losing(1)])
     assert "GB in a guest" in warning and "may fall to 78%" in warning
-    assert not memory_warning(SHAPE, Cluster(SHAPE, per_node=8, spares=8).devices)
+    assert not gpu_memory_warning(SHAPE, [after_losing(1, spares=8)])
