@@ -26,6 +26,21 @@ SEPARATED: Final = 10**15
 INDENT: Final = "    "
 FOR_USERS: Final = "Settings of a Megatron job"
 RECORDED: Final = "Filled in by everstep"
+TOPICS: Final = {
+    "Nodes, GPUs and spares": ("job", "cluster", "parallel"),
+    "The script": ("script",),
+    "Snapshots and recovery": ("megatron",),
+    "Training": ("model", "data", "train"),
+    "Checkpoints": ("checkpoint",),
+    "NaNs and loss spikes": ("rerun", "spike"),
+    "Failures, hangs and stragglers": ("health",),
+    "etcd": ("store",),
+    "Prometheus": ("metrics",),
+    "Kubernetes": ("kubernetes",),
+    "Slurm": ("slurm",),
+    "Fault injection": ("faults",),
+}
+"""The headings of a Megatron job's settings in `everstep config`, each with its sections."""
 _MEGATRON_DEFAULTS: Final[dict[str, object]] = {
     f"{section}.{key}": value
     for section, defaults in (("health", HEALTH), ("checkpoint", CHECKPOINT))
@@ -108,22 +123,31 @@ def describe(width: int | None, loop: str | None = None) -> str:
     """List the settings with default, meaning and bounds, one per line or wrapped to `width`.
 
     Given a `loop`, the list has only what a user can set there, with that loop's defaults.
-    Otherwise, it has all settings, with the frozen loop's last, and says where each applies.
+    Otherwise, it begins with the list for Megatron, and all other settings follow.
     """
-    lines: list[str] = []
-    if loop == "megatron":
-        settings = [each for each in with_entries() if each.part == FOR_USERS]
-    else:
-        settings = [
-            each for each in with_entries() if not loop or each.scope.kind in SETTABLE[loop]
-        ]
-    for part in (FOR_USERS, RECORDED, FROZEN):
-        if width and not loop:
-            lines += ["", f"# {part}", ""]
+    settings = list(with_entries())
+    if loop == "everstep":
+        settable = [each for each in settings if each.scope.kind in SETTABLE[loop]]
+        return "\n".join(line for each in settable for line in _lines(each, width, loop))
+    blocks: list[list[str]] = []
+    for topic, sections in TOPICS.items():
+        # Programs may rely on the list for one loop having nothing but settings.
+        lines = [f"# {topic}"] if width or not loop else []
+        for setting in settings:
+            if setting.part == FOR_USERS and setting.name.partition(".")[0] in sections:
+                lines += _lines(setting, width, "megatron")
+        blocks.append(lines)
+    for part in () if loop else (RECORDED, FROZEN):
+        lines = [f"# {part}"]
         for setting in settings:
             if setting.part == part:
-                lines += _lines(setting, width, loop)
-    return "\n".join(lines).lstrip()
+                lines += _lines(setting, width, None)
+        blocks.append(lines)
+    if width and not loop:
+        # A terminal shows only the end of so long a list.
+        hint = "A Megatron job's settings are at the top. `--loop megatron` lists only those."
+        blocks.append(textwrap.wrap(hint, width, initial_indent="# ", subsequent_indent="# "))
+    return ("\n\n" if width else "\n").join("\n".join(lines) for lines in blocks)
 
 
 def _lines(setting: Setting, width: int | None, loop: str | None) -> list[str]:

@@ -82,6 +82,6 @@ def test_an_editor_checks_aliases():
 
 
 def test_the_list_of_settings_shows_each_alias_with_its_released_name():
-    lines = dict(line.split(": ", 1) for line in describe(None).splitlines())
+    lines = dict(line.split(": ", 1) for line in describe(None).splitlines() if line[0] != "#")
     assert all(f"Alias: {alias}." in lines[name] for name, alias in ALIASES.items())
     assert not {setting.name for setting in all_settings()} & {*ALIASES.values()}

@@ -20,15 +20,29 @@ def output(*arguments: str) -> str:
 
 
 def test_in_a_pipe_each_setting_is_one_line() -> None:
-    lines = output().splitlines()
+    lines = [line for line in output().splitlines() if not line.startswith("# ")]
     names = [line.partition(":")[0] for line in lines]
     assert sorted(names) == sorted(each.name for each in with_entries())
     assert any(line.startswith("train.stages[].from_step: null  First step") for line in lines)
     (lease,) = [line for line in lines if line.startswith("health.lease_seconds")]
     assert lease.startswith(
-        "health.lease_seconds: 5 s  Seconds after an agent's last lease renewal"
+        "health.lease_seconds: 15 s  Seconds after an agent's last lease renewal"
     )
     assert lease.endswith("Allowed: a number from 0.1 to 10,000,000 s.")
+
+
+def test_the_list_begins_with_the_settings_for_megatron_under_headings() -> None:
+    first = output().partition("# Filled in by everstep\n")[0].splitlines()
+    assert first[0] == "# Nodes, GPUs and spares"
+    assert first[first.index("# Prometheus") + 1].startswith("metrics.port: ")
+    settings = [line for line in first if not line.startswith("# ")]
+    assert settings == output("--loop", "megatron").splitlines()
+    assert "\nhealth.lease_seconds: 5 s" in output("--loop", "everstep")
+
+
+def test_a_terminal_is_told_at_the_end_where_the_settings_for_megatron_are() -> None:
+    assert describe(100).endswith("`--loop megatron` lists only those.")
+    assert "\n\n# Checkpoints\n" in describe(100, "megatron")
 
 
 def test_settings_of_the_frozen_loop_come_last_under_their_own_title() -> None:

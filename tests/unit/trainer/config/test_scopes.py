@@ -18,7 +18,8 @@ from everstep.trainer.config.schema import all_settings, json_schema, schema_at
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
 
-NAMES = [setting.name for setting in all_settings()]
+LABELS = {setting.name: setting.label for setting in all_settings()}
+NAMES = list(LABELS)
 OF_FLAGS = {
     "script": {"world_size": 8},
     "parallel": {"tensor": 2, "replicas": 4},
@@ -101,7 +102,7 @@ def rejection(loop, name):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_label_agrees_with_validation_on_both_loops(name):
-    line = listed()[name]
+    line = LABELS[name]
     only_megatron, only_everstep = "Only on Megatron's loop" in line, "Only on everstep's" in line
     from_flags, is_ignored = "With Megatron, it follows from" in line, "loop ignores it." in line
     assert only_megatron + only_everstep + from_flags + ("On both loops." in line) == 1
