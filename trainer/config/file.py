@@ -83,10 +83,23 @@ def load_settings(
     """
     with explained(source):
         tree = _with_hf(with_overrides(settings, overrides))
+        if _lacks_loop(settings) and "model" not in tree:
+            raise ConfigError(
+                f"{source} cannot be used:\nscript.loop: This setting is required for a Megatron "
+                "script. Write `loop: megatron` in the file's section `script`, and everstep takes "
+                "the model and the training from the script's flags. If the script calls "
+                "`everstep.train` instead, generate the file with `everstep script --dry-run`."
+            )
         config = RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
     if problem := next(beyond_limits(config.model), None):
         raise ConfigError(problem)
     return config
+
+
+def _lacks_loop(settings: dict[str, Any]) -> bool:
+    """Return whether a job file names a script, but not the loop that should run it."""
+    script = settings.get("script")
+    return isinstance(script, dict) and bool(script) and "loop" not in script
 
 
 @contextmanager

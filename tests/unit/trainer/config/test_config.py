@@ -470,6 +470,16 @@ def test_unreadable_files_are_named(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.parametrize("overrides", [[], ["script.loop=megatron"]])
+def test_a_job_file_with_a_script_but_no_loop_is_told_to_add_it(tmp_path, overrides) -> None:
+    path = tmp_path / "job.yaml"
+    path.write_text("script: {path: pretrain_gpt.py, arguments: --num-layers 2}\n")
+    with pytest.raises(ConfigError) as caught:
+        load(path, overrides)
+    (problem,) = str(caught.value).splitlines()[1:]
+    assert problem.startswith("script.loop: ") and "Write `loop: megatron` in the file" in problem
+
+
 @given(
     nodes=st.integers(1, 6),
     per_node=st.integers(1, 8),
