@@ -1,7 +1,7 @@
 """The charts of `everstep report`: loss and throughput by step, and each rank's workers over time.
 
 A chart's size is bounded for a run of any length. A curve keeps its extremes and the steps around
-failures, and only the TP slots whose worker changed are drawn.
+incidents, and only the TP slots whose worker changed are drawn.
 """
 
 from __future__ import annotations
@@ -9,8 +9,9 @@ from __future__ import annotations
 import math
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from html import escape
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -20,9 +21,23 @@ from everstep.trainer.views.svg import rect, text
 WIDTH = 960.0
 LEFT = 64.0
 RIGHT = 16.0
+TOP = 22.0
 MAX_POINTS = 2000
 MAX_SLOTS = 200
-ROW = 14.0
+ROW = 18.0
+LEGEND = {
+    "failed": "incident, with its number in the table",
+    "repeated": "repeated after a failure or restart",
+    "abandoned": "abandoned by going back, so any curve here is the new one",
+    "skipped": "skipped",
+    "spike": "spike or NaN",
+    "wrong": "not finite",
+    "other": "the run of --compare",
+    "active": "on a GPU",
+    "empty": "not running",
+    "steady": "on the same GPU throughout",
+}
+"""The meaning of each CSS class that needs one. A chart explains those that it uses."""
 
 
 class Point(NamedTuple):
@@ -38,6 +53,13 @@ class Band(NamedTuple):
     first: int
     last: int
     kind: str
+
+
+class Mark(NamedTuple):
+    """An incident at a step, or at a time in the chart of the ranks."""
+
+    place: float
+    number: int
     title: str
 
 
@@ -87,41 +109,21 @@ class Series:
         return [Point(self.steps[index], self.values[index]) for index in sorted(chosen)]
 
 
-def loss_chart(
-    losses: Series,
-    failures: Sequence[int],
-    other: Series | None = None,
-    bands: Sequence[Band] = (),
-    noun: str = "step",
-) -> str:
-    """Return the chart of the loss by step.
-
-    `failures` are the steps with a failure. `other` is a second run, which is drawn for comparison.
-    """
-    return _step_chart("the loss", noun, losses, failures, other, bands=bands[-MAX_POINTS:])
-
-
-def throughput_chart(
-    rates: Series, failures: Sequence[int], other: Series | None = None, noun: str = "step"
-) -> str:
-    """Return the chart of tokens per second by step. The axis starts at 0, so dips are to scale."""
-    return _step_chart("tokens per second", noun, rates, failures, other, from_zero=True)
-
-
-def _step_chart(
+def step_chart(
     name: str,
     noun: str,
     values: Series,
-    failures: Sequence[int],
-    other: Series | None,
+    other: Series | None = None,
+    marks: Sequence[Mark] = (),
+    bands: Sequence[Band] = (),
     *,
     from_zero: bool = False,
-    bands: Sequence[Band] = (),
 ) -> str:
-    height = 300.0
-    top = 16.0
-    bottom = 36.0
-    near = frozenset(step + near for step in failures[-MAX_POINTS:] for near in (-1, 0, 1))
+    """Return the chart of `values` by step, with those of an `other` run for comparison."""
+    height = 280.0
+    floor = height - 40
+    marks = marks[-MAX_POINTS:]
+    near = frozenset(int(mark.place) + near for mark in marks for near in (-1, 0, 1))
     own = values.thinned(near)
     beneath = other.thinned(near) if other is not None else []
     finite = [point.value for point in (*own, *beneath) if math.isfinite(point.value)]
@@ -136,13 +138,13 @@ def _step_chart(
     first = min(point.step for point in (*own[:1], *beneath[:1]))
     last = max(first + 1, *(point.step for point in (*own[-1:], *beneath[-1:])))
     # The step that halted a job has no value.
-    last = max([last, *failures[-1:], *(band.last for band in bands)])
+    last = max([last, *(int(mark.place) for mark in marks), *(band.last for band in bands)])
 
     def x(step: float) -> float:
-        return LEFT + (WIDTH - LEFT - RIGHT) * max(0, step - first) / (last - first)
+        return LEFT + (WIDTH - LEFT - RIGHT) * max(0, step - first + 0.5) / (last - first + 1)
 
     def y(value: float) -> float:
-        return top + (height - top - bottom) * (high - value) / (high - low)
+        return TOP + (floor - TOP) * (high - value) / (high - low)
 
     def line(series: Sequence[Point], kind: str) -> Iterator[str]:
         places = " ".join(
@@ -159,25 +161,29 @@ def _step_chart(
         body.append(f'<line class="grid" {across}/>')
         body.append(text(LEFT - 8, y(value) + 4, _short(value), "dim small end"))
     for step in (tick for tick in _ticks(first, last) if tick.is_integer()):
-        body.append(text(x(step), height - 14, f"{step:.12g}", "dim small middle"))
+        body.append(text(x(step), floor + 16, f"{step:.12g}", "dim small middle"))
+    body.append(text(x((first + last) / 2), height - 6, noun, "dim small middle"))
     for band in bands:
-        width = max(3.0, x(band.last) - x(band.first))
-        area = f'x="{x(band.first):.1f}" y="{top}" width="{width:.1f}" height="{y(low) - top:.0f}"'
-        body.append(f'<rect class="{band.kind}" {area}><title>{band.title}</title></rect>')
-    for step in sorted(set(failures[-MAX_POINTS:])):
-        title = f"<title>a failure in {noun} {step}</title>"
-        down = f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'
-        body.append(f'<line class="failed" {down}>{title}</line>')
+        left = x(band.first - 0.5)
+        width = max(3.0, x(band.last + 0.5) - left)
+        area = rect(left, TOP, width, floor - TOP, f'class="{band.kind}"')
+        steps = (
+            f"{noun}s {band.first}-{band.last}" if band.last > band.first else f"{noun} {band.last}"
+        )
+        body.append(f"<g><title>{steps}: {LEGEND[band.kind]}</title>{area}</g>")
+    body += _marks(marks, x, floor)
     body += [*line(beneath, "other"), *line(own, "own")]
     for point in own:
         if not math.isfinite(point.value):
             title = f"<title>{noun} {point.step}: {point.value}</title>"
-            place = f'cx="{x(point.step):.1f}" cy="{top}" r="4"'
+            place = f'cx="{x(point.step):.1f}" cy="{TOP}" r="4"'
             body.append(f'<circle class="wrong" {place}>{title}</circle>')
     return _svg(f"{name} by {noun}", height, body)
 
 
-def slot_chart(plans: Sequence[PlanEntry], ended_at: float, loop: str = "everstep") -> str:
+def slot_chart(
+    plans: Sequence[PlanEntry], marks: Sequence[Mark], ended_at: float, loop: str
+) -> str:
     """Return an SVG timeline that shows which worker process served as each rank.
 
     The ranks whose worker never changed share one row.
@@ -193,41 +199,58 @@ def slot_chart(plans: Sequence[PlanEntry], ended_at: float, loop: str = "everste
     shown = sorted(changed, key=_by_number)[:MAX_SLOTS]
     steady = len(rows) - len(shown)
     began = plans[0].at
-    top = 8.0
     length = max(ended_at - began, 1e-3)
 
     def x(at: float) -> float:
-        return 180 + (WIDTH - 180 - RIGHT) * (at - began) / length
+        return 180 + (WIDTH - 180 - RIGHT) * max(0.0, at - began) / length
 
     body: list[str] = []
     for number, slot in enumerate(shown):
-        y = top + number * ROW
-        body.append(text(172, y + 10, slot, "dim small end"))
+        y = TOP + number * ROW
+        body.append(text(172, y + 12, slot, "dim small end"))
         for (at, member), (until, _) in pairwise([*rows[slot], (ended_at, None)]):
             kind = "active" if member is not None else "empty"
-            who = member or "vacant"
+            who = member or LEGEND["empty"]
             attributes = f'class="{kind}" rx="1.5"'
             bar = rect(x(at), y, max(0.8, x(until) - x(at) - 0.8), ROW - 3, attributes)
             body.append(f"<g><title>{slot}: {who}</title>{bar}</g>")
-    y = top + len(shown) * ROW
+    y = TOP + len(shown) * ROW
     if steady:
         words = f"{steady} {'more' if shown else noun + 's'}, unchanged"
-        body.append(text(172, y + 10, words, "dim small end"))
+        body.append(text(172, y + 12, words, "dim small end"))
         body.append(rect(x(began), y, WIDTH - RIGHT - x(began), ROW - 3, 'class="steady" rx="1.5"'))
         y += ROW
-    for seconds in _ticks(0, length):
-        body.append(text(x(began + seconds), y + 16, f"{seconds:g} s", "dim small middle"))
-    return _svg(f"{noun}s and their workers over time", y + 26, body)
+    size, unit = (3600, "h") if length > 3 * 3600 else (60, "min") if length > 600 else (1, "s")
+    for tick in _ticks(0, length / size):
+        body.append(text(x(began + tick * size), y + 14, f"{tick:g} {unit}", "dim small middle"))
+    body.append(text(x(began + length / 2), y + 32, "time since the start", "dim small middle"))
+    body += _marks(marks[-MAX_POINTS:], x, y)
+    return _svg(f"{noun}s and their workers over time", y + 38, body)
+
+
+def _marks(marks: Sequence[Mark], x: Callable[[float], float], floor: float) -> Iterator[str]:
+    """Yield a line for each incident, with its number on top if there is room."""
+    taken = -math.inf
+    for mark in sorted(marks):
+        across = x(mark.place)
+        down = f'x1="{across:.1f}" x2="{across:.1f}" y1="{TOP - 4}" y2="{floor}"'
+        yield f'<line class="failed" {down}><title>{escape(mark.title)}</title></line>'
+        half_width = 5 * len(str(mark.number))
+        if across - half_width > taken:
+            yield text(across, TOP - 8, str(mark.number), "incident middle")
+            taken = across + half_width
 
 
 def _svg(title: str, height: float, body: Sequence[str]) -> str:
-    return "\n".join(
-        [
-            f'<svg viewBox="0 0 {WIDTH:g} {height:g}" role="img"><title>{title}</title>',
-            *body,
-            "</svg>",
-        ]
+    """Return a chart with its legend."""
+    drawn = "\n".join(body)
+    legend = "".join(
+        f'<li><span class="key {kind}"></span>{meaning}</li>'
+        for kind, meaning in LEGEND.items()
+        if f'class="{kind}"' in drawn
     )
+    start = f'<svg viewBox="0 0 {WIDTH:g} {height:g}" role="img"><title>{title}</title>'
+    return f'{start}{drawn}</svg><ul class="legend">{legend}</ul>'
 
 
 def _short(value: float) -> str:

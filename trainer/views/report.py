@@ -24,12 +24,13 @@ from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
     RanksKeptEntry,
+    RecoveryCheckedEntry,
 )
 from everstep.elastic.protocol.journal.requests import UpdateRequestedEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.run_files.incident import Incident, time_of_day
+from everstep.elastic.run_files.incident import time_of_day
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.redaction import (
@@ -40,7 +41,7 @@ from everstep.elastic.run_files.redaction import (
 )
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.status import JobStatus
-from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, State, StepLine
+from everstep.elastic.run_files.time_breakdown import State, StepLine
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.health.formatting import (
     counted,
@@ -54,7 +55,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.scopes import used_by_megatron
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-from everstep.trainer.views.charts import Band, Series, loss_chart, slot_chart, throughput_chart
+from everstep.trainer.views.charts import Band, Mark, Series, slot_chart, step_chart
 from everstep.trainer.views.own_loop.plan_svg import draw
 from everstep.trainer.views.progress_text import (
     delays_of,
@@ -66,15 +67,15 @@ from everstep.trainer.views.progress_text import (
     snapshots_of,
 )
 from everstep.trainer.views.recoveries_text import STAGES, stage_times, what_was_kept
+from everstep.trainer.views.repeats import Repeats
 from everstep.trainer.views.spikes_text import batch_names, rollback_of
 from everstep.trainer.views.status import open_run, status_now
 from everstep.trainer.views.status_rows import protection_of
 
-NO_WORK = (
-    '<p class="dim">The table shows the time without training, by recovery phase. An incident '
-    "with several attempts also includes their wasted training.</p>"
+GOODPUT = (
+    "Goodput is the time that the committed steps would take at full speed, divided by the time "
+    "since the launch. It is the productive share below."
 )
-BANDS = '<p class="dim">Amber bands mark spikes and NaNs, and gray ones skipped iterations.</p>'
 MAX_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
 MAX_DRAWINGS = 20
@@ -83,14 +84,14 @@ are drawn."""
 STYLE = """
 :root { color-scheme: light dark; --ink: #1f2328; --dim: #59636e; --ground: #ffffff;
   --card: #f6f8fa; --line: #d1d9e0; --good: #2f7d4f; --fair: #9a6700; --bad: #b3261e;
-  --blue: #3b6ea8; }
+  --blue: #3b6ea8; --pink: #bf3989; }
 @media (prefers-color-scheme: dark) { :root { --ink: #e6edf3; --dim: #9198a1; --ground: #0d1117;
   --card: #161b22; --line: #3d444d; --good: #57ab7a; --fair: #d29922; --bad: #ff8a80;
-  --blue: #79a8dc; } }
+  --blue: #79a8dc; --pink: #ff80c8; } }
 body { font: 15px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, sans-serif; color: var(--ink);
   background: var(--ground); margin: 0 auto; max-width: 1020px; padding: 24px 20px 48px; }
 h1 { font-size: 24px; margin: 0; } h2 { font-size: 17px; margin: 36px 0 10px; }
-p, ul { margin: 4px 0; } .dim, .dim td { color: var(--dim); }
+p, ul { margin: 4px 0; } .dim { color: var(--dim); } td .dim { font-size: 13px; }
 .figures { display: flex; flex-wrap: wrap; gap: 10px; margin: 20px 0 0; padding: 0; }
 .figures div { background: var(--card); border: 1px solid var(--line); border-radius: 8px;
   padding: 8px 14px; min-width: 110px; }
@@ -112,16 +113,23 @@ svg text { font: 12px system-ui, -apple-system, "Segoe UI", Roboto, sans-serif;
   fill: var(--dim); } svg .middle { text-anchor: middle; } svg .end { text-anchor: end; }
 svg .grid { stroke: var(--line); } svg .failed { stroke: var(--bad); stroke-dasharray: 3 3; }
 svg polyline { fill: none; stroke-width: 1.6; } svg .own { stroke: var(--blue); }
-svg .other { stroke: var(--dim); opacity: 0.6; stroke-width: 3.5; } svg .wrong { fill: var(--bad); }
-svg .active { fill: var(--good); } svg .steady { fill: var(--good); opacity: 0.45; }
-svg .empty { fill: var(--bad); }
-svg .spike { fill: var(--fair); opacity: 0.45; } svg .skipped { fill: var(--dim); opacity: 0.2; }
+svg .other { stroke: var(--dim); opacity: 0.6; stroke-width: 3.5; }
+svg rect, svg circle { fill: currentColor; } svg .incident { fill: var(--bad); font-weight: 600; }
+.wrong, .empty { color: var(--bad); } .active, .steady { color: var(--good); }
+.spike { color: var(--fair); } .steady, .spike { opacity: 0.45; }
+.repeated { color: var(--blue); opacity: 0.2; } .abandoned { color: var(--pink); opacity: 0.25; }
+.skipped { color: var(--dim); opacity: 0.35; }
+.legend { display: flex; flex-wrap: wrap; gap: 0 20px; list-style: none; padding: 0;
+  color: var(--dim); font-size: 13px; }
+.key { display: inline-block; width: 14px; height: 12px; margin-right: 6px;
+  background: currentColor; } .key.other { height: 4px; vertical-align: middle; }
+.key.failed { width: 0; border-left: 2px dashed var(--bad); background: none; }
 """
 STATES = {
     State.PRODUCTIVE: "committed steps at full speed (goodput)",
     State.DEGRADED: "extra step time while GPUs were missing",
     State.SLOW: "extra step time with all GPUs: warmup, stragglers, data loading",
-    State.REDO: "interrupted work and rolled-back steps",
+    State.REDO: "interrupted work, and steps that were repeated or abandoned",
     State.DETECT: "detecting failures",
     State.QUIESCE: "stopping the other workers",
     State.PLAN: "planning the new layout",
@@ -158,8 +166,10 @@ class _Run:
     """The tokens per second of each step."""
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
     """Totals over the steps, by GPU count and peak FLOP/s. A run may have millions of steps."""
-    told: list[JournalEntry] = field(default_factory=list)
-    """The plans, and what the ranks kept in each recovery."""
+    plans: list[PlanEntry] = field(default_factory=list)
+    findings: dict[int, list[str]] = field(default_factory=lambda: defaultdict(list))
+    """What the recovery to each plan kept and what its checks found, by generation."""
+    repeats: Repeats = field(default_factory=Repeats)
     anomalies: list[AnomalyEntry | RollbackEntry] = field(default_factory=list)
     """The numerical faults, and the rollbacks and skips."""
     spikes: dict[int, int] = field(default_factory=dict)
@@ -168,6 +178,28 @@ class _Run:
     """The files whose last line is incomplete."""
     secrets: set[str] = field(default_factory=secrets_of_environment)
     """These include the secrets of all commands that the run has had, which errors may quote."""
+
+    def add_entry(self, entry: JournalEntry) -> None:
+        """Keep what the report needs of a journal entry."""
+        self.repeats.add(entry)
+        match entry:
+            case PlanEntry():
+                self.plans.append(entry)
+            case RanksKeptEntry():
+                found = self.findings[entry.generation]
+                found.append(f"The recovery kept {what_was_kept(entry)} ({stage_times(entry)}).")
+                if entry.reasons:
+                    found.append(f"It kept no more because {'; '.join(entry.reasons)}.")
+            case RecoveryCheckedEntry():
+                self.findings[entry.generation].append(with_period(f"Check: {entry}"))
+            case RestartEntry() if entry.changed:
+                self.secrets |= secrets_of_config(entry.changed)
+            case UpdateRequestedEntry():
+                self.secrets |= secrets_of_command(entry.arguments)
+            case RollbackEntry():
+                self.anomalies.append(entry)
+            case AnomalyEntry() if entry.kind != AnomalyKind.USER_CODE:
+                self.anomalies.append(entry)
 
     def add_step(self, line: StepLine) -> None:
         """Add a line of steps.jsonl to the curves and totals."""
@@ -197,41 +229,44 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     no run.
     """
     run = _read(run_dir)
-    beneath = _read(other) if other is not None else None
+    beneath = _read(other) if other is not None else _Run()
     stats = run.stats
     status = status_now(stats, run_dir)
-    plans = [entry for entry in run.told if isinstance(entry, PlanEntry)]
-    incidents = stats.history.incidents
     loop = status.loop
-    noun = step_noun(status.loop)
-    failed_in = [step_number(it.step, loop) for it in incidents if it.step is not None]
-    compared = (
-        "" if other is None else f'<p class="dim">The gray curve is {escape(str(other))}.</p>'
+    noun = step_noun(loop)
+    incidents = stats.history.incidents
+    in_time = [Mark(it.at, number, it.headline) for number, it in enumerate(incidents, start=1)]
+    on_curve = [
+        mark._replace(place=step_number(incident.step, loop))
+        for mark, incident in zip(in_time, incidents, strict=True)
+        if incident.step is not None and not run.repeats.is_abandoned(incident.step, incident.at)
+    ]
+    bands = _bands(run, status)
+    losses = step_chart("the loss", noun, run.losses, beneath.losses, on_curve, bands)
+    # The axis starts at 0, so that dips are to scale.
+    rates = step_chart(
+        "tokens per second", noun, run.rates, beneath.rates, on_curve, bands, from_zero=True
     )
+    ranks = slot_chart(run.plans, in_time, stats.last_at, loop)
+    compared = "" if other is None else f"The gray curve is {other}."
     slowest = [
         (device, ratio, stats.slow[device].reason if device in stats.slow else "")
         for device, ratio in status.slowest_devices.items()
     ]
-    is_megatrons = status.loop == "megatron"
-    drawings = "" if is_megatrons else _drawings(run_dir, plans)
-    bands = _bands(run, status)
-    losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None, bands, noun)
-    rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None, noun)
+    is_megatrons = loop == "megatron"
+    drawings = "" if is_megatrons else _drawings(run_dir, run.plans)
     parts = [
-        _head(status, plans, incidents),
+        _head(status, run),
         _notes(run),
-        _section("Incidents", _incidents(incidents) + _kinds(incidents, status)),
-        _section("Loss", _wide(losses), compared + (BANDS if bands else "")),
-        _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies, status.loop)),
-        _section("Throughput", _wide(rates), _mean_speed(run, bool(failed_in)) + compared),
-        _section("Time breakdown", _time(status)),
-        _section(
-            "Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, stats.last_at, loop))
-        ),
+        _section("Incidents", _incidents(run)),
+        _section("Loss", _wide(losses), compared),
+        _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies, loop)),
+        _section("Throughput", _wide(rates), f"{_mean_speed(run)} {compared}"),
+        _section("Time breakdown", _time(status), GOODPUT.replace("step", noun)),
+        _section("Ranks" if is_megatrons else "Slots", _wide(ranks)),
         _section("Slowest GPUs", _table(("GPU", "relative compute time", ""), (1,), slowest)),
-        _section("Recoveries", _recoveries(stats.time_breakdown.recoveries, loop), NO_WORK),
-        _section("Kept through recoveries", _kept(run.told)),
-        _section("Plans", _plans(plans, is_megatrons) + drawings),
+        _section("Protection", _protection(status)),
+        _section("Plans", _plans(run, is_megatrons) + drawings),
         _configuration(run_dir, stats, run.secrets),
     ]
     title = escape(f"{status.job}: {status.condition}")
@@ -265,16 +300,8 @@ def _read(run_dir: Path) -> _Run:
         if isinstance(batch, list):
             for line in batch:
                 run.add_step(line)
-        elif isinstance(batch, PlanEntry | RanksKeptEntry):
-            run.told.append(batch)
-        elif isinstance(batch, RestartEntry) and batch.changed:
-            run.secrets |= secrets_of_config(batch.changed)
-        elif isinstance(batch, UpdateRequestedEntry):
-            run.secrets |= secrets_of_command(batch.arguments)
-        elif isinstance(batch, RollbackEntry) or (
-            isinstance(batch, AnomalyEntry) and batch.kind != AnomalyKind.USER_CODE
-        ):
-            run.anomalies.append(batch)
+        else:
+            run.add_entry(batch)
     run.torn = reader.torn
     return run
 
@@ -288,55 +315,72 @@ def _notes(run: _Run) -> str:
     if run.stats.clock_skew > 1.0:
         skew = duration(run.stats.clock_skew)
         notes.append(f"A system clock was changed by {skew}. All times follow the job's own clock.")
-    return "".join(f'<p class="dim">{escape(note)}</p>' for note in notes)
+    return "".join(map(_note, notes))
 
 
-def _head(status: JobStatus, plans: Sequence[PlanEntry], incidents: Sequence[Incident]) -> str:
+def _head(status: JobStatus, run: _Run) -> str:
+    incidents = run.stats.history.incidents
+    took = [incident.seconds for incident in incidents if incident.seconds is not None]
     stats = {
         **progress_rows(status.progress, status.loop),
-        **_repeated(status, plans, incidents),
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
         **({"slowdown": str(status.slowdown)} if status.slowdown else {}),
         "incidents": f"{len(incidents):,}",
-        "mean time to recover": _time_to_recover(incidents) or "none",
+        **({"mean time to recover": duration(sum(took) / len(took))} if took else {}),
+        **_repeated(status, run),
         **delays_of(status.progress, status.slowest_nodes),
     }
     shown = "".join(
         f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in stats.items()
     )
-    snapshots = snapshots_of(
-        status.snapshot_copies,
-        status.snapshot_interval,
-        status.why_no_snapshots,
-        status.snapshot_interval_cause,
-    )
-    loop = f'<p class="dim">Snapshots: {escape(snapshots)}.</p>' if snapshots else ""
-    if status.protection is not None:
-        loop += f'<p class="dim">Level of protection: {escape(protection_of(status))}</p>'
-    if status.why_no_guests:
-        note = with_period(f"No guests: {no_guests(status.why_no_guests)}")
-        loop += f'<p class="dim">{escape(note)}</p>'
     action = attention_for(status, HostClocks("").wall())
     return (
         f"<h1>{escape(status.job)}: {status.condition}</h1><p>Action: {escape(str(action))}</p>"
-        f'<p class="dim">{escape(status.reason)}</p>{loop}<dl class="figures">{shown}</dl>'
+        f'{_note(f"Reason: {status.reason}")}<dl class="figures">{shown}</dl>'
     )
 
 
-def _repeated(
-    status: JobStatus, plans: Sequence[PlanEntry], incidents: Sequence[Incident]
-) -> dict[str, str]:
+def _repeated(status: JobStatus, run: _Run) -> dict[str, str]:
     if status.loop != "megatron":
         return {
-            "steps lost": f"{sum(plan.lost_steps for plan in plans):,}",
-            "steps redone": f"{sum(bool(plan.redone) for plan in plans):,}",
+            "steps lost": f"{sum(plan.lost_steps for plan in run.plans):,}",
+            "steps redone": f"{sum(bool(plan.redone) for plan in run.plans):,}",
         }
-    repeated = sum(incident.repeated_steps for incident in incidents)
-    return {"iterations repeated after incidents": f"{repeated:,}"} if status.sees_steps else {}
+    incidents = run.stats.history.incidents
+    counts = {
+        "iterations repeated after incidents": sum(it.repeated_steps for it in incidents),
+        "iterations abandoned": sum(it.last + 1 - it.first for it in run.repeats.abandoned),
+    }
+    return {name: f"{count:,}" for name, count in counts.items() if count}
+
+
+def _protection(status: JobStatus) -> str:
+    copies = status.snapshot_copies
+    snapshots = snapshots_of(
+        copies, status.snapshot_interval, status.why_no_snapshots, status.snapshot_interval_cause
+    )
+    cost = ""
+    if copies and status.snapshot_buffers:
+        cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
+        if status.snapshot_overhead is not None:
+            cost += f", and {status.snapshot_overhead:.2%} more time per iteration"
+    facts = {
+        "Level of protection": protection_of(status),
+        "No guests": no_guests(status.why_no_guests) if status.why_no_guests else "",
+        "Snapshots": snapshots,
+        "Snapshot cost": cost,
+    }
+    return "".join(
+        f"<p>{name}: {escape(with_period(fact))}</p>" for name, fact in facts.items() if fact
+    )
 
 
 def _section(title: str, content: str, note: str = "") -> str:
-    return f"<h2>{title}</h2>{note}{content}" if content else ""
+    return f"<h2>{title}</h2>{_note(note)}{content}" if content else ""
+
+
+def _note(text: str) -> str:
+    return f'<p class="dim">{escape(text)}</p>' if text else ""
 
 
 def _wide(drawing: str) -> str:
@@ -345,32 +389,37 @@ def _wide(drawing: str) -> str:
 
 
 def _bands(run: _Run, status: JobStatus) -> list[Band]:
-    """Return the marks on the loss curve. Only on Megatron's loop do skips leave a gap in it."""
+    """Return the shaded steps of the curves. Only on Megatron's loop do skips leave a gap."""
     loop = status.loop
-    skipped = status.skipped_batches if loop == "megatron" else ()
-    bands = [Band(*part, "skipped", f"skipped {batch_names([part], loop)}") for part in skipped]
-    kinds = {it.step: it.kind for it in run.anomalies if isinstance(it, AnomalyEntry)}
-    for step, kind in kinds.items():
-        title = escape(f"{kind} in {step_name(step, loop)}")
-        bands.append(Band(step, run.spikes.get(step, step), "spike", title))
+    faults = [it for it in run.anomalies if isinstance(it, AnomalyEntry)]
+    spikes = {it.step for it in faults if not run.repeats.is_abandoned(it.step, it.at)}
+    ranges: dict[str, Sequence[tuple[int, int]]] = {
+        "abandoned": [(it.first, it.last) for it in run.repeats.abandoned],
+        "repeated": [
+            (it.first, it.last) for it in run.repeats.repeated(run.stats.history.incidents)
+        ],
+        "skipped": status.skipped_batches if loop == "megatron" else (),
+        "spike": [(step, run.spikes.get(step, step)) for step in sorted(spikes)],
+    }
     return [
-        band._replace(first=step_number(band.first, loop), last=step_number(band.last, loop))
-        for band in bands
+        Band(step_number(first, loop), step_number(last, loop), kind)
+        for kind, found in ranges.items()
+        for first, last in found[-MAX_ROWS:]
     ]
 
 
 def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry], loop: str) -> str:
     rows = []
     for entry in entries:
+        when = step_name(entry.step, loop)
         if isinstance(entry, AnomalyEntry):
-            event = f"{entry.kind} ({entry.diagnosis})"
-            response = entry.action
+            event = f"{entry.kind} in {when} ({entry.diagnosis}), response: {entry.action}"
         else:
-            event = "skip" if entry.only_skips else f"rollback {rollback_of(entry, loop)}"
             skipped = batch_names(((it.start, it.stop - 1) for it in entry.skipped), loop)
-            response = f"skip {skipped or 'nothing'}"
-        rows.append((step_name(entry.step, loop), event, response, entry.reason))
-    return _table(("when", "event", "response", "details"), (), rows)
+            event = "skip" if entry.only_skips else f"rollback {rollback_of(entry, loop)}"
+            event += f", leaving out {skipped}" if skipped else ""
+        rows.append((time_of_day(entry.at), [event, entry.reason]))
+    return _table(("time", "event"), (0,), rows)
 
 
 def _state_name(state: State, loop: str) -> str:
@@ -401,79 +450,43 @@ def _time(status: JobStatus) -> str:
     return _wide(f"<table>{''.join(rows)}</table>") if rows else ""
 
 
-def _mean_speed(run: _Run, has_failures: bool) -> str:
+def _mean_speed(run: _Run) -> str:
     speed = speed_of(list(run.sums.values()))
     known = (f"{value} {name}" for name, value in rates_of(speed).items() if value)
-    marks = " Dashed lines mark incidents." if has_failures else ""
     return (
-        f'<p class="dim">The curve shows tokens per second.{marks} The mean over the whole '
-        f"run, including recoveries, is {', '.join(known)}.</p>"
+        "The curve shows tokens per second. The mean over the whole run, including recoveries, is "
+        f"{', '.join(known)}."
     )
 
 
-def _incidents(incidents: Sequence[Incident]) -> str:
-    rows = [(it, " > ".join(filter(None, (it.log_file, *it.log)))) for it in incidents]
-    return _table(("time, place, cause and cost", "log"), (), rows)
+def _incidents(run: _Run) -> str:
+    rows = []
+    for number, incident in enumerate(run.stats.history.incidents, start=1):
+        lines = [str(incident)]
+        if incident.step is not None and run.repeats.is_abandoned(incident.step, incident.at):
+            name = step_name(incident.step, incident.loop)
+            lines.append(f"The job later went back and abandoned {name}, so the curves omit this.")
+        if incident.log_file:
+            lines.append(f"Log: {incident.log_file}")
+        rows.append((number, [*lines, *(f"> {line}" for line in incident.log)]))
+    return _table(("#", "time, place, cause and outcome"), (0,), rows)
 
 
-def _kinds(incidents: Sequence[Incident], status: JobStatus) -> str:
-    """Return a table of the frequency and the recovery time of each kind of incident."""
-    by_kind: dict[str, list[Incident]] = defaultdict(list)
-    for incident in incidents:
-        by_kind[incident.kind].append(incident)
-    wall_clock = sum(status.time_breakdown.values())
-    rows = [
-        (kind, f"{len(found):,}", _time_to_recover(found), duration(wall_clock / len(found)))
-        for kind, found in sorted(by_kind.items(), key=lambda item: -len(item[1]))
-    ]
-    head = ("kind", "incidents", "mean time to recover", "mean time between them")
-    return _table(head, (1, 2, 3), rows)
-
-
-def _time_to_recover(incidents: Sequence[Incident]) -> str:
-    """Format the mean time until training resumed, or return "" if it is unknown."""
-    took = [incident.seconds for incident in incidents if incident.seconds is not None]
-    return duration(sum(took) / len(took)) if took else ""
-
-
-def _kept(entries: Sequence[JournalEntry]) -> str:
-    rows = [
-        (time_of_day(entry.at), what_was_kept(entry), "; ".join(entry.reasons), stage_times(entry))
-        for entry in entries
-        if isinstance(entry, RanksKeptEntry)
-    ]
-    return _table(("time", "kept", "why not more", "stages"), (), rows)
-
-
-def _recoveries(recoveries: Sequence[Recovery], loop: str) -> str:
+def _plans(run: _Run, is_megatrons: bool) -> str:
     rows = [
         (
-            ", ".join(dict.fromkeys(it.device for it in recovery.failures if it.device))
-            or "no GPU",
-            *(duration(recovery.seconds[state]) for state in RECOVERING),
-            duration(recovery.total),
-        )
-        for recovery in recoveries
-    ]
-    head = ("failed", *(_state_name(state, loop) for state in RECOVERING), "total")
-    return _table(head, range(1, len(head)), rows)
-
-
-def _plans(plans: Sequence[PlanEntry], is_megatrons: bool) -> str:
-    rows = [
-        (
-            time_of_day(plan.at) if is_megatrons else plan.generation,
-            plan.action,
+            time_of_day(plan.at) if is_megatrons else f"{plan.generation} {plan.action}",
             _replicas(plan) if is_megatrons else _active_slots(plan),
             f"{plan.throughput:.1%}",
-            plan.reason,
+            [plan.reason, *run.findings[plan.generation]],
         )
-        for plan in plans
+        for plan in run.plans
     ]
     when, layout = ("time", "layout") if is_megatrons else ("generation", "TP by replica")
-    title = counted(len(plans), "plan" if is_megatrons else "generation")
-    table = _table((when, "action", layout, "throughput", "reason"), (0, 3), rows)
-    return f"<details><summary>{title}</summary>{table}</details>" if plans else ""
+    title = counted(len(rows), "plan" if is_megatrons else "generation")
+    title += ", with what each recovery kept and checked" if any(run.findings.values()) else ""
+    table = _table((when, layout, "expected speed", "reason"), (0, 2), rows)
+    return f"<details><summary>{title}</summary>{table}</details>" if rows else ""
 
 
 def _replicas(plan: PlanEntry) -> str:
@@ -555,7 +568,7 @@ def _table(head: Sequence[str], numbers: Sequence[int], rows: Sequence[Sequence[
     if not rows:
         return ""
     omitted = len(rows) - MAX_ROWS
-    note = f'<p class="dim">The first {omitted:,} rows are omitted.</p>' if omitted > 0 else ""
+    note = _note(f"The first {omitted:,} rows are omitted.") if omitted > 0 else ""
     body = "".join(f"<tr>{_cells(row, numbers)}</tr>" for row in rows[-MAX_ROWS:])
     return note + _wide(f"<table><tr>{_cells(head, numbers, 'th')}</tr>{body}</table>")
 
@@ -563,6 +576,12 @@ def _table(head: Sequence[str], numbers: Sequence[int], rows: Sequence[Sequence[
 def _cells(row: Sequence[object], numbers: Sequence[int], tag: str = "td") -> str:
     return "".join(
         (f'<{tag} class="number">' if column in numbers else f"<{tag}>")
-        + f"{escape(str(cell))}</{tag}>"
+        + f"{_content(cell)}</{tag}>"
         for column, cell in enumerate(row)
     )
+
+
+def _content(cell: object) -> str:
+    """Return a cell's HTML. A list has its text, and then lines of details."""
+    text, *details = cell if isinstance(cell, list) else [cell]
+    return escape(str(text)) + "".join(map(_note, details))

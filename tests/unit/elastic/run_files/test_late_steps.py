@@ -30,7 +30,7 @@ from everstep.elastic.run_files.steps import StepAssembler
 from everstep.elastic.run_files.tail import RunTail
 from everstep.elastic.run_files.trained import notice_of
 from everstep.health.events import DeviceId
-from everstep.trainer.views.charts import Series, loss_chart
+from everstep.trainer.views.charts import Series, step_chart
 from everstep.trainer.views.compare import compare_runs
 from everstep.trainer.views.event_text import describe
 from everstep.trainer.views.live import view
@@ -300,7 +300,7 @@ def test_the_loss_chart_begins_where_the_run_did() -> None:
     losses = Series()
     for number in range(10):
         losses.add(FIRST + number, 2.0)
-    chart = loss_chart(losses, [])
+    chart = step_chart("the loss", "iteration", losses)
     assert ">50000<" in chart and ">0<" not in chart
 
 

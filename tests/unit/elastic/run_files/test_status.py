@@ -316,7 +316,8 @@ def test_status_and_report_after_a_rollback_that_a_failure_interrupts(tmp_path: 
     for text in "loss 40", "from iteration 9 back to iteration 3", "iterations 4-9":
         assert text in shown
         assert text in page
-    assert "<title>spike in iteration 7</title>" in page
+    assert "spike in iteration 7" in page and "<title>iterations 4-9: abandoned" in page
+    assert 'class="spike"' not in page
 
 
 def test_gpu_is_listed_as_lost_until_it_has_a_new_worker() -> None:

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.views.charts import MAX_POINTS, Point, Series, loss_chart
+from everstep.trainer.views.charts import MAX_POINTS, Point, Series, step_chart
 from everstep.trainer.views.report import MAX_ROWS, report
 from tests.run_settings import write_settings
 from tests.unit.elastic.run_files.scripted_run import Run
@@ -79,7 +79,7 @@ def test_the_page_of_a_long_run_is_bounded(tmp_path: Path) -> None:
     write(tmp_path, journal, steps(20_000))
     page = report(tmp_path)
     assert len(page) < 2_000_000
-    assert page.count(" failed: ") == MAX_ROWS
+    assert page.count("<td>1970-") == MAX_ROWS
 
 
 @pytest.mark.parametrize("number", [10, MAX_POINTS, 100_000])
@@ -94,9 +94,9 @@ def test_thinning_keeps_extremes_and_what_is_near_a_failure(number: int) -> None
 
 
 def test_a_run_without_a_loss_has_no_chart() -> None:
-    assert loss_chart(losses(), []) == ""
-    assert loss_chart(losses(Point(0, math.nan)), []) == ""
-    assert "polyline" in loss_chart(losses(Point(0, 1.0), Point(1, 1.0)), [])
+    assert step_chart("loss", "step", losses()) == ""
+    assert step_chart("loss", "step", losses(Point(0, math.nan))) == ""
+    assert "polyline" in step_chart("loss", "step", losses(Point(0, 1.0), Point(1, 1.0)))
 
 
 def test_steps_that_are_taken_again_are_drawn_once() -> None:

@@ -1,0 +1,142 @@
+"""The report's table of incidents, and the iterations that its charts shade."""
+
+from __future__ import annotations
+
+import re
+from html import unescape
+from pathlib import Path
+
+import pytest
+
+from everstep.trainer.views.report import report
+from everstep.trainer.views.status import StatusReader
+from tests.unit.elastic.run_files.scripted_run import Run
+
+
+class Job(Run):
+    """A run on Megatron's loop. Its methods count iterations from 1."""
+
+    def __init__(self) -> None:
+        super().__init__(slots={"replica 0 slot 0": "node0/0#1", "replica 1 slot 0": "node0/1#1"})
+        self.journal[0]["loop"] = "megatron"
+
+    def train_to(self, iteration: int) -> Job:
+        first = len(self.lines)
+        self.steps(1, 1.0).entry("resumed", generation=self.generation, step=first)
+        return self.steps(iteration - first - 1, 1.0)
+
+    def recover_from(self, iteration: int, **plan: object) -> Job:
+        """Lose a GPU, and with it the iterations that were not yet committed."""
+        self.fail()
+        del self.lines[iteration:]
+        return self.plan(resume_step=iteration, redone=True, **plan)
+
+    def restore(self, iteration: int) -> Job:
+        lost = len(self.lines) - iteration
+        del self.lines[iteration:]
+        self.plan(action="RESTORE", resume_step=iteration, lost_steps=lost)
+        return self.entry("taken_back", generation=self.generation, step=iteration, steps=lost)
+
+    def roll_back(self, iteration: int) -> Job:
+        self.at += 1.0
+        ended = {"generation": self.generation}
+        reached = len(self.lines)
+        self.entry("steps_corrupt", step=iteration, last_step=reached, **ended)
+        return self.entry("rollback", step=reached, resume_step=iteration, request="a", **ended)
+
+    def restart(self) -> Job:
+        self.entry("finish", outcome="interrupted")
+        self.at += 1.0
+        return self.entry("restart", loop="megatron")
+
+
+def section(page: str, title: str) -> str:
+    return unescape(page.partition(f"<h2>{title}</h2>")[2].partition("<h2>")[0])
+
+
+def shaded(page: str, chart: str = "Loss") -> list[str]:
+    return re.findall(r"<g><title>iterations? ([\d-]+: \w+)", section(page, chart))
+
+
+def marked(page: str, chart: str) -> list[str]:
+    return re.findall(r'class="incident middle">(\d+)<', section(page, chart))
+
+
+@pytest.fixture
+def run_dir(tmp_path: Path) -> Path:
+    """Failures in iterations 11 and 26, a rollback from 30 to 20, and a failure in 28."""
+    job = Job().train_to(10).recover_from(7, slots={"replica 1 slot 0": None})
+    job.train_to(25).recover_from(18).train_to(30).roll_back(20).restore(20)
+    return job.train_to(27).recover_from(27).train_to(40).write(tmp_path)
+
+
+def test_one_table_has_each_incident_once_in_the_words_of_the_status(run_dir: Path) -> None:
+    page = report(run_dir)
+    table = section(page, "Incidents")
+    lines = [str(incident) for incident in StatusReader(run_dir).read().incidents]
+    assert re.findall(r'<td class="number">(\d)</td><td>(.*?)<', table) == [
+        (str(number), line) for number, line in enumerate(lines, start=1)
+    ]
+    assert [unescape(page).count(line) for line in lines] == [1, 1, 1]
+    assert table.count("<table>") == 1 and "Recoveries" not in page
+
+
+@pytest.mark.parametrize("chart", ["Loss", "Throughput"])
+def test_charts_shade_repeated_and_abandoned_iterations(run_dir: Path, chart: str) -> None:
+    page = report(run_dir)
+    # The second failure repeated 19-26, but the rollback has abandoned most of them.
+    expected = ["21-30: abandoned", "8-11: repeated", "19-20: repeated", "28: repeated"]
+    assert shaded(page, chart) == expected
+    assert re.findall('class="key (.*?)"', section(page, chart)) == [
+        "failed",
+        "repeated",
+        "abandoned",
+    ]
+    assert "iterations abandoned</dt><dd>10<" in page
+
+
+def test_an_abandoned_incident_is_marked_in_time_but_not_on_the_curves(run_dir: Path) -> None:
+    page = report(run_dir)
+    assert marked(page, "Loss") == marked(page, "Throughput") == ["1", "3"]
+    assert marked(page, "Ranks") == ["1", "2", "3"]
+    assert re.findall(r"abandoned (iteration \d+)", section(page, "Incidents")) == ["iteration 26"]
+    assert "rollback to iteration 20" in page
+
+
+def test_the_chart_of_the_ranks_has_a_legend(run_dir: Path) -> None:
+    legend = section(report(run_dir), "Ranks").partition('class="legend"')[2]
+    assert re.findall('class="key (.*?)"', legend) == ["failed", "active", "empty", "steady"]
+
+
+@pytest.mark.parametrize(
+    ("resumed", "expected"), [(20, "21-25: repeated"), (10, "11-25: abandoned")]
+)
+def test_a_restart_abandons_iterations_only_if_it_passes_over_a_checkpoint(
+    tmp_path: Path, resumed: int, expected: str
+) -> None:
+    job = Job().train_to(20).entry("checkpoint", step=19).train_to(25).restart()
+    assert shaded(report(job.restore(resumed).train_to(30).write(tmp_path))) == [expected]
+
+
+def test_a_rollback_of_a_stopped_job_is_shaded_once(tmp_path: Path) -> None:
+    job = Job().train_to(20).entry("checkpoint", step=19).train_to(25).roll_back(10).restart()
+    assert shaded(report(job.restore(10).train_to(30).write(tmp_path))) == ["11-25: abandoned"]
+
+
+def test_a_run_without_incidents_has_no_shading(tmp_path: Path) -> None:
+    page = report(Job().train_to(10).plan(resume_step=10).train_to(20).write(tmp_path))
+    assert "polyline" in section(page, "Loss") and shaded(page) == []
+
+
+def test_the_report_has_the_details_that_the_status_omits(tmp_path: Path) -> None:
+    job = Job().train_to(10).recover_from(9, snapshot_copies=2).train_to(20)
+    kept = {"ranks": 2, "kept_ranks": 1, "reasons": ["a rank died"], "seconds": {"leave": 2.0}}
+    job.entry("ranks_kept", generation=2, **kept)
+    check = {"kind": "in_place", "outcome": "postponed", "reason": "dropout differs"}
+    job.entry("recovery_checked", generation=2, **check)
+    job.entry("snapshot_cost", generation=2, buffers=2, overhead=0.01)
+    page = report(job.write(tmp_path))
+    for fact in "kept 1 of 2 ranks (stop 2 s)", "a rank died", "is not verified: dropout differs":
+        assert fact in section(page, "Plans")
+    assert "postponed" not in page
+    assert "4 copies of the state in host memory, and 1.00%" in section(page, "Protection")
