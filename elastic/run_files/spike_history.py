@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.data_order import merged
@@ -13,6 +14,7 @@ from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.ntp.layout.ranges import Range
 
 SPIKES = (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
+KEPT = 64
 
 
 @dataclass(slots=True)
@@ -25,9 +27,15 @@ class SpikeHistory:
     since: int | None = None
     """The first step of the spike that still lasts, on Megatron's loop."""
     rollbacks: int = 0
-    latest_rollback: RollbackEntry | None = None
+    recent: deque[RollbackEntry] = field(default_factory=lambda: deque(maxlen=KEPT))
+    """The latest rollbacks, oldest first."""
     skipped: tuple[Range, ...] = ()
     """The batches that the job has decided, or was asked, to skip."""
+
+    @property
+    def latest_rollback(self) -> RollbackEntry | None:
+        """The last rollback, if there was one."""
+        return self.recent[-1] if self.recent else None
 
     @property
     def skipped_count(self) -> int:
@@ -45,7 +53,7 @@ class SpikeHistory:
                 self.skipped = merged((*self.skipped, *entry.skipped))
                 if not entry.only_skips:
                     self.rollbacks = self.rollbacks + 1
-                    self.latest_rollback = entry
+                    self.recent.append(entry)
             case TakenBackEntry() if self.since is not None and entry.step <= self.since:
                 self.since = None
 

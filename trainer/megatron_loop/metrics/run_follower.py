@@ -1,0 +1,189 @@
+"""Brings the run's goodput and incidents to TensorBoard and W&B, from the files that status reads.
+
+A thread of the last rank does all reading and writing. An incident's line is complete only some
+iterations after it, so it cannot take the path of a curve: Megatron's event files are cut when
+iterations repeat, and W&B takes no earlier step. TensorBoard thus gets it in a folder of its own,
+which is never cut, and W&B in the run's summary, where a key has one value however often it is set.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from everstep.elastic.protocol.journal.training import RollbackEntry
+from everstep.elastic.run_files.cached_stats import CachedStats
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.incident import time_of_day
+from everstep.elastic.run_files.incident_history import TOGETHER_SECONDS
+from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.run_files.lines import replace_file
+from everstep.elastic.run_files.output import say
+from everstep.elastic.run_files.redaction import redacted, secrets_of_config
+from everstep.elastic.run_files.time_breakdown import goodput
+
+READ_SECONDS = 1.0
+RETRY_SECONDS = 60.0
+"""The pause after an error. It is long, because each try may leave an empty event file."""
+STOP_SECONDS = 2.0
+"""The time that the end of the script, or of a plan, waits for the last lines."""
+WRITTEN = "logs/loggers/incidents.json"
+"""The run's file with the tags of the latest lines that TensorBoard has."""
+
+
+class Line(NamedTuple):
+    """The text about an incident or a rollback, and where it belongs."""
+
+    at: float
+    iteration: int
+    text: str
+
+
+class _Stats(CachedStats):
+    def save(self) -> None:
+        """Leave the cache to the leader. During a save, it would pass for a file of the script."""
+
+
+class RunFollower:
+    """Follows the run in `run_dir` during a plan that has `gpus` in use, by the job's clock."""
+
+    def __init__(self, run_dir: Path, gpus: int, now: Callable[[], float]) -> None:
+        self._run_dir = run_dir
+        self._gpus = gpus
+        self._now = now
+        self._stats: _Stats | None = None
+        self._goodput: float | None = None
+        self._in_tensorboard: set[str] | None = None
+        self._in_wandb: set[str] = set()
+        self._thread: threading.Thread | None = None
+        self._is_over = threading.Event()
+        self._has_warned = False
+
+    def start(self, tensorboard_dir: str | None, wandb_run: Any) -> None:
+        """Begin to follow the run for those loggers that are not None."""
+        if self._thread is None:
+            loggers = tensorboard_dir, wandb_run
+            self._thread = threading.Thread(None, self._follow, "incidents", loggers, daemon=True)
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Log what has become known since the last read, unless the storage hangs."""
+        if self._thread is not None and not self._is_over.is_set():
+            self._is_over.set()
+            self._thread.join(STOP_SECONDS)
+
+    def take_scalars(self) -> dict[str, float]:
+        """Return the next points. Each goodput is returned once, so an outage leaves a gap."""
+        points: dict[str, float] = {"everstep/gpus_in_use": self._gpus}
+        if self._goodput is not None:
+            points["everstep/goodput"] = self._goodput
+            self._goodput = None
+        return points
+
+    def _follow(self, tensorboard_dir: str | None, wandb_run: Any) -> None:
+        while True:
+            is_last = self._is_over.is_set()
+            has_worked = self.poll(tensorboard_dir, wandb_run)
+            if is_last:
+                return
+            self._is_over.wait(READ_SECONDS if has_worked else RETRY_SECONDS)
+
+    def poll(self, tensorboard_dir: str | None, wandb_run: Any) -> bool:
+        """Read the run's new lines, log its new incidents, and return whether that has worked."""
+        try:
+            self._stats = self._stats or _Stats(self._run_dir)
+            stats = self._stats.read(self._now())
+            now = max(self._now(), stats.last_at)
+            self._goodput = goodput(stats.time_breakdown.seconds(now))
+            lines = dict(_lines_by_tag(stats, now))
+            if wandb_run is not None:
+                self._log_to_wandb(wandb_run, lines, stats)
+            if tensorboard_dir is not None:
+                self._log_to_tensorboard(tensorboard_dir, lines, stats)
+        except Exception as error:  # The loggers raise errors of their own.
+            if not self._has_warned:
+                self._has_warned = True
+                say(
+                    "WARNING: Cannot log the goodput and incidents to TensorBoard or "
+                    f"W&B: {error}. Training continues, and `everstep status` shows them.",
+                    err=True,
+                )
+            return False
+        return True
+
+    def _log_to_wandb(self, run: Any, lines: dict[str, Line], stats: JobStats) -> None:
+        if new := self._texts(lines, self._in_wandb, stats):
+            run.summary.update(new)
+            self._in_wandb = set(lines)
+
+    def _log_to_tensorboard(self, folder: str, lines: dict[str, Line], stats: JobStats) -> None:
+        from torch.utils.tensorboard.writer import SummaryWriter
+
+        record = self._run_dir / WRITTEN
+        if self._in_tensorboard is None:
+            self._in_tensorboard = _read_tags(record)
+        if new := self._texts(lines, self._in_tensorboard, stats):
+            open_writer: Any = SummaryWriter
+            with open_writer(f"{folder}/incidents") as writer:
+                for tag, text in new.items():
+                    writer.add_text(tag, _as_markdown(text), lines[tag].iteration, lines[tag].at)
+            self._in_tensorboard = set(lines)
+            replace_file(record, json.dumps(list(lines)).encode())
+
+    def _texts(self, lines: dict[str, Line], known: set[str], stats: JobStats) -> dict[str, str]:
+        """Return the texts whose tags are not `known`, without the secrets that status hides."""
+        new = {tag: line.text for tag, line in lines.items() if tag not in known}
+        if not new:
+            return {}
+        secrets = secrets_of_config(read_config(self._run_dir)) | secrets_of_config(stats.updated)
+        return redacted(new, secrets)
+
+
+def _lines_by_tag(stats: JobStats, now: float) -> Iterator[tuple[str, Line]]:
+    """Yield the lines that are complete.
+
+    Each has its own tag, because TensorBoard shows only ten texts of a tag, and one for a step.
+    """
+    resumed_at = stats.plan.resume_step if stats.plan else 0
+    lines = []
+    for incident in stats.history.incidents:
+        iteration = resumed_at if incident.step is None else incident.step + 1
+        # A warning may yet turn out to be the first sign of a failure.
+        is_early = not incident.stopped_training and now < incident.at + TOGETHER_SECONDS
+        text = "" if incident.is_open or is_early else str(incident)
+        lines.append(Line(incident.at, iteration, text))
+    lines += [Line(it.at, it.resume_step, _rollback_text(it)) for it in stats.spikes.recent]
+    seen = Counter[str]()
+    for line in sorted(lines, key=lambda line: line.at):
+        tag = f"incidents/{time_of_day(line.at)}"
+        seen[tag] += 1
+        if line.text:
+            yield (tag if seen[tag] == 1 else f"{tag} ({seen[tag]})"), line
+
+
+def _rollback_text(entry: RollbackEntry) -> str:
+    target = f"iteration {entry.resume_step}" if entry.resume_step else "the start"
+    why = " on request" if entry.request else f": {entry.reason}"
+    text = f"The job rolled back from iteration {entry.step + 1} to {target}{why}."
+    if entry.skipped:
+        parts = (f"{it.start + 1}-{it.stop}" if len(it) > 1 else it.stop for it in entry.skipped)
+        text += f" Skipped iterations: {', '.join(map(str, parts))}."
+    return f"{time_of_day(entry.at)}: {text}"
+
+
+def _read_tags(record: Path) -> set[str]:
+    with suppress(FileNotFoundError, ValueError):
+        return set(json.loads(record.read_bytes()))
+    return set()
+
+
+def _as_markdown(text: str) -> str:
+    """Escape what TensorBoard would drop from an error, as in `<class 'X'>` or `__init__`."""
+    return re.sub(r"[\\`*_\[]", r"\\\g<0>", html.escape(text, quote=False))
