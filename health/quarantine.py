@@ -86,10 +86,9 @@ class Quarantine:
         if known.release_at is None or now >= known.release_at:
             return f"{device} failed {times}, which is forgotten after {window} without a failure"
         length = self._length(known.relapses)
-        left = known.release_at - now
         return (
             f"{device} failed {times} without staying healthy for {window} in between, so it is "
-            f"quarantined for {duration(length)} ({duration(left)} left)"
+            f"quarantined for {duration(length)}"
         )
 
     def _is_forgiven(self, record: _Record, now: float) -> bool:

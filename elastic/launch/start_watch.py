@@ -25,7 +25,7 @@ from everstep.elastic.launch.signals import stop_signals
 from everstep.elastic.linux.file_systems import check_answers, outage_in
 from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.linux.storage_waits import waits_below
-from everstep.elastic.run_files.output import STDERR
+from everstep.elastic.run_files.output import STDERR, last_line, prefixed
 from everstep.health.formatting import duration
 
 T = TypeVar("T")
@@ -133,6 +133,13 @@ class StartWatch:
 
     def say(self, line: str) -> None:
         """Print a line where the user sees it, even if this process writes to a log."""
+        self._write(prefixed(line))
+
+    def say_last(self, outcome: str, exit_code: int) -> None:
+        """Print there how the job has ended."""
+        self._write(last_line(outcome, exit_code))
+
+    def _write(self, line: str) -> None:
         with suppress(OSError):
             os.write(self._output, f"{line}\n".encode(errors="replace"))
 
@@ -213,8 +220,8 @@ class StartWatch:
             if self._give_up is not None and number != signal.SIGINT:
                 code = self._give_up(why)
             else:
-                self.say(f"interrupted: {why}")
                 code = 128 + number
+                self.say_last(f"interrupted: {why}", code)
             flush_logs()
             os._exit(code)
 

@@ -49,6 +49,15 @@ class CheckOutcome(StrEnum):
     OLD_RESULT_SUSPECT = "old_result_suspect"
     """Another kind of recovery, or a second step, contradicts the GPUs before the failure."""
 
+    @property
+    def phrase(self) -> str:
+        """The words that follow "the recovery in place" and the like, wherever a user reads it."""
+        return {
+            CheckOutcome.VERIFIED: "is verified",
+            CheckOutcome.RETRIED: "is tried again",
+            CheckOutcome.MISMATCH: "failed its check, and is not used again",
+        }.get(self, "is not verified")
+
 
 class StepResult(msgspec.Struct, frozen=True, array_like=True):
     """The values of a step that do not depend on the parallel layout, apart from rounding."""

@@ -159,7 +159,7 @@ class IncidentHistory:
                     if incident.kind == SAVE and not incident.response:
                         incident.response = f"later saved {step_name(entry.step, self.loop)}"
             case FinishEntry():
-                self._respond(_ENDINGS.get(entry.outcome, "halted"))
+                return self._respond(_ENDINGS.get(entry.outcome, "halted"))
             case _ if isinstance(entry, Sign):
                 self._add_sign(entry)
         return []

@@ -328,7 +328,9 @@ class JobStats:
             case StartEntry() | RestartEntry():
                 self._start(entry)
             case QuiesceEntry():
-                self._enter(Condition.RECOVERING, at, entry.reason, "quiescing")
+                cause = entry.reason.rpartition(": stop ")[0] or entry.reason
+                reason = f"the ranks are stopping for a new plan ({cause})"
+                self._enter(Condition.RECOVERING, at, reason, "quiescing")
             case PlanEntry():
                 self._adopt(entry)
             case PhaseDoneEntry():

@@ -1,4 +1,4 @@
-"""Standard streams and logs whose loss does not end the process.
+"""Standard streams and logs whose loss does not end the process, and everstep's lines in them.
 
 Output that cannot be written is dropped, for example after a pager or `head` exits, a connection
 breaks or a disk fills up. The process continues, and its exit code reports the result of its work.
@@ -9,6 +9,7 @@ code raise nothing anyway.
 from __future__ import annotations
 
 import io
+import logging
 import os
 import select
 import stat
@@ -29,6 +30,41 @@ STDOUT = 1
 STDERR = 2
 ERRORS = "errors.log"
 """Name of the log with the tracebacks of everstep's own processes."""
+PREFIX = "everstep: "
+"""Tells everstep's lines from the script's, so that one `grep` finds them in a job's output."""
+
+
+def prefixed(text: str) -> str:
+    """Return the text with `PREFIX` before each of its lines."""
+    return "\n".join(PREFIX + line for line in text.removesuffix("\n").split("\n"))
+
+
+def say(text: str, *, err: bool = False) -> None:
+    """Print a message of everstep's in a job's output, on standard error with `err`."""
+    print(prefixed(text), file=sys.stderr if err else sys.stdout, flush=True)
+
+
+def last_line(outcome: str, exit_code: int) -> str:
+    """Return the end of a job's output, for a text such as "halted: ...".
+
+    Scripts look for the outcome at the beginning of the line, so `PREFIX` comes at its end.
+    """
+    first, _, rest = outcome.partition("\n")
+    line = f"{first} [{PREFIX}exit code {exit_code:d}]"
+    return f"{line}\n{prefixed(rest)}" if rest else line
+
+
+class _PrefixingFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        text = super().format(record)
+        # A rank inherits this formatter, and its script's warnings must look as under torchrun.
+        return prefixed(text) if record.name.startswith("everstep.") else text
+
+
+def prefix_logged_warnings() -> None:
+    """Print the warnings of everstep's loggers like its other lines."""
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(_PrefixingFormatter())
 
 
 class _Output(io.FileIO):

@@ -6,7 +6,7 @@ the output omits:
 
 - a line that another rank has just printed too,
 - a Python warning that was shown before, because each standby process repeats the import warnings,
-- after a restart, Megatron's arguments and any other startup output that was already shown,
+- after a restart, the lines that an earlier start has shown, even if their times differ,
 - tracebacks and the stacks that precede a kill, which thousands of ranks may print at once,
 - what a rank prints while it leaves a plan, such as the false errors of aborted collectives.
 """
@@ -50,7 +50,17 @@ _ARGUMENTS = re.compile(r"-{10,} (end of )?arguments -{10,}|  \w+ \.* .*")
 # The prefix that torch and its C++ logger add to a message: rank, time and process id.
 _PREFIX = re.compile(r"^(\[rank\d+\]: ?)?(\[?[IWE]\d{3,4} [\d:.]+ (\d+ )?)?")
 _WARNING = re.compile(r"\S+:\d+: \w*Warning: ")
-_NUMBERS = re.compile(r"0x[0-9a-f]+|[ \d]+")
+# What differs between two starts that do the same. Any other number may be news.
+_TIMES = re.compile(
+    r"""
+    (\d{4}-\d\d-\d\d[ T])?\d\d:\d\d:\d\d([.,]\d+)?
+    | \b[\d.]{1,20}\ ?(seconds|secs?|ms|s)\b
+    | \((seconds|ms|s)\):\ +[\d.]+
+    | \.:\ \([\d.]+,\ [\d.]+\)$  # a row of Megatron's timers
+    | \ at\ 0x[0-9a-f]+  # an object's address
+    """,
+    re.VERBOSE,
+)
 
 
 def mark_of(rank: int, generation: int, doing: str) -> str:
@@ -70,6 +80,7 @@ class Repeats:
         self._generation = 0
         self._doing: dict[str, str] = {}
         self._in_arguments: set[str] = set()
+        self._knows_arguments = False
         self._in_stacks: set[str] = set()
         self._warnings: set[int] = set()
         self._after_old_warning: set[str] = set()
@@ -101,15 +112,14 @@ class Repeats:
         message = _PREFIX.sub("", line)
         if doing == LEAVES or self._is_old_warning(log, message):
             return None
-        if doing == RESTARTS and self._is_argument(log, line):
-            return None
         if doing != TRAINS:
-            # Times and counts differ from start to start.
-            key = hash(_NUMBERS.sub("", message))
-            if doing == RESTARTS and key in self._of_starts:
-                return None
+            key = hash(_TIMES.sub("", message))
+            is_old = key in self._of_starts
+            is_old |= self._is_of_first_arguments(log, line)
             if len(self._of_starts) < MAX_REMEMBERED:
                 self._of_starts.add(key)
+            if doing == RESTARTS and is_old:
+                return None
         return None if self._is_of_another_rank(log, hash(message), now) else line
 
     def _is_of_stacks(self, log: str, line: str) -> bool:
@@ -133,14 +143,16 @@ class Repeats:
             self._warnings.add(hash(message))
         return False
 
-    def _is_argument(self, log: str, line: str) -> bool:
-        """Return whether a log line is part of the argument list that Megatron prints at startup.
+    def _is_of_first_arguments(self, log: str, line: str) -> bool:
+        """Return whether a line is part of the first list of Megatron's arguments on this node.
 
-        Hiding repeated lines is not enough for this list: after a restart, rank 0 may print it on a
-        node that has not seen it before.
+        After a restart, rank 0 may print that list on a new node, though another has shown it.
         """
+        if self._knows_arguments:
+            return False
         found = _ARGUMENTS.fullmatch(line)
         if found and line.startswith("-"):
+            self._knows_arguments = bool(found[1])
             (self._in_arguments.discard if found[1] else self._in_arguments.add)(log)
             return True
         return bool(found) and log in self._in_arguments

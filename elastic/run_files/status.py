@@ -286,7 +286,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         spike_since=stats.spikes.since,
         last_rollback=stats.spikes.latest_rollback,
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
-        incidents=_shown_incidents(stats.history.incidents),
+        incidents=latest_incidents(stats.history.incidents, SHOWN_FAILURES),
         hosts=dict(stats.history.hosts),
         absent_nodes=tuple(node for node in stats.history.hosts if node not in present),
         missing_workers=0 if stats.members else max(0, stats.workers - ready),
@@ -308,9 +308,9 @@ def _injected_suspects(stats: JobStats) -> tuple[str, ...]:
     return tuple(gpu for gpu in stats.injected if gpu in suspects)
 
 
-def _shown_incidents(incidents: Sequence[Incident]) -> tuple[Incident, ...]:
+def latest_incidents(incidents: Sequence[Incident], count: int) -> tuple[Incident, ...]:
     """Return the latest incidents. Mere warnings never displace the last that stopped training."""
-    shown = incidents[-SHOWN_FAILURES:]
+    shown = incidents[-count:]
     stops = [incident for incident in incidents if incident.stopped_training]
     return (stops[-1], *shown[1:]) if stops and stops[-1] not in shown else tuple(shown)
 

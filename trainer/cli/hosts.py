@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperCommand
 
+from everstep.elastic.run_files.output import last_line, say
 from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
@@ -93,13 +94,14 @@ def controller(
         sys.stdin.readline()
     with (
         refusing(ValueError, RuntimeError, OSError),
-        watching_etcd_pods(os.environ, run_dir, name or "", typer.echo),
+        watching_etcd_pods(os.environ, run_dir, name or "", say),
     ):
         file = read_job_file(config, with_new_stage(overrides, new_stage))
-        finish = run_controller(file, faults, run_dir, name, typer.echo, lingers=linger, joins=join)
+        finish = run_controller(file, faults, run_dir, name, say, lingers=linger, joins=join)
     if finish is not None:
-        typer.echo(outcome_line(finish.outcome, finish.reason))
-        raise typer.Exit(ExitCode.of(finish.outcome))
+        code = ExitCode.of(finish.outcome)
+        typer.echo(last_line(outcome_line(finish.outcome, finish.reason), code))
+        raise typer.Exit(code)
 
 
 def agent(
@@ -212,18 +214,16 @@ def agent(
         file = read_job_file(config, overrides)
         number = node_number(node, os.environ, socket.gethostname())
     try:
-        ended = run_agent(
-            file, faults, run_dir, number, host, typer.echo, lingers=linger, joins=join
-        )
+        ended = run_agent(file, faults, run_dir, number, host, say, lingers=linger, joins=join)
     except (ValueError, RuntimeError, OSError) as error:
         is_supervised = linger or drained_exit_code
         may_recover = is_supervised and report_refusal(file, number, error)
         if may_recover or not drained_exit_code:
             refuse(str(error))
-        typer.echo(f"The job halts, because most nodes keep refusing it: {error}", err=True)
+        say(f"The job halts, because most nodes keep refusing it: {error}", err=True)
         raise typer.Exit(ExitCode.HALTED) from None
-    code, last_line = agent_exit(number, ended, drained_exit_code)
-    typer.echo(last_line)
+    code, outcome = agent_exit(number, ended, drained_exit_code)
+    typer.echo(last_line(outcome, code))
     raise typer.Exit(code)
 
 

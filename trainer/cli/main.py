@@ -20,7 +20,7 @@ import typer
 import everstep
 from everstep.elastic.linux.any_user import provide_user_and_home
 from everstep.elastic.linux.spool import spool_own_output
-from everstep.elastic.run_files.output import survive_lost_output
+from everstep.elastic.run_files.output import prefix_logged_warnings, survive_lost_output
 from everstep.trainer.cli import hosts
 from everstep.trainer.cli.checkpoint import app as checkpoint
 from everstep.trainer.cli.data import app as data
@@ -164,6 +164,15 @@ def status(
             "silent. In a pipe, print one line per change.",
         ),
     ] = False,
+    verbose: Annotated[
+        bool,
+        typer.Option(
+            "--verbose",
+            "-v",
+            help="Add the older incidents, all training metrics, the snapshots, the level of "
+            "protection and the checks of recoveries.",
+        ),
+    ] = False,
     as_json: Annotated[
         bool,
         typer.Option(
@@ -220,10 +229,10 @@ def status(
         if as_json:
             typer.echo(json_of(found))
         elif not watch:
-            console().print(render(found))
+            console().print(render(found, verbose=verbose))
         else:
             with suppress(KeyboardInterrupt):
-                for newer in watched(found, read):
+                for newer in watched(found, read, verbose=verbose):
                     found = newer
     raise typer.Exit(EXIT_CODES[found.condition])
 
@@ -371,6 +380,7 @@ def main() -> None:
             words.insert(0, "agent")
     if words and words[0] in JOB_COMMANDS:
         spool_own_output()
+        prefix_logged_warnings()
     # Of the processes that torchrun or srun starts on a node, only the first one continues.
     is_first = TORCHRUN not in os.environ or os.environ.get("LOCAL_RANK") == "0"
     is_first &= "--slurm" not in words or os.environ.get("SLURM_LOCALID", "0") == "0"

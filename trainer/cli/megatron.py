@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from everstep.elastic.run_files.output import say
 from everstep.trainer.cli.options import (
     TORCHRUN,
     FaultsFile,
@@ -143,7 +144,7 @@ def megatron(
     with refusing(ValueError):
         torchrun.check(is_allocated=is_allocated, command=context.info_name)
     for note in torchrun.notes():
-        typer.echo(note, err=True)
+        say(note, err=True)
     nnodes = torchrun.training_nodes or nnodes
     launch = Launch(
         script,
@@ -191,7 +192,8 @@ def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
 
     def read_job() -> tuple[RunConfig, tuple[Fault, ...]]:
         job = launch.job()
-        print(job_notes(job, launch), end="", flush=True)
+        for note in job_notes(job, launch):
+            say(note)
         return job_to_run(job, launch, allocation)
 
     return run_node(allocation, read_job, run_dir, lambda: given_settings(launch.overrides))
@@ -208,7 +210,8 @@ def _run_here(launch: Launch) -> None:
             if not sys.stdout.isatty():
                 _warn(job.warning)
             return
-        typer.echo(job_notes(job, launch), nl=False)
+        for note in job_notes(job, launch):
+            say(note)
         config, faults = job_to_run(job, launch)
         run_dir = launch.run_dir or job.run_dir
         run_and_exit(config, faults, run_dir, follows_save=launch.run_dir is None)

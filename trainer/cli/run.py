@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from everstep.elastic.run_files.output import last_line, say
 from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
@@ -128,7 +129,7 @@ def run_and_exit(
             loaded = with_earlier_correction(loaded, earlier)
             ended = run_job(loaded, injected, target, loaded.job, existing=existing)
         while ended.relaunch is not None:
-            typer.echo(outcome_line(ended.outcome, ended.reason))
+            say(outcome_line(ended.outcome, ended.reason))
             loaded = relaunched(loaded, ended.relaunch)
             if follows_save:
                 target = default_run_dir(loaded) or target
@@ -142,15 +143,14 @@ def run_and_exit(
         f" WARNING: {skipped} updates were skipped because the loss or the gradients were not "
         "finite."
     )
-    typer.echo(
-        f"{outcome_line(ended.outcome, ended.reason)}{warning if skipped else ''} "
-        f"The run's files are in {target}."
-    )
+    code = ExitCode.of(ended.outcome)
+    outcome = outcome_line(ended.outcome, ended.reason) + (warning if skipped else "")
+    typer.echo(last_line(f"{outcome} The run's files are in {target}.", code))
     if ended.outcome != "completed" and loaded.checkpoint.is_on:
         changes = []
         if run_dir is None:
             changes.append(f" with --run-dir {target}")
         if new:
             changes.append(" without --new")
-        typer.echo(f"To resume the run, repeat the command{' and'.join(changes)}.")
-    raise typer.Exit(ExitCode.of(ended.outcome))
+        say(f"To resume the run, repeat the command{' and'.join(changes)}.")
+    raise typer.Exit(code)

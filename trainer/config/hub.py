@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.config.paths import located
+from everstep.elastic.run_files.output import say
 from everstep.ntp.layout.model_metadata import ModelRefused
 
 REPORT_SECONDS: Final = (2.0, 15.0)
@@ -100,7 +101,7 @@ def _reported(what: str, blobs: Path) -> Iterator[None]:
             wait = later
             with suppress(OSError):
                 size = sum(blob.stat().st_size for blob in blobs.glob("*.incomplete"))
-                print(f"Downloading {what}: {size / 1e6:,.0f} MB", file=sys.stderr, flush=True)
+                say(f"Downloading {what}: {size / 1e6:,.0f} MB", err=True)
 
     if not sys.stderr.isatty():
         threading.Thread(target=report, daemon=True).start()

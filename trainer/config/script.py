@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cache
@@ -16,6 +15,7 @@ from pydantic import Field, model_validator
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MAX_DEVICES
 from everstep.elastic.config.log_names import train_alike
+from everstep.elastic.run_files.output import say
 
 SCRIPT_MODEL: Final = "__main__:model"
 """The model.provider of a job whose script builds the model."""
@@ -100,7 +100,7 @@ def _check_comment(text: str, start: int, comment: str) -> None:
     has_own_line = not text[:start].rpartition("\n")[2].strip()
     is_one_flag = len(hidden) == 1 and comment.lstrip("# ").startswith(hidden[0])
     if not (has_own_line and is_one_flag):
-        print(f"WARNING: {problem}", file=sys.stderr)
+        say(f"WARNING: {problem}", err=True)
 
 
 class ScriptConfig(Settings):

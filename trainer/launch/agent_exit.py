@@ -24,7 +24,7 @@ TRANSIENT = (OSError, RuntimeError, Inconclusive, RunRefused)
 
 
 def agent_exit(node: int, ended: Stop | Departure | None, drained_code: int) -> tuple[int, str]:
-    """Return the exit code and the last line of an agent that had joined its job.
+    """Return the exit code of an agent that had joined its job, and why it leaves.
 
     A `drained_code` other than 0 means that the agent's supervisor restarts it after a failure.
     """
@@ -36,8 +36,7 @@ def agent_exit(node: int, ended: Stop | Departure | None, drained_code: int) -> 
     stops = (ExitCode.INTERRUPTED, ExitCode.SAVED) if drained_code else (ExitCode.INTERRUPTED,)
     if code in stops and ended.stopped_by is StoppedBy.COMMAND:
         code = ExitCode.COMPLETED
-    outcome = outcome_line(ended.outcome, ended.reason)
-    return code, f"node{node} left because the job is over.\n{outcome}"
+    return code, outcome_line(ended.outcome, ended.reason)
 
 
 def report_refusal(file: JobFile, node: int, error: Exception) -> bool:

@@ -51,7 +51,7 @@ from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.not_started import note_not_started
-from everstep.elastic.run_files.output import STDERR, STDOUT
+from everstep.elastic.run_files.output import STDERR, STDOUT, last_line, say
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import RunTail
@@ -113,7 +113,7 @@ def run_node(
         node = _Participant(allocation, run_dir, stdout.fileno(), output.fileno())
         try:
             if (end := node.take_place(read_given, held)) is not None:
-                print(end.says, file=sys.stderr)
+                print(last_line(end.says, end.exit_code), file=sys.stderr)
                 return end.exit_code
             end, tells = node.participate(read_job)
         except OSError as error:
@@ -124,7 +124,7 @@ def run_node(
 def _exit_as_replaced(allocation: Allocation) -> None:
     """Exit as if killed, since a drain or a save would act in the name of the successor."""
     with suppress(OSError):
-        _say(f"{allocation.node_name} was silent, and has been replaced as node{allocation.node}.")
+        say(f"{allocation.node_name} was silent, and has been replaced as node{allocation.node}.")
     flush_logs(0.3)
     os._exit(ExitCode.UNDRAINED)
 
@@ -188,7 +188,7 @@ class _Participant:
             if not allocation.is_numbered:
                 watch.outlast(partial(check_hard_links, self._run_dir))
                 numbers = NodeNumbers(allocation, self._run_dir)
-                found = watch.outlast(partial(numbers.wait, _say))
+                found = watch.outlast(partial(numbers.wait, say))
                 if isinstance(found, End):
                     return found
                 allocation = dataclasses.replace(allocation, node=found.node, is_numbered=True)
@@ -199,7 +199,7 @@ class _Participant:
             if allocation.node:
                 own = self._run_dir / "logs" / f"agent{allocation.node}.log"
                 if is_heard:
-                    _say(f"Node {allocation.node} logs to {own}. Node 0 prints the job's events.")
+                    say(f"Node {allocation.node} logs to {own}. Node 0 prints the job's events.")
                 log = open_spool(own)
                 os.dup2(log, STDOUT)
                 os.dup2(log, STDERR)
@@ -216,7 +216,7 @@ class _Participant:
         # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
         if tells or allocation.node or not allocation.is_slurm:
             with suppress(OSError):  # srun may be gone.
-                line = f"{end.says}\n".encode(errors="replace")
+                line = f"{last_line(end.says, end.exit_code)}\n".encode(errors="replace")
                 os.write(self._stderr if tells else STDERR, line)
         flush_logs()  # A requeue ends the output.
         code = tell_batch_script(end, requeue, self._slurm) if ends_job else end.exit_code
@@ -243,20 +243,20 @@ class _Participant:
         # could never requeue the job without the storage.
         slurm = None if self._allocation.node else self._slurm
         end = end_of_outage(why, slurm)
-        self._watch.say(end.says)
+        self._watch.say_last(end.says, end.exit_code)
         flush_logs()
         return tell_batch_script(end, Requeue(), slurm) if slurm else end.exit_code
 
     def participate(self, read_job: ReadJob) -> tuple[End, bool]:
         """Return the job's outcome, and whether this node must report it. Raises OSError."""
         allocation = self._allocation
-        _say(
+        say(
             f"Starting {allocation.name}: {allocation.nodes} nodes check the job, and rendezvous "
             f"in {self._run_dir}."
         )
         if self._slurm is not None and not allocation.node:
             for warning in self._slurm.warnings():
-                _say(f"WARNING: {warning}")
+                say(f"WARNING: {warning}")
         rendezvous = Rendezvous(allocation, read_job, self._run_dir, self._slurm, self._watch)
         with self._watch.watching():
             meeting = rendezvous.meet()
@@ -278,7 +278,7 @@ class _Participant:
                     if end.exit_code == NODES_LOST and (left := self._leave_if_removed()):
                         return left, True
                     new_etcd = f"{end.cause} The nodes meet again to start a new etcd."
-                    _say(end.says if end.relaunch else new_etcd)
+                    say(end.says if end.relaunch else new_etcd)
                     meeting = retried(meet, "Meeting the other nodes", seconds, lambda _: True)
             except (_Signaled, OSError):
                 return end, meeting.folder.claim_report()
@@ -328,7 +328,7 @@ class _Participant:
             return membership.end, meeting.tells
         present = membership.nodes
         if absent := [f"node{n}" for n in range(allocation.nodes) if n not in present]:
-            _say(f"WARNING: The job starts without {', '.join(few(absent))}.")
+            say(f"WARNING: The job starts without {', '.join(few(absent))}.")
         if meeting.job is None:
             says = f"{meeting.info.name} does not join the job: {meeting.info.problem}"
             return _NodeLeft(ExitCode.UNDRAINED, says), True
@@ -432,17 +432,17 @@ def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tup
         with ExitStack() as showing:
             if is_first:
                 if not work.is_late and (sentence := job.found.describe(job.run.run_dir)):
-                    _say(sentence)
-                say = showing.enter_context(_shown(job))
+                    say(sentence)
+                notify = showing.enter_context(_shown(job))
             else:
                 node = work.allocation.node
-                showing.enter_context(shown_node(job.config, job.run.logs, node, stdout, _say))
-                say = _say
+                showing.enter_context(shown_node(job.config, job.run.logs, node, stdout, say))
+                notify = say
             if work.controller and not work.allocation.is_slurm:
                 nodes = work.allocation.nodes
-                step = following_step(job.config, job.run, say, nodes=nodes, is_first=is_first)
+                step = following_step(job.config, job.run, notify, nodes=nodes, is_first=is_first)
                 showing.enter_context(step)
-            result = asyncio.run(serve_node(work, say))
+            result = asyncio.run(serve_node(work, notify))
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
         if work.is_late or work.facts.reason or work.has_trained():
             # The job is running, and continues without this node.
@@ -526,11 +526,7 @@ def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
 
         (following := threading.Thread(target=follow, name="console", daemon=True)).start()
         try:
-            yield notifier(config, listener, _say)
+            yield notifier(config, listener, say)
         finally:
             over.set()
             following.join(5.0)
-
-
-def _say(sentence: str) -> None:
-    print(sentence, flush=True)

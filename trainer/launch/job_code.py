@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from msgspec.structs import replace
 from everstep.elastic.launch.code import Code, stored_digests
 from everstep.elastic.linux.file_systems import raising_only_outages
 from everstep.elastic.planning.explain import few
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
@@ -144,10 +144,10 @@ def _use(saved: code_archive.CodeSnapshot, run_dir: Path) -> None:
     if edited := [
         name for name, path in saved.imported.items() if _read(path) != saved.files[path]
     ]:
-        print(
+        say(
             f"{', '.join(few(edited))} changed after the job started. This process runs the job's "
             f"original code, from {run_dir / CODE_FILE}.",
-            file=sys.stderr,
+            err=True,
         )
 
 

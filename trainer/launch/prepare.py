@@ -6,7 +6,6 @@ worker starts, and are reported together.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -24,6 +23,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.earlier_run import STAGES
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.ownership import ForeignFile, is_ours
 from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
@@ -85,7 +85,7 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
             _check_initial(config, run)
         if role.has_controller and not (problems or role.is_launched):
             for warning in retired_rules(config.health.policy):
-                print(f"WARNING: {warning}", file=sys.stderr)
+                say(f"WARNING: {warning}", err=True)
     except (ValueError, OSError) as error:
         problems.append(str(error))
     if problems:
@@ -106,14 +106,14 @@ def _check_run_dir(run: RunSpec, role: Role) -> None:
         inputs = [*run.inputs, CODE_FILE] if run.code else [*run.inputs]
         for name, kept in set_aside(run.run_dir, inputs).items():
             warning = f"The run needs its own {run.run_dir / name}, so yours is now {kept}."
-            print(f"WARNING: {warning}", file=sys.stderr)
+            say(f"WARNING: {warning}", err=True)
         try:
             check_usable(run.run_dir, inputs)
         except ForeignFile as error:
             if role.nodes or not is_ours(run.run_dir, JOURNAL):
                 raise RunRefused(str(error)) from None
             # A running job may be waiting for this controller.
-            print(f"WARNING: {error}", file=sys.stderr)
+            say(f"WARNING: {error}", err=True)
 
 
 def _check_loop(config: RunConfig, begun: str, run_dir: Path) -> None:
@@ -152,7 +152,7 @@ def _check_initial(config: RunConfig, run: RunSpec) -> None:
     for note in run_in_subprocess(
         function, question, list[str], f"checking {config.checkpoint.initial}"
     ):
-        print(f"checkpoint.initial: {note}", file=sys.stderr)
+        say(f"checkpoint.initial: {note}", err=True)
 
 
 def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
@@ -165,10 +165,10 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
         config = config.model_copy(update={"checkpoint": ignore})
         run = replace(run, checkpoint=ignore.under(run.run_dir))
     if (changed := found.changed_code(run.code)) and not found.is_done(config):
-        print(
+        say(
             f"WARNING: The code changed since this run last started: {', '.join(few(changed))}. "
             "The run resumes with the new code.",
-            file=sys.stderr,
+            err=True,
         )
     settings = all_settings(config)
     if config.on_megatron_loop:

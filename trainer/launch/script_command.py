@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -11,6 +10,7 @@ from typing import Any
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.launch.start_watch import StartWatch
+from everstep.elastic.run_files.output import say
 from everstep.trainer.config.file import ConfigError, load_settings, merged, overridden
 from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
@@ -236,7 +236,7 @@ def read_short_job(
         short=short,
     ).job()
     for note in dict.fromkeys(job.notes):
-        print(note, file=sys.stderr)
+        say(note, err=True)
     # A dump hides the store's password.
     settings = merged(job.config.model_dump(mode="json", exclude_unset=True), short.settings)
     return load_settings(settings, short.source, allocation=allocation)

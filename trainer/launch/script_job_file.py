@@ -38,10 +38,10 @@ class _Dumper(yaml.SafeDumper):
         return super().represent_data(data)
 
 
-def job_notes(job: ScriptJob, launch: Launch) -> str:
-    """Return YAML comments about the job's training loop and the script's flags."""
+def job_notes(job: ScriptJob, launch: Launch) -> list[str]:
+    """Return the lines of the notes on the job's training loop and the script's flags."""
     notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes), *job.ignored_options]
-    return "".join(f"# {line}\n" for note in notes for line in note.splitlines())
+    return [line for note in notes for line in note.splitlines()]
 
 
 def job_file(job: ScriptJob, launch: Launch) -> str:
@@ -50,7 +50,7 @@ def job_file(job: ScriptJob, launch: Launch) -> str:
     if job.is_default:
         settings["script"].setdefault("fallback", True)
     text = yaml.dump(settings, Dumper=_Dumper, sort_keys=False, default_flow_style=None)
-    return job_notes(job, launch) + text
+    return "".join(f"# {line}\n" for line in job_notes(job, launch)) + text
 
 
 def job_to_run(

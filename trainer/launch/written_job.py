@@ -7,7 +7,6 @@ repeats the choice of the loop, by the same rules.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from pydantic import ValidationError
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.yaml_file import as_number
+from everstep.elastic.run_files.output import say
 from everstep.trainer.config.file import load_settings, overridden, read_settings
 from everstep.trainer.config.megatron_checks import lost_hooks
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
@@ -87,7 +87,7 @@ def load_for(
     if job.flags:
         final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
     if job.choice:
-        print(job.warning if use.trains else job.choice, file=sys.stderr)
+        say(job.warning if use.trains else job.choice, err=True)
     return job.config
 
 

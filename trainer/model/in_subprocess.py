@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-import sys
 from collections.abc import Sequence
 from typing import TypeVar
 
 import msgspec
 
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.redaction import redacted
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.model import reader
@@ -53,7 +53,7 @@ def run_in_subprocess(
 
 def _ask(function: str, question: bytes, doing: str, *wrapper: str) -> bytes:
     activity = doing[:1].upper() + doing[1:]
-    print(f"{activity}, which takes a few seconds.", file=sys.stderr, flush=True)
+    say(f"{activity}, which takes a few seconds.", err=True)
     ended = reader.ask(function, question, code_archive.environment(), wrapper)
     answers = [line for line in ended.stdout.splitlines() if line.startswith((b"[null,", b'["'))]
     if ended.returncode or not answers:

@@ -16,6 +16,7 @@ from everstep.elastic.protocol.journal.job import FinishEntry, TookOverEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.journal.recovery import ResumedEntry
 from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, write_lines
 from everstep.health.formatting import step_name
 from everstep.trainer.config.run import RunConfig
@@ -101,5 +102,5 @@ def shown_node(
         yield notify
         return
     write = partial(write_lines, output)
-    with passed_on(WorkerLogs(logs, (node,)), write, PATIENCE_SECONDS) as say:
-        yield say if os.isatty(output) else notify
+    with passed_on(WorkerLogs(logs, (node,)), write, PATIENCE_SECONDS) as add:
+        yield (lambda sentence: add(prefixed(sentence))) if os.isatty(output) else notify

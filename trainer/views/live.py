@@ -61,6 +61,7 @@ from everstep.elastic.protocol.journal.training import (
     ScriptErrorEntry,
 )
 from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.health.formatting import counted, duration
@@ -164,9 +165,9 @@ class _Lines:
 
     def _write(self) -> None:
         while (text := self._waiting.get()) is not None:
-            self._console.print(
-                f"[{self._title}] {text}", markup=False, highlight=False, soft_wrap=True
-            )
+            # The frozen loop's output has no other lines, so there the job's name says more.
+            line = f"[{self._title}] {text}" if self._loop == "everstep" else prefixed(text)
+            self._console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     def add(self, text: str | None) -> None:
         """Queue a log line, if there is one."""

@@ -35,10 +35,8 @@ def rollback_of(entry: RollbackEntry, loop: str) -> str:
 
 
 def spike_rows(status: JobStatus) -> Iterator[tuple[str, str]]:
-    """Yield the rows of `everstep status` about spikes, rollbacks and skipped batches."""
+    """Yield the rows of `everstep status` about a lasting spike, rollbacks and skipped batches."""
     loop = status.loop
-    if (spike := status.last_spike) is not None:
-        yield "last spike", spike_of(spike, loop)
     if status.spike_since is not None:
         yield "spike lasts", f"since {step_name(status.spike_since, loop)}"
     if status.last_rollback is not None:

@@ -155,7 +155,9 @@ def json_of(status: JobStatus) -> str:
     return msgspec.json.encode({**fields, "attention": attention}).decode()
 
 
-def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobStatus]:
+def watched(
+    status: JobStatus, read: Callable[[], JobStatus], *, verbose: bool = False
+) -> Iterator[JobStatus]:
     """Show and yield each new status until the job ends.
 
     A terminal gets a table. Any other output gets one line per change.
@@ -171,7 +173,7 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
             why = "" if status.condition is Condition.STEPPING else status.reason
             line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", stats, why)))
             if output.is_interactive:
-                live.update(render(status), refresh=True)
+                live.update(render(status, verbose=verbose), refresh=True)
             elif line != shown:
                 print(shown := line, flush=True)
             yield status
@@ -181,13 +183,13 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
             status = read()
 
 
-def render(status: JobStatus) -> Table:
+def render(status: JobStatus, *, verbose: bool = False) -> Table:
     """Return the status as a table."""
     state = "not started" if status.not_started else status.condition
     table = Table(show_header=False, box=None, title=f"{status.job}: {state}", title_justify="left")
     table.add_column(no_wrap=True)
     # A host name or a path that is cut off would be useless.
     table.add_column(overflow="fold")
-    for name, text in status_rows(status, HostClocks("").wall()):
+    for name, text in status_rows(status, HostClocks("").wall(), verbose=verbose):
         table.add_row(name, Text(text))
     return table

@@ -1,4 +1,7 @@
-"""The rows of `everstep status`, from what somebody on call needs first to the details."""
+"""The rows of `everstep status`, from what somebody on call needs first to the details.
+
+The plain status must fit a glance, so beyond its few fixed rows it names only what is wrong.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,12 @@ from collections.abc import Iterator
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.protection import Level
 from everstep.elastic.protocol.bans import Source
-from everstep.elastic.protocol.recovery_checks import RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.incident import on_host, time_of_day
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.progress import Progress
-from everstep.elastic.run_files.status import JobStatus
+from everstep.elastic.run_files.status import JobStatus, latest_incidents
 from everstep.health.formatting import (
     counted,
     duration,
@@ -32,28 +35,35 @@ from everstep.trainer.views.progress_text import (
     snapshots_of,
 )
 from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
-from everstep.trainer.views.spikes_text import spike_rows
+from everstep.trainer.views.spikes_text import spike_of, spike_rows
 
 Rows = Iterator[tuple[str, str]]
 SHOWN_GPUS = 32
+SHOWN_INCIDENTS = 2
+_AT_A_GLANCE = ("loss", "tokens/s", "time left")
+"""The metrics that the plain status has beside the iteration."""
 
 
-def status_rows(status: JobStatus, now: float) -> Rows:
+def status_rows(status: JobStatus, now: float, *, verbose: bool = False) -> Rows:
     """Yield the label and the text of each row, at the time `now`."""
-    yield from _verdict_rows(status, now)
-    yield from _incident_rows(status)
+    yield from _verdict_rows(status, now, verbose=verbose)
+    yield from _incident_rows(status, verbose=verbose)
     yield from _trouble_rows(status, now)
     yield from _policy_rows(status, now)
+    yield from _lost_protection_rows(status)
     yield from spike_rows(status)
-    yield "", ""
     yield from _progress_rows(status, now)
     yield from _checkpoint_rows(status)
     yield from _layout_rows(status)
-    yield from _snapshot_rows(status)
-    yield from _protection_rows(status)
+    if verbose:
+        yield "", ""
+        yield from _metric_rows(status, now)
+        yield from _cluster_rows(status)
+        yield from _snapshot_rows(status)
+        yield from _protection_rows(status)
 
 
-def _verdict_rows(status: JobStatus, now: float) -> Rows:
+def _verdict_rows(status: JobStatus, now: float, *, verbose: bool) -> Rows:
     """Say whether the job trains, and whether anyone must act."""
     attention = attention_for(status, now)
     state = status.condition.replace("_", " ")
@@ -73,13 +83,16 @@ def _verdict_rows(status: JobStatus, now: float) -> Rows:
     yield "action", str(attention)
     if status.not_started:
         yield "not started", status.not_started
-    yield "reason", status.reason
+    # While the job trains, the reason is that of its plan, which the other rows have told.
+    if verbose or not attention.is_training:
+        yield "reason", status.reason
 
 
-def _incident_rows(status: JobStatus) -> Rows:
-    for age, incident in enumerate(reversed(status.incidents)):
+def _incident_rows(status: JobStatus, *, verbose: bool) -> Rows:
+    incidents = status.incidents if verbose else latest_incidents(status.incidents, SHOWN_INCIDENTS)
+    for age, incident in enumerate(reversed(incidents)):
         yield "earlier" if age else "incident", str(incident)
-        if not age:
+        if not age and (verbose or incident.is_open):
             yield from (("", f"> {line}") for line in incident.log)
 
 
@@ -100,9 +113,6 @@ def _trouble_rows(status: JobStatus, now: float) -> Rows:
         yield "quarantined", f"{gpu.device} for another {left}: {gpu.reason}"
     if status.failed_saves:
         yield "failed saves", f"{status.failed_saves} in a row: {status.save_error}"
-    if ranked := [each for each in status.slowest_devices.items() if each[1] > 1.0][:3]:
-        ratios = ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
-        yield "slowest GPUs", f"{ratios} (compute time relative to peers)"
     for straggler in few(status.stragglers):
         yield "straggler", straggler
     if status.update_problem:
@@ -118,28 +128,40 @@ def newest_step(status: JobStatus) -> tuple[int, Progress | None]:
 
 def _progress_rows(status: JobStatus, now: float) -> Rows:
     if status.last_commit_at is not None:
-        loop = status.loop
         noun = step_noun(status.loop)
-        ago = duration(max(0.0, now - status.last_commit_at))
         step, progress = newest_step(status)
-        stats = {noun: str(step_number(step, loop))} | progress_rows(progress, loop)
-        when = f"committed {ago} ago"
-        if status.trained is not None:
-            when = f"trained {duration(max(0.0, now - status.trained.at))} ago"
-            stats["committed"] = f"{step_name(status.step, loop)}, which ended {ago} ago"
-        if loop == "megatron":
-            stats[noun] += f", {when}"
-        else:
-            stats[noun] += f" (from 0), {when}, generation {status.generation}"
+        metrics = progress_rows(progress, status.loop)
         if status.condition not in (Condition.STEPPING, Condition.DEGRADED):
-            stats.pop("time left", None)
-        yield from (stats | delays_of(status.progress, status.slowest_nodes)).items()
+            metrics.pop("time left", None)
+        number = metrics.get(noun, str(step_number(step, status.loop)))
+        at = status.trained.at if status.trained else status.last_commit_at
+        when = f"{'trained' if status.trained else 'committed'} {duration(max(0.0, now - at))} ago"
+        text = f"{number}, {when}"
+        if status.loop != "megatron":
+            text = f"{number} (from 0), {when}, generation {status.generation}"
+        figures = (f"{name} {metrics[name]}" for name in _AT_A_GLANCE if name in metrics)
+        yield noun, ", ".join((text, *figures))
     if status.goodput is not None:
         hour = status.goodput_last_hour
         last = f", {hour:.1%} in the last hour" if hour is not None else ""
         yield "goodput", f"{status.goodput:.1%}{last}"
     if status.slowdown:
         yield "slowdown", str(status.slowdown)
+
+
+def _metric_rows(status: JobStatus, now: float) -> Rows:
+    _, progress = newest_step(status)
+    shown = (step_noun(status.loop), *_AT_A_GLANCE)
+    yield from (row for row in progress_rows(progress, status.loop).items() if row[0] not in shown)
+    if status.trained is not None and status.last_commit_at is not None:
+        ago = duration(max(0.0, now - status.last_commit_at))
+        yield "committed", f"{step_name(status.step, status.loop)}, which ended {ago} ago"
+    if status.last_spike is not None:
+        yield "last spike", spike_of(status.last_spike, status.loop)
+    yield from delays_of(status.progress, status.slowest_nodes).items()
+    if ranked := [each for each in status.slowest_devices.items() if each[1] > 1.0][:3]:
+        ratios = ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
+        yield "slowest GPUs", f"{ratios} (compute time relative to peers)"
 
 
 def _checkpoint_rows(status: JobStatus) -> Rows:
@@ -163,6 +185,9 @@ def _layout_rows(status: JobStatus) -> Rows:
     if status.spares and status.degrees and status.condition not in ENDED:
         warm = f" ({len(status.warm_spares)} warm)" if status.warm_spares else ""
         yield "spare", ", ".join(few(status.spares)) + warm
+
+
+def _cluster_rows(status: JobStatus) -> Rows:
     if sizes := Counter(status.nvlink_domains.values()):
         alike = Counter(sizes.values()).most_common()
         yield "NVLink domains", ", ".join(f"{n} of {counted(size, 'node')}" for size, n in alike)
@@ -178,8 +203,6 @@ def _replica_rows(status: JobStatus) -> Rows:
         yield "layout", replicas_of(status.degrees, status.guests)
         for guest in few(map(guest_of, status.guests)):
             yield "guest", guest
-        if status.why_no_guests:
-            yield "no guests", no_guests(status.why_no_guests)
     guests = {f"replica {replica}" for guest in status.guests for replica in guest.replicas}
     damaged = dict.fromkeys(" ".join(place.split()[:2]) for place in status.vacant)
     if dropped := [replica for replica in damaged if replica not in guests]:
@@ -196,13 +219,33 @@ def _slot_rows(status: JobStatus) -> Rows:
         yield "vacant", ", ".join(few(status.vacant))
 
 
+def _is_hooked(status: JobStatus) -> bool:
+    """Return whether the job has had ranks in Megatron's loop, and not only a command."""
+    return status.loop == "megatron" and status.sees_steps and bool(status.degrees)
+
+
+def _lost_protection_rows(status: JobStatus) -> Rows:
+    if _is_hooked(status) and status.why_no_snapshots:
+        yield "snapshots", snapshots_of(0, None, status.why_no_snapshots, None)
+    if status.reset_state:
+        yield "own files", status.reset_state
+    yield from _check_rows(status, failed=True)
+
+
+def _check_rows(status: JobStatus, *, failed: bool) -> Rows:
+    for kind, name in status.recovery_checks.items():
+        outcome = CheckOutcome(name)
+        if failed == (outcome is CheckOutcome.MISMATCH):
+            yield "recovery check", f"The recovery {RecoveryKind(kind).phrase} {outcome.phrase}."
+
+
 def _snapshot_rows(status: JobStatus) -> Rows:
-    if status.loop != "megatron" or not (status.sees_steps and status.degrees):
+    if not _is_hooked(status) or status.why_no_snapshots:
         return
     copies = status.snapshot_copies
     interval = status.snapshot_interval
     cause = status.snapshot_interval_cause
-    yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots, cause)
+    yield "snapshots", snapshots_of(copies, interval, None, cause)
     if copies and status.watch_until is not None:
         how = f"a snapshot after every iteration until {time_of_day(status.watch_until)}"
         yield "close watch", f"{how}, because wrong results have vanished in their reruns"
@@ -216,14 +259,13 @@ def _snapshot_rows(status: JobStatus) -> Rows:
 def _protection_rows(status: JobStatus) -> Rows:
     if protection := protection_of(status):
         yield "protection", protection
-    if status.reset_state:
-        yield "own files", status.reset_state
-    for kind, outcome in status.recovery_checks.items():
-        yield "recovery check", f"{RecoveryKind(kind).phrase}: {outcome.replace('_', ' ')}"
+    if _is_hooked(status) and status.why_no_guests:
+        yield "no guests", no_guests(status.why_no_guests)
+    yield from _check_rows(status, failed=False)
     if (recovery := status.last_recovery) is not None:
         yield "last recovery", f"kept {what_was_kept(recovery)} ({stage_times(recovery)})"
         if recovery.reasons:
-            yield "why not more", "; ".join(recovery.reasons)
+            yield "why not all kept", "; ".join(recovery.reasons)
 
 
 def protection_of(status: JobStatus) -> str:

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from msgspec import UNSET, Struct, UnsetType, field
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.recovery_checks import RecoveryKind
+from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.health.formatting import duration
 
 
@@ -350,11 +350,7 @@ class RecoveryCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="recover
     """What was compared, or why nothing could be."""
 
     def __str__(self) -> str:
-        finding = {
-            "verified": "is verified",
-            "retried": "is tried again",
-            "mismatch": "failed its check, and is not used again",
-        }.get(self.outcome, "is not verified")
+        finding = CheckOutcome(self.outcome).phrase
         return f"the recovery {RecoveryKind(self.kind).phrase} {finding}: {self.reason}"
 
 

@@ -154,7 +154,7 @@ def test_the_reason_has_the_numbers() -> None:
     assert book.reason(DEVICE, 7.0) == (
         "node0/1 failed 3 times without staying healthy for 100 s in "
         "between, so it is quarantined for "
-        "10 s (7 s left)"
+        "10 s"
     )
     assert book.reason(DEVICE, 14.0) == (
         "node0/1 failed 3 times, which is forgotten after 100 s without a failure"

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from everstep.elastic.config.health import PAIRS
+from everstep.elastic.run_files.output import say
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.facts import facts_without_hooks
 from everstep.trainer.config.megatron_checks import disagreements
@@ -89,7 +90,7 @@ def read_flags(script: Script, *folders: str) -> Flags:
     flags.notes.extend(notes)
     # Unlike the notes, these depend on the machine, so a job file cannot have said them.
     for sentence in flags.supplied:
-        print(sentence, file=sys.stderr)
+        say(sentence, err=True)
     return flags
 
 
@@ -164,11 +165,11 @@ def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None
     given = config.megatron.neighbors
     needed = meant.megatron.neighbors
     if needed and (not given or given % needed):
-        print(
+        say(
             f"WARNING: The script's DeepEP, HybridEP or Userbuffers needs NVLink among every "
             f"{needed} ranks, but megatron.neighbors is {given}, so a recovery may separate them "
             "and fail. Generate the job file again with `everstep megatron --dry-run`.",
-            file=sys.stderr,
+            err=True,
         )
 
 

@@ -26,6 +26,7 @@ from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.health.events import DeviceId
 from everstep.trainer.megatron_loop.adapter.preloading import changes_since
@@ -91,8 +92,8 @@ class HeadStart:
             changes = Changes.of(changes_since(self._variables))
             if server is None or self._gpus is None or server.has_ended or not self._fits(changes):
                 names = ", ".join(sorted(changes.variables.keys() - LATE_VARIABLES)) or "none"
-                note = f"No early fork server fits this job. Changed variables: {names}.\n"
-                os.write(output, note.encode(errors="replace"))
+                note = f"No early fork server fits this job. Changed variables: {names}."
+                os.write(output, f"{prefixed(note)}\n".encode(errors="replace"))
                 self.end()
                 return None
             server.move_output(output)

@@ -13,6 +13,7 @@ from msgspec import structs
 
 from everstep.elastic.launch.code import Code
 from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.health.error_causes import ErrorCause, cause_in
 from everstep.health.formatting import gist
@@ -124,7 +125,7 @@ def hint_for_file(read: Read, config: RunConfig) -> Flags:
     start = (_of_command_line(read, script) or flags).start
     facts = facts_in(config.model_dump(mode="json"))
     guess = _as_guess(Flags(facts, [], (), (), start=start), failure)
-    print(*guess.notes, file=sys.stderr)
+    say("\n".join(guess.notes), err=True)
     return guess
 
 

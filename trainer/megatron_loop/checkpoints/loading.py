@@ -27,6 +27,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 )
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, set_aside, set_non_persistent_aside
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.checkpoint_flags import load_flags
@@ -122,7 +123,7 @@ def _verify_repeat(assignment: RankContext, votes: Votes, source: Path) -> None:
         if assignment.rank not in verifiers or plan.resume_step not in seals.iterations():
             return []
         if assignment.rank == 0:
-            print(f"everstep: Verifying iteration {plan.resume_step}, whose save was repeated.")
+            say(f"Verifying iteration {plan.resume_step}, whose save was repeated.")
         return seals.damages(plan.resume_step, is_share)[:1]
 
     found = votes.cast("damage", _in_save(assignment, damages)).result().flags
@@ -170,7 +171,7 @@ def move_skipped(
     if assignment.rank:
         return
     if plan.left_out:
-        print(f"everstep: {how_to_skip(config, plan.left_out)}", flush=True)
+        say(f"{how_to_skip(config, plan.left_out)}")
     if not config.checkpoint.is_on:
         return
     abandoned = (
@@ -183,7 +184,7 @@ def move_skipped(
     skips = _skips_of_rollbacks(assignment)
     record = partial(roll_back, save, abandoned, skips, plan.generation)
     for folder in _in_save(assignment, record) + _move_newer(assignment, iteration):
-        print(
+        say(
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
             f"moved to {folder}. It stays there until you delete it."
         )
@@ -243,7 +244,7 @@ def _record_load(assignment: RankContext, iteration: int, in_full: tuple[bool, b
         # A full disk must not keep a requeued job from training.
         if assignment.megatron.abandoned:
             raise
-        print(f"WARNING: The next start may not notice changed loading flags: {error}")
+        say(f"WARNING: The next start may not notice changed loading flags: {error}")
         if before is not None and before.parallel_sizes not in ({}, sizes):
             # The next start would set this job's snapshot aside.
             with suppress(OSError):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from pathlib import Path
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, tracked_iteration
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.state.repeated_saves import (
     Seals,
     interrupted_saves,
@@ -60,10 +60,10 @@ class Repeats:
                 return False
             self._repeated.discard(iteration)
             if is_repeat:
-                print(
-                    f"everstep: An earlier save of iteration {iteration} was interrupted, so this "
+                say(
+                    f"An earlier save of iteration {iteration} was interrupted, so this "
                     "one is verified before it is loaded.",
-                    file=sys.stderr,
+                    err=True,
                 )
                 # Whole files in the legacy format may be somebody's complete checkpoint.
                 if was_interrupted or partial_files(folder):

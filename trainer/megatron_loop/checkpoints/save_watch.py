@@ -8,7 +8,6 @@ lists --save (`save_verdicts`), and a second vote gives all ranks its verdict.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from everstep.elastic.protocol.own_files import OwnFiles
+from everstep.elastic.run_files.output import say
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
@@ -187,11 +187,11 @@ class SaveWatch:
             return
         save.has_warned = True
         if self._assignment.rank == 0 and (missing := self._judge.missing()):
-            print(
-                f"everstep: WARNING: The checkpoint of iteration {iteration} may lack its own "
+            say(
+                f"WARNING: The checkpoint of iteration {iteration} may lack its own "
                 f"version of {', '.join(missing)}. If a resume needs such a file, write it in "
                 "every call of save_checkpoint.",
-                file=sys.stderr,
+                err=True,
             )
 
     def ballot(self) -> list[str]:

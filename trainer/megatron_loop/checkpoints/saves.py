@@ -20,6 +20,7 @@ from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
@@ -412,7 +413,7 @@ class RankSaver:
         if rank == min(map(int, witnesses), default=0):
             reason = (problem or "a write failed")[:MAX_REASON_CHARACTERS]
             reason = reason.encode(errors="replace").decode()
-            print(f"everstep: WARNING: {what} failed: {reason}", file=sys.stderr)
+            say(f"WARNING: {what} failed: {reason}", err=True)
             if step is not None:
                 checkpoint = CheckpointId(step, assignment.plan.generation)
                 self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
@@ -465,7 +466,7 @@ class RankSaver:
 
     def _say(self, text: str) -> None:
         if self._assignment.rank == 0:
-            print(f"everstep: {text}", file=sys.stderr)
+            say(text, err=True)
 
     def _tidy(self, work: Callable[[], object]) -> None:
         """Do `work` that the job can do without, and leave it behind if storage fails or stalls."""

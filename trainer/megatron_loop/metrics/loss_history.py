@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from everstep.elastic.run_files.lines import DamagedFile, lines_forward, parse
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.base.assignment import RankContext
@@ -77,7 +78,7 @@ def _read_in_time(path: Path, steps: range) -> tuple[list[Point], Backoff]:
     try:
         return read.get(timeout=READ_SECONDS)
     except queue.Empty:
-        print(f"WARNING: Spike detection starts over, because reading {path} takes too long.")
+        say(f"WARNING: Spike detection starts over, because reading {path} takes too long.")
         return [], Backoff()
 
 

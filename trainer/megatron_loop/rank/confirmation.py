@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 from everstep.elastic.protocol.messages import Relaunch, ScriptRaised
+from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
 from everstep.trainer.config.facts import Sections
@@ -102,13 +103,13 @@ class _Confirmation:
             return
         self._has_flags = True
         if self._start.is_guessed and (notice := untested_megatron()):
-            print(f"everstep: {notice}")
+            say(notice)
         try:
             why_no_hooks = features.why_no_hooks() if self._start.is_guessed else ""
             facts = self._comparison.settled(self._facts(args))
             differences = ", and ".join(self._comparison.differences(facts, self._in_load(facts)))
         except Exception as error:
-            print(f"everstep: WARNING: The ranks cannot confirm the job's settings: {error!r}")
+            say(f"WARNING: The ranks cannot confirm the job's settings: {error!r}")
             return
         if why_no_hooks:
             self._lower_level(why_no_hooks)

@@ -19,6 +19,7 @@ import torch
 
 from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.deferral import Deferral
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.script_output import LEAVES, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.error_causes import device_error
@@ -69,7 +70,7 @@ def install_hooks(*, is_bridge: bool, is_mimo: bool, banned: Container[str]) -> 
         library.use(BridgeMimo() if is_mimo else Bridge())
     # This node may have another Megatron than the machine that read the script's flags.
     for note in features.check():
-        print(f"everstep: {note}")
+        say(note)
     features.switch_off(banned)
     # The last feature sees what the hooks of all others raise.
     hooks.install([*features.in_order(), BRIDGE_EXITS if is_bridge else EXITS])
@@ -157,7 +158,7 @@ class _InFullReplica(Generation):
             hooks.attach(InitialWeights(assignment))
         # A job file or an update may have set it without the launcher's notes.
         if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
-            print(warning)
+            say(warning)
         soundness = Soundness(assignment, self._world.store, self._interruption)
         guests = GuestCheck(assignment, link)
         if assignment.plan.guests:

@@ -40,6 +40,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.messages.requests import StoppedBy
 from everstep.elastic.run_files.debug_log import debug_log
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Assigned, Received
 from everstep.health.error_causes import ErrorCause
@@ -158,7 +159,7 @@ class Rank:
         self._give_up(Left(why_not))
 
     def _give_up(self, left: Left) -> NoReturn:
-        print(f"everstep: This process cannot be used again, because {left.why_not}.", flush=True)
+        say(f"This process cannot be used again, because {left.why_not}.")
         self._link.send(left)
         self.wait_to_be_killed()
 
@@ -252,7 +253,7 @@ class Rank:
         if report := error_reports.report_of(error, assignment, step):
             if isinstance(report, ConnectionLost) and report.cause is ErrorCause.NCCL:
                 # The job's messages point to this log, and NCCL itself prints nothing by default.
-                print(f"everstep: NCCL has failed: {report.detail}", flush=True)
+                say(f"NCCL has failed: {report.detail}")
             if isinstance(report, ScriptRaised | CheckpointRefused | GuestsRefused):
                 python_exit.log_traceback(error)
             if isinstance(report, ScriptRaised) and error_reports.is_scripts(error, assignment):
@@ -485,7 +486,7 @@ _own_gpu: Final = cache(own_gpu.local_rank)
 
 
 def _start_again(why: str) -> NoReturn:
-    print(f"everstep: Recoveries must wait for Megatron's import, because {why}.", flush=True)
+    say(f"Recoveries must wait for Megatron's import, because {why}.")
     os._exit(PRELOAD_UNFIT)
 
 

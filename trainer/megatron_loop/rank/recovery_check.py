@@ -28,6 +28,7 @@ from everstep.elastic.protocol.recovery_checks import (
     why_ruled_out,
     why_unusable,
 )
+from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import repeatability
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
@@ -107,7 +108,7 @@ class RecoveryCheck:
             return  # All ranks judge this step together.
         is_full = assignment.has_all_replicas and not assignment.plan.guests
         if is_full or assignment.config.megatron.is_trusted:
-            print(f"WARNING: Training continues, although {defect.partition('; ')[0]}.")
+            say(f"WARNING: Training continues, although {defect.partition('; ')[0]}.")
             return
         kind = RecoveryKind.REDUCED_TP if assignment.plan.guests else RecoveryKind.FEWER_REPLICAS
         verdicts = (RecoveryVerdict(kind, CheckOutcome.MISMATCH, defect),)

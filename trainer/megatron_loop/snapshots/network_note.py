@@ -7,6 +7,7 @@ from itertools import pairwise
 from typing import Final
 
 from everstep.elastic.linux.addresses import interface_of
+from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.channel import CopyRate
 from everstep.elastic.snapshots.client import copy_rate_of
 from everstep.elastic.snapshots.copy_rate import steps_lost
@@ -39,7 +40,7 @@ class NetworkNote:
                 rate = copy_rate_of(self._assignment.megatron.servers[node], spec.token)
                 if rate.seconds:
                     shortest = min(end - start for start, end in pairwise(self._ends))
-                    print(note(node, rate, shortest, every))
+                    say(note(node, rate, shortest, every))
 
 
 def note(node: int, rate: CopyRate, step_seconds: float, every: int) -> str:
@@ -52,9 +53,9 @@ def note(node: int, rate: CopyRate, step_seconds: float, every: int) -> str:
         f"and up to {lost:,} more. Rarer snapshots add the steps since the last one."
     )
     if rate.seconds <= every * step_seconds:
-        return f"everstep: {text}"
+        return text
     return (
-        f"everstep: WARNING: {text} A snapshot of every step needs "
+        f"WARNING: {text} A snapshot of every step needs "
         f"{rate.size * 8e-9 / step_seconds:.3g} Gbit/s. If the nodes have a faster network, name "
         "it in cluster.snapshot_network."
     )

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from typing import Any
 import torch
 
 from everstep.elastic.linux import numa_nodes
+from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.buffers import NAME_PREFIX, Buffers
 from everstep.trainer.megatron_loop.state.snapshot_layout import SEGMENT_BYTES
 
@@ -109,13 +109,12 @@ class PinnedBuffers(Buffers):
         self._was_refused = True
         if not self._has_warned:
             self._has_warned = True
-            print(
+            say(
                 f"WARNING: CUDA pinned only {sum(self._pinned.values()):,} of the "
                 f"{sum(map(len, self._pinned)):,} bytes of this rank's snapshot buffers "
                 f"(cudaHostRegister {how}). Snapshots continue with pageable memory, "
                 "which may slow down training. Pinning needs free host and GPU memory.",
-                file=sys.stderr,
-                flush=True,
+                err=True,
             )
 
 

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.run_files.debug_log import debug_log
+from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.client import SnapshotReader
 from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import ReplicaLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
@@ -179,7 +180,7 @@ class Resume:
                 problem = f"{name} differs between the replicas, whose number has changed"
                 if is_of_optimizer(name) and any(tensor.numel() > 1 for tensor in part[1]):
                     self._give_up(problem)
-                print(f"WARNING: This rank continues with one replica's state, though {problem}.")
+                say(f"WARNING: This rank continues with one replica's state, though {problem}.")
 
     def _on_any_rank(self, findings: list[str]) -> str:
         """Return the first finding of one of the ranks that have any, or ""."""
@@ -192,7 +193,7 @@ class Resume:
 
     def _warn(self, text: str) -> None:
         if self._assignment.rank == 0:
-            print(f"WARNING: {text}", flush=True)
+            say(f"WARNING: {text}")
 
 
 def _differing(expected: dict[str, int], found: dict[str, int]) -> list[str]:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Sequence
 from typing import Final
 
+from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots import host_memory
 from everstep.elastic.snapshots.allocated import allocated
 from everstep.elastic.snapshots.client import drop_older
@@ -131,8 +132,8 @@ class SnapshotMemory:
         fits = not self._checks or host_memory.shortage(needed) is None
         if not (fits or self._has_warned):
             self._has_warned = True
-            print(
-                f"everstep: WARNING: A rollback will load a checkpoint, because node {self._node} "
+            say(
+                f"WARNING: A rollback will load a checkpoint, because node {self._node} "
                 f"lacks {needed / 2**30:,.1f} GiB of free host memory for older snapshots."
             )
         return fits
@@ -140,7 +141,7 @@ class SnapshotMemory:
     def warn_of_two_buffers(self, why: str) -> None:
         """Say `why` there is no third buffer, if the user has asked for what needs it."""
         if self._config.megatron.max_snapshot_overhead is None:
-            print(f"everstep: WARNING: At most every second step gets a snapshot, because {why}.")
+            say(f"WARNING: At most every second iteration gets a snapshot, because {why}.")
 
     def _exchange_sizes(self, bytes_of_rank: int) -> None:
         """Learn what this node holds, whose backups may be of a larger pipeline stage."""

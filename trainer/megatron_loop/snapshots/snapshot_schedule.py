@@ -15,6 +15,7 @@ from typing import Any
 
 from everstep.elastic.protocol.messages import SnapshotInterval, SnapshotRequested
 from everstep.elastic.protocol.updates import TRIAL_STEPS
+from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import MIN_SLOTS, SLOTS, Commits
 from everstep.elastic.snapshots.pace import Pace, commits_at_once
@@ -122,7 +123,7 @@ class SnapshotSchedule:
             return
         if self._assignment.config.megatron.is_trusted:
             self._doubts.add(why)
-            print(f"WARNING: The snapshots are trusted, although {why.partition('; ')[0]}.")
+            say(f"WARNING: The snapshots are trusted, although {why.partition('; ')[0]}.")
             return
         self._objection = why
         self._report_none(why)

@@ -25,6 +25,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     tracked_iteration,
 )
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, move_into
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.state.save_record import SaveRecord
 from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
 
@@ -182,7 +183,7 @@ class KeptCheckpoints:
         if stored_at(folder).format and looks_whole(folder):
             # It may lack a file, but torchrun may also have completed it since.
             moved = move_into(folder, Path(self._location, SKIPPED))
-            print(f"everstep: A save that may not have finished is in {moved}.", file=sys.stderr)
+            say(f"A save that may not have finished is in {moved}.", err=True)
         else:
             shutil.rmtree(folder)
             _say_removed(folder)
@@ -253,4 +254,4 @@ def remove_repeated_non_persistent(
 
 
 def _say_removed(folder: Path) -> None:
-    print(f"everstep: Removed {folder}, which a failure had left incomplete.", file=sys.stderr)
+    say(f"Removed {folder}, which a failure had left incomplete.", err=True)

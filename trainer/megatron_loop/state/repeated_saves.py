@@ -26,6 +26,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     latest_iteration,
     replace_tracker,
 )
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.state.save_writer import refresh_names
 from everstep.trainer.model.megatron_checkpoints import ZIP_START, stored_at, verify
 
@@ -75,7 +76,7 @@ def clear_interrupted(save: str, *, is_first_rank: bool, is_restart: bool) -> No
             continue
         # At a first start, another job may still be writing these files.
         if is_restart and (files := partial_files(folder)):
-            print(f"everstep: Removing {len(files)} partial file(s) from {folder}.", flush=True)
+            say(f"Removing {len(files)} partial file(s) from {folder}.")
             for path in files:
                 path.unlink(missing_ok=True)
         Seals(save).save_begins(iteration, is_repeat=True)

@@ -16,6 +16,7 @@ import msgspec
 
 from everstep.elastic.linux.threads import Threads
 from everstep.elastic.run_files.lines import replace_file
+from everstep.elastic.run_files.output import say
 from everstep.health.formatting import duration
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.base.assignment import RankContext
@@ -121,7 +122,7 @@ class FirstIterationTimer:
         if assignment.why_cold and assignment.plan.resume_step:
             now = msgspec.structs.replace(now, was_refused=True)
         if note := self._note(first, now, before):
-            print(f"everstep: {note}", flush=True)
+            say(note)
         with suppress(OSError):
             replace_file(assignment.logs / FILE, msgspec.json.encode(now))
 

@@ -18,6 +18,7 @@ import torch
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE
+from everstep.elastic.run_files.output import say
 from everstep.health.classify import describe_exit
 from everstep.health.events import FaultKind
 from everstep.trainer.burn_in.admission import accelerator_name
@@ -114,7 +115,7 @@ def _domain_of(uuid: str, others: Collection[Connection]) -> str:
     try:
         return str(child.connection.recv())
     except EOFError:
-        print(f"Asking NVML has failed. {nvlink.ADVICE}", file=sys.stderr, flush=True)
+        say(f"Asking NVML has failed. {nvlink.ADVICE}", err=True)
         return ""
     finally:
         child.join()

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
+from everstep.elastic.run_files.output import say
 from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.adapter.wrapping import around
@@ -32,7 +33,7 @@ def run_until_exec(
     folder = Path.cwd()
 
     def start_over(_: object = None) -> NoReturn:
-        print("everstep: The script made no exec of Python this time, so it starts again.")
+        say("The script made no exec of Python this time, so it starts again.")
         os.chdir(folder)
         run_as_rank(start)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import os
-import sys
 from importlib import import_module
+
+from everstep.elastic.run_files.output import say
 
 
 def cpus_near(gpu: int, mode: str | None) -> set[int]:
@@ -25,10 +26,9 @@ def cpus_near(gpu: int, mode: str | None) -> set[int]:
     except Exception as error:
         problem = f"torch raised {error!r}"
     # An error would take a healthy GPU out of the job.
-    print(
+    say(
         f"WARNING: --numa-binding {mode} is ignored for GPU {gpu}, because {problem}. "
         "`--no-python numactl ... python` binds the ranks without torch.",
-        file=sys.stderr,
-        flush=True,
+        err=True,
     )
     return allowed

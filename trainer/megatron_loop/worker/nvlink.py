@@ -7,8 +7,8 @@ domain. It asks after it has started CUDA, by when the GPU has had to join its f
 from __future__ import annotations
 
 import os
-import sys
 
+from everstep.elastic.run_files.output import say
 from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
 
@@ -21,5 +21,5 @@ def domain_of(gpu: str) -> str:
     try:
         return os.environ.get(VARIABLE) or (nvlink_domain(gpu) if gpu else "")
     except ProbeAbsent as error:
-        print(error, ADVICE, file=sys.stderr)
+        say(f"{error} {ADVICE}", err=True)
         return ""

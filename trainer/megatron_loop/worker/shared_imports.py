@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from typing import Final
 
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE
 from everstep.trainer.script import code_archive
@@ -101,7 +102,7 @@ def make(imports: Sequence[Import]) -> None:
     for name in preloading.changes_since(before):
         _overwritten.setdefault(name, before.get(name))
     if problem:
-        print(f"The ranks cannot share their imports, which {problem}.", flush=True)
+        say(f"The ranks cannot share their imports, which {problem}.")
         setbacks = _setbacks + 1 if TORCH[0] in imports else 2
         preloading.set_variables(_overwritten | {_SETBACKS: str(setbacks)})
         # The process keeps its id and its socket, so the agent notices nothing.

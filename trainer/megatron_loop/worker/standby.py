@@ -30,7 +30,7 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.linux.system_calls import end_with, memfd_create
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.elastic.run_files.output import STDOUT, copies_of, survive_lost_output
+from everstep.elastic.run_files.output import STDOUT, copies_of, say, survive_lost_output
 from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
@@ -147,7 +147,7 @@ class Standby:
         try:
             preloading.preload(self._imports)
         except Exception as error:
-            print(f"everstep: Megatron is not preloaded, because that raised {error!r}.")
+            say(f"Megatron is not preloaded, because that raised {error!r}.")
             return False
         if MEGATRON_LOOP in sys.modules:
             import_module("everstep.trainer.megatron_loop.rank.generation")

@@ -68,6 +68,29 @@ def test_a_restart_shows_only_what_is_new_until_it_trains() -> None:
     assert shown(repeats, "a", mark_of(0, 8, TRAINS), "> built in 3.0 s") == ["> built in 3.0 s"]
 
 
+def test_a_restart_shows_lines_whose_numbers_differ_unless_those_are_times() -> None:
+    def start(iteration, width, seconds):
+        times = (
+            f"[after dataloaders are built] datetime: 2027-01-04 08:36:{seconds}.672409 ",
+            f"time to initialize megatron (seconds): {seconds}.534",
+            f"    model-and-optimizer-setup ......: ({seconds}.10, {seconds}.25)",
+            f"<Config object at 0x7f{seconds}>, compiled in 0.0{seconds} seconds",
+        )
+        news = (
+            f"  hidden_size ..................................... {width}",
+            f"  successfully loaded checkpoint at iteration {iteration}",
+            f"everstep: WARNING: A checkpoint was moved to skipped/iter_000000{iteration}.",
+            f"everstep: WARNING: A checkpoint was moved to skipped/iter_000000{iteration + 1}.",
+        )
+        return (ARGUMENTS[0], news[0], *ARGUMENTS[2:], *times, *news[1:]), list(news)
+
+    repeats = Repeats()
+    first, _ = start(2, 32, 10)
+    assert shown(repeats, "a", mark_of(0, 1, STARTS), *first) == list(first)
+    second, news = start(6, 64, 45)
+    assert shown(repeats, "a", mark_of(0, 2, STARTS), *second) == news
+
+
 def test_the_warnings_of_a_standbys_imports_do_not_come_again() -> None:
     repeats = Repeats()
     warning = ("/megatron/core/optimizer.py:29: UserWarning: no Apex", "  warnings.warn(")

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.linux.threads import Threads
+from everstep.elastic.run_files.output import say
 from everstep.trainer.data.batch_log import Position, Source, TrainingData, write_position
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
@@ -82,7 +83,7 @@ class BatchRecorder:
         try:
             write_position(self._assignment.logs.parent, position, self._data)
         except OSError as error:
-            print(f"everstep: Cannot record the batch of iteration {position.step + 1}: {error}")
+            say(f"Cannot record the batch of iteration {position.step + 1}: {error}")
 
 
 def describe(dataset: Any, sampler: object) -> TrainingData:

@@ -9,6 +9,7 @@ import os
 from typing import Any, Final, get_args
 
 from everstep.elastic.planning.job_shape import CudaGraphs
+from everstep.elastic.run_files.output import say
 
 _SWITCHES: Final = (
     "cuda_graph_impl",
@@ -64,7 +65,7 @@ def switch_off(settings: Any) -> None:
         if getattr(settings, name, None):
             setattr(settings, name, value)
     if os.environ.get("RANK") == "0":
-        print("everstep: CUDA graphs are off in this layout.")
+        say("CUDA graphs are off in this layout.")
 
 
 def _has_any(settings: Any, names: tuple[str, ...]) -> bool:

@@ -12,6 +12,8 @@ from __future__ import annotations
 import os
 from typing import Any, Final
 
+from everstep.elastic.run_files.output import say
+
 _OFF: Final[dict[str, Any]] = {
     "moe_expert_rank_capacity_factor": None,
     # These need the factor.
@@ -28,6 +30,4 @@ def switch_off(settings: Any) -> None:
         if hasattr(settings, name):
             setattr(settings, name, value)
     if os.environ.get("RANK") == "0":
-        print(
-            "everstep: The rank capacity factor is off until the job is back at its original size."
-        )
+        say("The rank capacity factor is off until the job is back at its original size.")

@@ -17,6 +17,7 @@ import msgspec
 
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.lines import replace_file
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter.inputs.values import Values, changed, describe
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import in_background
@@ -121,7 +122,7 @@ class Baseline:
     def _say(self, part: str, names: Collection[str], outcome: str) -> None:
         if names and self.decides:
             when = "With the update" if self._is_update else "WARNING: In this run of the script"
-            print(f"everstep: {when}, {self._describe(part, names)}. {outcome}.", flush=True)
+            say(f"{when}, {self._describe(part, names)}. {outcome}.")
 
 
 def _in_time(access: Callable[[], T]) -> T:
@@ -129,7 +130,7 @@ def _in_time(access: Callable[[], T]) -> T:
 
 
 def _warn_of_record(path: Path, error: Exception) -> None:
-    print(
-        f"everstep: WARNING: A recovery cannot notice edited flags or data without {path} "
+    say(
+        f"WARNING: A recovery cannot notice edited flags or data without {path} "
         f"({error!r}). Keep the run directory on storage that all nodes reach."
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from everstep.elastic.run_files.output import say
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import corrections
 from everstep.trainer.megatron_loop.adapter.steps import arguments
@@ -51,8 +52,8 @@ class InitialWeights:
             else:  # Bridge has `load_optim` instead of `no_load_optim`.
                 setattr(flags, name.removeprefix("no_"), False)
         if self.assignment.rank == 0:
-            print(
-                f"everstep: WARNING: The script chose to load {base} when it was read, and now "
+            say(
+                f"WARNING: The script chose to load {base} when it was read, and now "
                 f"{save}. The job loads {base}. everstep creates --save before the first "
                 "checkpoint, so let the script look for latest_checkpointed_iteration.txt in it."
             )

@@ -17,6 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import copies, hooks, library, origins
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots import checkpoint_code, wrappers
@@ -107,7 +108,7 @@ def warn_of_unsaved_state(iteration: int) -> None:
     """Warn after the load of a checkpoint if nothing seems to have loaded the registered state."""
     lacking = registered and registered.keys() - checkpoint_code.strings_in(_loading_code())
     if lacking and not _wrapper_with_state():
-        print(
+        say(
             f"WARNING: The checkpoint of iteration {iteration} lacks the registered state "
             f"({', '.join(sorted(lacking))}). It starts anew, unless the script loads it itself."
         )

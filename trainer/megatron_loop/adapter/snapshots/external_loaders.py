@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter.snapshots.plain_loaders import with_position
 from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
 
@@ -223,4 +224,4 @@ def _flat(iterators: Any) -> Iterator[Any]:
 
 
 def _warn(text: str) -> None:
-    print(f"WARNING: {text}", flush=True)
+    say(f"WARNING: {text}")

@@ -22,6 +22,7 @@ from typing import Any
 import numpy
 import torch.distributed as dist
 
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
@@ -57,7 +58,7 @@ def build(call: Call) -> Any:
     if not is_trusted and (not dist.is_initialized() or dist.get_rank() == 0):
         for path in _files_in(cache_of(dataset)).pop(dataset.unique_description_hash, ()):
             if path.suffix == ".partial" or _is_truncated(path):
-                print(f"everstep: Removing the incomplete data index {path}.")
+                say(f"Removing the incomplete data index {path}.")
                 with suppress(OSError):
                     path.unlink()
     return call()

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.elastic.run_files.output import say
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import corrections, hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
@@ -138,10 +139,9 @@ class MegatronLoads:
         def warn_and_restore(state: TrainingState) -> None:
             args = library.current().arguments()
             if args.rank == 0 and getattr(args, "fim_data", None):
-                print(
+                say(
                     "WARNING: With --fim-data, a snapshot lacks the data set's random state, as a "
-                    "checkpoint does. Different spans are filled after this recovery.",
-                    flush=True,
+                    "checkpoint does. Different spans are filled after this recovery."
                 )
             restore(state)
 

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.run_files.lines import replace_file
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -68,7 +69,7 @@ def _write(record: Path, blend: str, launch: str) -> None:
         record.parent.mkdir(parents=True, exist_ok=True)
         replace_file(record, f"{blend} {launch}\n".encode())
     except OSError as error:
-        print(f"WARNING: everstep may not notice if the next phase repeats this blend: {error}")
+        say(f"WARNING: The job may not notice if the next phase repeats this blend: {error}")
 
 
 def _read(record: Path) -> list[str]:

@@ -7,7 +7,6 @@ gets an error as its result, which `save_errors` handles, and the next save star
 from __future__ import annotations
 
 import multiprocessing
-import sys
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from typing import Any, Final
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
+from everstep.elastic.run_files.output import say
 from everstep.health.classify import describe_exit
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -84,7 +84,7 @@ class Savers:
         if caller.process is None or _is_alive(caller):
             return
         reason = f"the asynchronous saver died: {describe_exit(caller.process.exitcode)}"
-        print(f"everstep: WARNING: The next save may be slow, because {reason}.", file=sys.stderr)
+        say(f"WARNING: The next save may be slow, because {reason}.", err=True)
         _forget_saver(caller)
         pending = self._pending.get(caller, ())
         # Results are matched by their order, and nobody knows which of them the saver has sent.
