@@ -66,5 +66,5 @@ def test_a_tp_group_takes_the_spare_of_its_rack_and_then_moves_to_another_rack(s
     check_same_bits(job, stock(*FLAGS, ranks=2, **ENGINE))
     assert job.entries("plan")[1]["slots"]["replica 0 slot 0"].startswith("node4/0")
     assert last_gpus(job) == ["node2/0", "node3/0"]
-    status = CliRunner().invoke(app, ["status", str(job.run.directory)]).output
+    status = CliRunner().invoke(app, ["status", "--verbose", str(job.run.directory)]).output
     assert "1 of 3 nodes, 1 of 2 nodes" in status, status

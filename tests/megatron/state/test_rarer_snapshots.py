@@ -70,7 +70,7 @@ def test_a_job_with_memory_for_four_copies_recovers_from_a_snapshot(stock, tmp_p
     check_same_bits(job, stock(*flags, ranks=2, transformer_engine=True))
     assert job.entries("plan")[-1]["state_source"] == "peers"
     assert [*buffers_by_plan(job).values()] == [2, 2] and not job.entries("no_snapshots")
-    assert "4 copies of the state" in everstep("status", job.run.directory).output
+    assert "4 copies of the state" in everstep("status", "-v", job.run.directory).output
 
 
 @pytest.mark.chaos
@@ -91,7 +91,7 @@ def test_a_job_does_without_snapshots_only_while_it_is_too_small_for_them(tmp_pa
     assert job.entries("checkpoint")[0]["step"] == shrunk["resume_step"] + 1
     assert "No snapshots are taken, because node 0 needs" in job.run.output
     assert buffers_by_plan(job) == {first["generation"]: 2, grown["generation"]: 2}
-    assert "2 copies of the state" in everstep("status", job.run.directory).output
+    assert "2 copies of the state" in everstep("status", "-v", job.run.directory).output
 
 
 def offload_in_the_first_step(snapshots):

@@ -42,7 +42,7 @@ def shown(entries):
         for entry in entries:
             for add in (step_metrics.add, metrics.add, listen):
                 add(typed(entry))
-    names, texts = render(job_status(step_metrics, 2.0)).columns
+    names, texts = render(job_status(step_metrics, 2.0), verbose=True).columns
     rows = dict(zip(names.cells, map(str, texts.cells), strict=True))
     values = {each.name: each.samples[0].value for each in metrics.collect(2.0) if each.samples}
     return rows, output.getvalue(), values

@@ -1,6 +1,7 @@
 """The level of protection follows the journal, in the job's output and in its status."""
 
 import msgspec
+import pytest
 from rich.console import Console
 
 from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry
@@ -19,6 +20,12 @@ def status_after(*entries):
     for entry in entries:
         stats.add(entry)
     return job_status(stats, 1.0)
+
+
+def text_of(status, **options):
+    console = Console(width=500, record=True)
+    console.print(render(status, **options))
+    return console.export_text()
 
 
 def checked(kind, outcome):
@@ -49,11 +56,22 @@ def test_the_start_and_the_json_status_name_the_level_the_reason_and_the_remedy(
 
 
 def test_a_failed_check_is_a_warning_and_shows_in_the_status():
-    console, failed = Console(width=500, record=True), checked("reduced_tp", "mismatch")
+    failed = checked("reduced_tp", "mismatch")
     assert describe(failed).startswith("WARNING: The recovery at reduced TP failed")
-    console.print(render(status_after(START, failed, checked("fewer_replicas", "verified"))))
-    text = console.export_text()
-    assert "on fewer replicas: verified" in text and "megatron.protection=trusted" in text
+    status = status_after(START, failed, checked("fewer_replicas", "verified"))
+    assert "The recovery at reduced TP failed its check" in text_of(status)
+    assert "on fewer replicas" not in text_of(status)
+    assert "on fewer replicas is verified" in text_of(status, verbose=True)
+    assert "megatron.protection=trusted" in text_of(status, verbose=True)
+
+
+@pytest.mark.parametrize("outcome", ["not_verified", "postponed"])
+def test_a_check_that_proved_nothing_has_the_outputs_words_and_only_with_verbose(outcome):
+    entry = checked("in_place", outcome)
+    words = "The recovery in place is not verified"
+    assert describe(entry).startswith(words)
+    assert words in text_of(status_after(START, entry), verbose=True)
+    assert "verified" not in text_of(status_after(START, entry))
 
 
 def test_an_older_journal_has_no_level():

@@ -24,7 +24,7 @@ def test_the_last_recovery_is_shown_with_its_counts_reasons_and_times():
     rows, panel, metrics = shown([*journal_of(after_a_loss()), KEPT, READY, *spares])
     counts = "kept 4 of 6 ranks and 2 of 9 communicators, with 1 warm spare"
     assert rows["last recovery"].startswith(f"{counts} (stop 30") and counts in panel
-    assert rows["why not more"] == "an abort did not return"
+    assert rows["why not all kept"] == "an abort did not return"
     assert rows["spare"].endswith("(1 warm)") and "cold spare, because it hung" in panel
     assert (metrics["everstep_recovered_ranks"], metrics["everstep_warm_spares"]) == (4, 1)
 
