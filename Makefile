@@ -139,7 +139,7 @@ $(WHEELS)/unpacked:
 # short suites come last, and the simulation takes whatever time is still idle.
 SUITES := test-megatron-failures test-megatron-loop test-cluster test-kubernetes test-conformance test-real-nccl \
 	test-services test-slurm test-rest test-own-loop test-bridge-and-verify test-other-units
-CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-installed
+CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-installed test-wheel
 SUITES += $(if $(CONDA_SUITES_HAVE_RUN),,$(CONDA_SUITES)) check-workflows
 IDLE_SUITES := test-simulation test-planted-bugs
 test-all: setup-all conda-setup ## Run the rest of CI's tests (45 minutes, needs micromamba)
@@ -343,6 +343,10 @@ test-installed: conda-install
 		&& echo 'import sys; sys.modules["triton"] = None' > startup/sitecustomize.py \
 		&& export PYTHONPATH=$$folder/startup && $(abspath $(CONDA))/bin/python -m everstep init \
 		&& $(abspath $(CONDA))/bin/python -m everstep $(INSTALLED_COMMAND) && rm -r $$folder
+
+# `everstep emulate` takes the example through a kill, from a wheel in an environment of its own.
+test-wheel: conda-install
+	$(call conda-pytest) tests/e2e/installed
 
 include tests/chaos.mk
 

@@ -30,6 +30,7 @@ SEPARATE_SUITES = {
     "megatron": (
         "test-megatron-recovery test-megatron-failures test-megatron-loop test-bridge-and-verify"
     ),
+    "e2e/installed": "test-wheel",
     "gpu/conformance": "test-conformance",
     "gpu/next_megatron": "chaos-next-megatron",
     "gpu/real_nccl": "test-real-nccl",

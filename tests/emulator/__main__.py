@@ -1,17 +1,16 @@
-"""Run a command on emulated GPUs. Every Python process that it starts sees them.
+"""Run a command on emulated GPUs, as `everstep emulate` does, with what the tests add to them.
 
 The exit code is the command's. If the emulator reports a race, an early free, a second CUDA context
 or collectives that do not match, the reports are printed at the end and the exit code is 3.
 """
 
 import argparse
-import signal
-import subprocess
 import sys
 
 from everstep.trainer.emulator.build import CannotEmulate, built_library
-from everstep.trainer.emulator.environment import MAX_GPUS, EmulatorReported
-from tests.emulator.environment import emulated_gpus
+from everstep.trainer.emulator.command import run
+from everstep.trainer.emulator.environment import MAX_GPUS
+from tests.emulator.environment import variables
 
 EXAMPLE = "example: %(prog)s --gpus 2 -- torchrun --nproc-per-node 2 train.py"
 
@@ -34,41 +33,16 @@ def main(package=__package__, description=__doc__, prepare=built_library):
     options = parser.parse_args()
     if not 1 <= options.gpus <= MAX_GPUS:
         parser.error(f"--gpus is {options.gpus}, and must be between 1 and {MAX_GPUS}")
-    try:
+
+    def prepared():
         prepare()
-        with emulated_gpus(options.gpus, transformer_engine=options.transformer_engine):
-            return run(options.command)
+        return variables(options.gpus, transformer_engine=options.transformer_engine)
+
+    try:
+        ended = run(options.command, prepared)
     except CannotEmulate as error:
         parser.exit(2, f"{error}\n")
-    except EmulatorReported as error:
-        parser.exit(3, f"{error}\n")
-    except KeyboardInterrupt:
-        return 128 + signal.SIGINT
-
-
-def run(command):
-    """Wait for the command, also while it reacts to a signal. Returns what a shell would."""
-    started, early = [], []
-
-    def forward(number, _frame):
-        if started:
-            started[0].send_signal(number)
-        else:
-            early.append(number)
-
-    signal.signal(signal.SIGTERM, forward)
-    try:
-        process = subprocess.Popen(command)
-    except OSError as error:
-        print(f"Cannot run {command[0]}: {error.strerror}.", file=sys.stderr)
-        return 127
-    started.append(process)
-    for number in early:
-        process.send_signal(number)
-    # The terminal sends Ctrl-C to the command too.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    code = process.wait()
-    return code if code >= 0 else 128 - code
+    return 3 if ended.has_reports else ended.code
 
 
 if __name__ == "__main__":

@@ -5,13 +5,13 @@ from pathlib import Path
 
 from everstep.trainer.emulator import environment
 from everstep.trainer.emulator.build import CannotEmulate
-from tests.add_ons import add_on, how_to_install
+from tests.add_ons import how_to_install
 from tests.emulator.install import has_stubs
 
 TRANSFORMER_ENGINE = "EMULATED_TRANSFORMER_ENGINE"
+"""The variable that tells the tests' fork servers whether `ENGINE` is on the path."""
 STARTUP = Path(__file__).with_name("startup")
-ENGINE = add_on("engine")
-"""Transformer Engine is installed apart, since megatron-core uses it wherever it finds it."""
+ENGINE = environment.ENGINE
 
 
 def level():

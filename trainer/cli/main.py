@@ -24,6 +24,7 @@ from everstep.elastic.run_files.output import prefix_logged_warnings, survive_lo
 from everstep.trainer.cli import hosts
 from everstep.trainer.cli.checkpoint import app as checkpoint
 from everstep.trainer.cli.data import app as data
+from everstep.trainer.cli.emulate import emulate
 from everstep.trainer.cli.faults import chaos, inject
 from everstep.trainer.cli.health import app as health
 from everstep.trainer.cli.megatron import megatron
@@ -312,6 +313,7 @@ for command in (
     simulate,
 ):
     app.command()(command)
+app.command(context_settings={"allow_interspersed_args": False})(emulate)
 app.command(cls=hosts.WithSbatchOptions)(hosts.slurm)
 checkpoint.command()(export)
 app.add_typer(model, name="model", help="Check that a model can be trained with uneven shards.")

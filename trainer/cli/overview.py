@@ -14,6 +14,7 @@ GROUPS: Final = {
         "megatron": "Run your Megatron script, unchanged, in place of torchrun.",
         "verify": "Check that your script recovers correctly, on your GPUs.",
         "demo": "Watch a small job survive failures. It needs no GPU.",
+        "emulate": "Try your own script without GPUs, on emulated ones.",
         "gpu-check": "Test everstep on these GPUs, and write a file of results.",
         "run": "Run a job file (YAML) on this machine.",
         "config": "List the settings for `--set` and job files.",

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shlex
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -10,10 +12,19 @@ from pathlib import Path
 from unittest.mock import patch
 
 from everstep.trainer.emulator import build, reports
+from everstep.trainer.emulator.missing import PIP_INSTALL
 
 GPUS = "EMULATED_GPUS"
 MAX_GPUS = 16
 STARTUP = Path(__file__).with_name("startup")
+ENGINE = Path(sys.prefix, "packages", "engine")
+"""Transformer Engine is installed apart. Megatron imports it wherever it finds it, and without its
+kernels, that import fails outside the emulator."""
+ENGINE_VERSION = "2.21.0"
+INSTALL_ENGINE = (
+    f"{PIP_INSTALL} --no-deps --target {shlex.quote(str(ENGINE))} "
+    f"transformer_engine=={ENGINE_VERSION} einops"
+)
 
 
 class EmulatorReported(AssertionError):
@@ -36,12 +47,15 @@ def variables(gpus: int, first_on_path: Sequence[Path] = (STARTUP,)) -> dict[str
     }
 
 
+def all_visible(gpus: int) -> dict[str, str]:
+    """What replaces the user's CUDA_VISIBLE_DEVICES, which would hide emulated GPUs too."""
+    return {"CUDA_VISIBLE_DEVICES": ",".join(map(str, range(gpus)))}
+
+
 def emulated_gpus(gpus: int) -> AbstractContextManager[None]:
     """Build the emulator, and apply the variables of so many GPUs. Raises CannotEmulate."""
     build.built_library()
-    # The user's value would hide emulated GPUs too.
-    visible = {"CUDA_VISIBLE_DEVICES": ",".join(map(str, range(gpus)))}
-    return applied(variables(gpus) | visible)
+    return applied(variables(gpus) | all_visible(gpus))
 
 
 @contextmanager

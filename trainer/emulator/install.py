@@ -6,7 +6,8 @@ import os
 from importlib import import_module
 from typing import Any
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.emulator import missing
+from everstep.trainer.emulator.imports import after_import, before_import
 
 
 def install() -> None:
@@ -20,6 +21,7 @@ def install_device() -> None:
     _install_after("torch._C", "driver")
     _install_after("torch", "torch_python")
     _install_after("torch", "nccl.c10d")
+    _install_after("torch", "graphs")
 
 
 def install_stand_ins() -> None:
@@ -27,10 +29,12 @@ def install_stand_ins() -> None:
     _install_after("torch", "recurrent")
     _install_after("torch", "start_costs")
     _install_after("megatron.core", "megatron_kernels")
+    before_import("transformer_engine", lambda: _install("engine"))
     after_import("everstep.trainer.launch.preflight", _count_gpus)
     after_import("everstep.trainer.launch.preflight", _find_kernels)
     after_import("everstep.trainer.own_loop.step.preload", _import_compiler)
     _shrink_burn_in()
+    missing.install()
 
 
 def _shrink_burn_in() -> None:
@@ -51,7 +55,11 @@ def _shrink_burn_in() -> None:
 
 
 def _install_after(module: str, part: str) -> None:
-    after_import(module, lambda _: import_module(f"{__package__}.{part}").install())
+    after_import(module, lambda _: _install(part))
+
+
+def _install(part: str) -> None:
+    import_module(f"{__package__}.{part}").install()
 
 
 def _import_compiler(_preload: object) -> None:

@@ -40,15 +40,15 @@ def report(kind: str, text: str) -> None:
         return
     where = f"  in process {os.getpid()}, {threading.current_thread().name}:\n"
     found = Report(kind, text, where + "".join(traceback.format_list(frames[-FRAMES:])))
-    if VARIABLE not in os.environ:
+    try:
+        with Path(os.environ[VARIABLE]).open("ab", buffering=0) as file:
+            file.write(json.dumps(asdict(found)).encode() + b"\n")
+    except (KeyError, FileNotFoundError):  # A background process may outlive the file's directory.
         print(found, file=sys.stderr)
-        return
-    with Path(os.environ[VARIABLE]).open("ab", buffering=0) as file:
-        file.write(json.dumps(asdict(found)).encode() + b"\n")
 
 
 def _is_own(file: str) -> bool:
-    """Whether a file is part of this package, or of the kernels that the tests add to it."""
+    """Whether a file is part of this package, or of what the tests add to it."""
     return "/trainer/emulator/" in file or "/tests/emulator/" in file
 
 

@@ -30,6 +30,7 @@ _LIBRARIES: Final = {"torch", "numpy", *sys.stdlib_module_names}
 _WORK_FOR_SCRIPT: Final = (
     *("torch.autograd", "torch.distributed", "torch.utils.data"),
     *("everstep.trainer.script", "everstep.trainer.selftest"),
+    *("everstep.trainer.emulator.engine", "everstep.trainer.emulator.graphs"),
     "everstep.trainer.inspection.private_files",
     "everstep.trainer.megatron_loop.communicators",
     *(f"{__package__}.{name}" for name in ("imports", "preloading", "stand_ins", "tripwires")),

@@ -1,11 +1,14 @@
 """The extension's enumerations. Transformer Engine's Python looks their members up on import."""
 
+from __future__ import annotations
+
 from enum import IntEnum
+from typing import Any
 
 import torch
 
 
-def _enum(name, prefix, members):
+def _enum(name: str, prefix: str, members: str) -> Any:
     return IntEnum(name, [prefix + each for each in members.split()], start=0, module=__name__)
 
 
@@ -57,7 +60,7 @@ class NVTE_Fused_Attn_Backend(IntEnum):  # noqa: N801
     NVTE_FP8 = 2
 
 
-def torch_dtype(dtype):
+def torch_dtype(dtype: int) -> torch.dtype:
     return {
         DType.kFloat32: torch.float32,
         DType.kFloat16: torch.float16,

@@ -8,19 +8,29 @@ Inside, tensors are [batch, head, token, feature]. Packed sequences are a batch 
 that keeps the sequences apart.
 """
 
+from __future__ import annotations
+
 import math
+from collections.abc import Sequence
+from enum import IntEnum
+from typing import Any
 
 import torch
+from torch import Tensor
 
-from tests.emulator.engine.enums import NVTE_Bias_Type, NVTE_Fused_Attn_Backend, NVTE_Softmax_Type
-from tests.emulator.engine.kernel import kernel, refuse_quantization, wide
-from tests.emulator.engine.packed import locate
+from everstep.trainer.emulator.engine.enums import (
+    NVTE_Bias_Type,
+    NVTE_Fused_Attn_Backend,
+    NVTE_Softmax_Type,
+)
+from everstep.trainer.emulator.engine.kernel import kernel, refuse_quantization, wide
+from everstep.trainer.emulator.engine.packed import locate
 
 _BIASES = NVTE_Bias_Type.NVTE_NO_BIAS, NVTE_Bias_Type.NVTE_POST_SCALE_BIAS
 
 
 @kernel
-def get_fused_attn_backend(asked):
+def get_fused_attn_backend(asked: Any) -> tuple[NVTE_Fused_Attn_Backend, str]:
     """Where this declines, Transformer Engine falls back on its unfused attention if it can."""
     if asked.head_dim_qk % 8 or asked.head_dim_v % 8:
         reason = "cuDNN needs a head dimension that is a multiple of 8."
@@ -33,21 +43,49 @@ def get_fused_attn_backend(asked):
 
 @kernel
 def fused_attn_fwd(
-    _max_length_q, _max_length_kv, is_training, scale, dropout, _zero_fill, layout, _out_format,
-    _scale_format, bias_type, mask_type, softmax_type, window, bottom_right, offsets_q, offsets_kv,
-    q, k, v, dtype, padded_q, padded_kv, _pages_k, _pages_v, score_quantizer, out_quantizer, bias,
-    sink, generator, _draws_per_thread, return_max_logit, _cuda_graph,
-):  # fmt: skip
+    _max_length_q: object,
+    _max_length_kv: object,
+    is_training: bool,
+    scale: float,
+    dropout: float,
+    _zero_fill: object,
+    layout: IntEnum,
+    _out_format: object,
+    _scale_format: object,
+    bias_type: IntEnum,
+    mask_type: IntEnum,
+    softmax_type: IntEnum,
+    window: tuple[int, int],
+    bottom_right: bool,
+    offsets_q: Tensor,
+    offsets_kv: Tensor,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    dtype: torch.dtype,
+    padded_q: Tensor | None,
+    padded_kv: Tensor | None,
+    _pages_k: object,
+    _pages_v: object,
+    score_quantizer: Any,
+    out_quantizer: Any,
+    bias: Tensor | None,
+    sink: Tensor | None,
+    generator: torch.Generator | None,
+    _draws_per_thread: object,
+    return_max_logit: bool,
+    _cuda_graph: object,
+) -> list[Tensor]:
     """Return the output, and then what the backward pass needs."""
     refuse_quantization(score_quantizer, out_quantizer)
     queries = _Tokens(q, layout, mask_type, offsets_q, padded_q)
     keys = _Tokens(k, layout, mask_type, offsets_kv, padded_kv)
-    bias, sink = (
-        (bias if _has_bias(bias_type) else None),
-        (sink if _has_sink(softmax_type) else None),
-    )
+    bias = bias if _has_bias(bias_type) else None
+    sink = sink if _has_sink(softmax_type) else None
     heads = q.shape[-2]
-    q, k, v = queries.read(q, heads), keys.read(k, heads), keys.read(v, heads)
+    q = queries.read(q, heads)
+    k = keys.read(k, heads)
+    v = keys.read(v, heads)
 
     visible = _visible(queries, keys, mask_type, window, bottom_right)
     scores = _scores(q, k, scale, bias).masked_fill(~visible, -torch.inf)
@@ -73,20 +111,52 @@ def fused_attn_fwd(
 
 @kernel
 def fused_attn_bwd(
-    _max_length_q, _max_length_kv, scale, dropout, _zero_fill, layout, _out_format, _dout_format,
-    _grad_layout, _scale_format, _dout_scale_format, bias_type, mask_type, softmax_type, window,
-    bottom_right, _deterministic, offsets_q, offsets_kv, q, k, v, out, dout, dtype, saved,
-    padded_q, padded_kv, score_quantizer, dscore_quantizer, grad_quantizer, _cuda_graph,
-):  # fmt: skip
+    _max_length_q: object,
+    _max_length_kv: object,
+    scale: float,
+    dropout: float,
+    _zero_fill: object,
+    layout: IntEnum,
+    _out_format: object,
+    _dout_format: object,
+    _grad_layout: object,
+    _scale_format: object,
+    _dout_scale_format: object,
+    bias_type: IntEnum,
+    mask_type: IntEnum,
+    softmax_type: IntEnum,
+    window: tuple[int, int],
+    bottom_right: bool,
+    _deterministic: object,
+    offsets_q: Tensor,
+    offsets_kv: Tensor,
+    q: Tensor,
+    k: Tensor,
+    v: Tensor,
+    out: Tensor,
+    dout: Tensor,
+    dtype: torch.dtype,
+    saved: Sequence[Tensor],
+    padded_q: Tensor | None,
+    padded_kv: Tensor | None,
+    score_quantizer: Any,
+    dscore_quantizer: Any,
+    grad_quantizer: Any,
+    _cuda_graph: object,
+) -> list[Tensor | None]:
     """Return the gradients of the queries, keys, values, bias and attention sink."""
     refuse_quantization(score_quantizer, dscore_quantizer, grad_quantizer)
     queries = _Tokens(q, layout, mask_type, offsets_q, padded_q)
     keys = _Tokens(k, layout, mask_type, offsets_kv, padded_kv)
-    lse, seed = queries.read_statistics(saved[0]), saved[1]
+    lse = queries.read_statistics(saved[0])
+    seed = saved[1]
     bias = saved[2] if _has_bias(bias_type) else None
-    heads, groups = q.shape[-2], k.shape[-2]
+    heads = q.shape[-2]
+    groups = k.shape[-2]
     out, dout = (queries.read(each.reshape(*q.shape[:-1], -1), heads) for each in (out, dout))
-    q, k, v = queries.read(q, heads), keys.read(k, heads), keys.read(v, heads)
+    q = queries.read(q, heads)
+    k = keys.read(k, heads)
+    v = keys.read(v, heads)
 
     visible = _visible(queries, keys, mask_type, window, bottom_right)
     weights = (_scores(q, k, scale, bias) - lse).exp().masked_fill(~visible, 0)
@@ -101,7 +171,8 @@ def fused_attn_bwd(
         sink = saved[-1]
         sink_weight = (sink.view(1, -1, 1, 1) - lse).exp().masked_fill(~queries.is_real, 0)
         dsink = -(sink_weight * mean_dweight).sum((0, 2, 3)).view_as(sink)
-    dk, dv = dscores.mT @ q * scale, (weights * kept).mT @ dout
+    dk = dscores.mT @ q * scale
+    dv = (weights * kept).mT @ dout
     return [
         queries.write(dscores @ k * scale, dtype),
         *(keys.write(each.unflatten(1, (groups, -1)).sum(2), dtype) for each in (dk, dv)),
@@ -116,7 +187,14 @@ class _Tokens:
     These are [batch or 1, 1, token or 1, 1], to broadcast against the tensors inside.
     """
 
-    def __init__(self, tensor, layout, mask_type, offsets, padded_offsets):
+    def __init__(
+        self,
+        tensor: Tensor,
+        layout: IntEnum,
+        mask_type: IntEnum,
+        offsets: Tensor,
+        padded_offsets: Tensor | None,
+    ) -> None:
         self._format = _format(layout)
         if self._format == "thd":
             starts = offsets if padded_offsets is None else padded_offsets
@@ -129,11 +207,12 @@ class _Tokens:
             length = position.new_full((1, 1, 1, 1), count)
             if "PADDING" in mask_type.name:
                 length = offsets.diff().view(-1, 1, 1, 1)
-        self.sequence, self.position = sequence.view(1, 1, -1, 1), position.view(1, 1, -1, 1)
+        self.sequence = sequence.view(1, 1, -1, 1)
+        self.position = position.view(1, 1, -1, 1)
         self.length = length
         self.is_real = (self.position >= 0) & (self.position < length)
 
-    def read(self, tensor, heads):
+    def read(self, tensor: Tensor, heads: int) -> Tensor:
         """Padding may be uninitialized memory, so it becomes zero. Shared heads are repeated."""
         if self._format == "thd":
             tensor = tensor[None]
@@ -142,7 +221,7 @@ class _Tokens:
         tensor = wide(tensor).transpose(1, 2).masked_fill(~self.is_real, 0)
         return tensor[:, :, None].expand(-1, -1, heads // tensor.shape[1], -1, -1).flatten(1, 2)
 
-    def write(self, tensor, dtype):
+    def write(self, tensor: Tensor, dtype: torch.dtype) -> Tensor:
         tensor = tensor.transpose(1, 2)
         if self._format == "thd":
             tensor = tensor[0]
@@ -150,37 +229,40 @@ class _Tokens:
             tensor = tensor.transpose(0, 1)
         return tensor.new_empty(tensor.shape, dtype=dtype).copy_(tensor)
 
-    def read_statistics(self, tensor):
+    def read_statistics(self, tensor: Tensor) -> Tensor:
         return tensor.transpose(0, 1)[None] if self._format == "thd" else tensor
 
-    def write_statistics(self, tensor):
+    def write_statistics(self, tensor: Tensor) -> Tensor:
         return self.write(tensor, tensor.dtype) if self._format == "thd" else tensor
 
 
-def _format(layout):
+def _format(layout: IntEnum) -> str | None:
     """The order of dimensions that queries, keys and values share, or None if there is none."""
     parts = layout.name.removeprefix("NVTE_").lower().replace("2", "").replace("3", "").split("_")
     return parts[0] if len(set(parts)) == 1 and parts[0] in ("sbhd", "bshd", "thd") else None
 
 
-def _has_bias(bias_type):
+def _has_bias(bias_type: IntEnum) -> bool:
     return bias_type == NVTE_Bias_Type.NVTE_POST_SCALE_BIAS
 
 
-def _has_sink(softmax_type):
+def _has_sink(softmax_type: IntEnum) -> bool:
     return softmax_type != NVTE_Softmax_Type.NVTE_VANILLA_SOFTMAX
 
 
-def _scores(q, k, scale, bias):
+def _scores(q: Tensor, k: Tensor, scale: float, bias: Tensor | None) -> Tensor:
     scores = q @ k.mT * scale
     return scores if bias is None else scores + bias
 
 
-def _visible(queries, keys, mask_type, window, bottom_right):
+def _visible(
+    queries: _Tokens, keys: _Tokens, mask_type: IntEnum, window: tuple[int, int], bottom_right: bool
+) -> Tensor:
     """Which keys each query attends to. A window's bound of -1 is no bound."""
     before, after = window
     if "CAUSAL" in mask_type.name:
-        after, bottom_right = 0, "BOTTOM_RIGHT" in mask_type.name
+        after = 0
+        bottom_right = "BOTTOM_RIGHT" in mask_type.name
     ahead = keys.position.mT - queries.position
     if bottom_right:
         ahead = ahead - (keys.length.mT - queries.length)
@@ -192,7 +274,7 @@ def _visible(queries, keys, mask_type, window, bottom_right):
     return visible
 
 
-def _dropout_factors(weights, probability, seed):
+def _dropout_factors(weights: Tensor, probability: float, seed: Tensor) -> Tensor:
     """A hash of the seed and each weight's index, so that the backward pass can repeat it.
 
     Seeding a generator would make the host wait for the seed. The hash is MurmurHash3's finalizer.

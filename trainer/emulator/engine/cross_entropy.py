@@ -7,41 +7,48 @@ A rank summarizes each row of its logits by their maximum, the sum of their expo
 maximum, the target's logit (-inf if another rank has it) and their sum.
 """
 
-import torch
+from __future__ import annotations
 
-from tests.emulator.engine import absent
-from tests.emulator.engine.kernel import kernel, store, wide
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.trainer.emulator.engine import absent
+from everstep.trainer.emulator.engine.kernel import kernel, store, wide
 
 
 class _Launched:
     """A Triton kernel is launched as `kernel[grid](...)`."""
 
-    def __init__(self, function):
+    def __init__(self, function: Callable[..., None]) -> None:
         self._function = kernel(function)
 
-    def __getitem__(self, grid):
+    def __getitem__(self, grid: object) -> Callable[..., None]:
         return self._function
 
 
 @_Launched
-def cross_entropy_forward_kernel(**kwargs):
+def cross_entropy_forward_kernel(**kwargs: Any) -> None:
     _finish(_summarize(kwargs, rank=0)[None], kwargs)
 
 
 @_Launched
-def cross_entropy_tp_pre_kernel(**kwargs):
+def cross_entropy_tp_pre_kernel(**kwargs: Any) -> None:
     store(kwargs["local_data_ptr"], _summarize(kwargs, kwargs["rank"]))
 
 
 @_Launched
-def cross_entropy_tp_post_kernel(**kwargs):
+def cross_entropy_tp_post_kernel(**kwargs: Any) -> None:
     _finish(kwargs["gathered_data_ptr"].view(kwargs["world_size"], kwargs["n_rows"], -1), kwargs)
 
 
 @_Launched
-def cross_entropy_backward_kernel(**kwargs):
+def cross_entropy_backward_kernel(**kwargs: Any) -> None:
     """The gradient overwrites the saved logits."""
-    logits, smoothing = wide(kwargs["saved_input_ptr"]).flatten(0, 1), kwargs["label_smoothing"]
+    logits = wide(kwargs["saved_input_ptr"]).flatten(0, 1)
+    smoothing = kwargs["label_smoothing"]
     maximum, total = kwargs["stats_ptr"].split(1, dim=1)
     wanted = _is_target(kwargs, kwargs["rank"]) * (1 - smoothing)
     wanted += smoothing / (kwargs["n_cols"] * kwargs["world_size"])
@@ -52,7 +59,7 @@ def cross_entropy_backward_kernel(**kwargs):
     store(kwargs["saved_input_ptr"], grad.masked_fill(_is_ignored(kwargs)[:, None], 0))
 
 
-def _summarize(given, rank):
+def _summarize(given: dict[str, Any], rank: int) -> Tensor:
     if given["COMPUTE_ARGMAX"]:
         absent.refuse("argmax in parallel_cross_entropy")
     if given["COPY_INPUT"]:
@@ -66,7 +73,7 @@ def _summarize(given, rank):
     return torch.stack([maximum, total, target, logits.sum(1)], 1)
 
 
-def _finish(summaries, given):
+def _finish(summaries: Tensor, given: dict[str, Any]) -> None:
     """Combine the summaries of all ranks into the loss and what the backward pass needs."""
     maxima, totals, targets, sums = summaries.unbind(2)
     maximum = maxima.amax(0)
@@ -79,10 +86,11 @@ def _finish(summaries, given):
     store(given["stats_ptr"], torch.stack([maximum, total], 1))
 
 
-def _is_target(given, rank):
-    targets, columns = given["Y_ptr"].reshape(-1, 1), given["n_cols"]
+def _is_target(given: dict[str, Any], rank: int) -> Tensor:
+    targets = given["Y_ptr"].reshape(-1, 1)
+    columns = given["n_cols"]
     return targets == torch.arange(rank * columns, (rank + 1) * columns, device=targets.device)
 
 
-def _is_ignored(given):
+def _is_ignored(given: dict[str, Any]) -> Tensor:
     return given["Y_ptr"].flatten() == given["ignore_idx"]

@@ -1,32 +1,41 @@
 """Activation functions. A gated one multiplies the activated first half by the second half."""
 
+from __future__ import annotations
+
 import functools
+from collections.abc import Callable
+from typing import Any
 
 import torch
+from torch import Tensor
 from torch.nn import functional
 
-from tests.emulator.engine.fp8 import output
-from tests.emulator.engine.kernel import kernel, wide
+from everstep.trainer.emulator.engine.fp8 import output
+from everstep.trainer.emulator.engine.kernel import kernel, wide
 
 
-def _plain(function, derivative):
+def _plain(
+    function: Callable[..., Tensor], derivative: Callable[..., Tensor]
+) -> tuple[Callable[..., Any], Callable[..., Any]]:
     """The forward and backward kernels of an activation."""
 
-    def activation(x, quantizer):
+    def activation(x: Tensor, quantizer: Any) -> Any:
         return output(function(wide(x)), x.dtype, quantizer)
 
-    def activation_backward(dy, x, quantizer):
+    def activation_backward(dy: Tensor, x: Tensor, quantizer: Any) -> Any:
         return output(derivative(wide(dy).reshape(x.shape), wide(x)), x.dtype, quantizer)
 
     return kernel(activation), kernel(activation_backward)
 
 
-def _gated(function, derivative):
-    def gated_activation(x, quantizer):
+def _gated(
+    function: Callable[..., Tensor], derivative: Callable[..., Tensor]
+) -> tuple[Callable[..., Any], Callable[..., Any]]:
+    def gated_activation(x: Tensor, quantizer: Any) -> Any:
         gate, linear = wide(x).chunk(2, -1)
         return output(function(gate) * linear, x.dtype, quantizer)
 
-    def gated_activation_backward(dy, x, quantizer):
+    def gated_activation_backward(dy: Tensor, x: Tensor, quantizer: Any) -> Any:
         gate, linear = wide(x).chunk(2, -1)
         dy = wide(dy).reshape(gate.shape)
         dx = torch.cat([derivative(dy * linear, gate), dy * function(gate)], -1)

@@ -4,19 +4,33 @@ What the forward kernels save for the backward ones is the logits. The argument 
 Transformer Engine passes by name.
 """
 
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum
+
 import torch
+from torch import Tensor
 from torch.nn import functional
 
-from tests.emulator.engine import absent
-from tests.emulator.engine.enums import DType, NVTERoutingMapFormat
-from tests.emulator.engine.kernel import kernel, store, wide
+from everstep.trainer.emulator.engine import absent
+from everstep.trainer.emulator.engine.enums import DType, NVTERoutingMapFormat
+from everstep.trainer.emulator.engine.kernel import kernel, store, wide
 
 
 @kernel
 def fused_topk_with_score_function_fwd(
-    logits, topk, softmax_first, groups, group_topk, scale, score_function, expert_bias,
-    routing_map_format, indices,
-):  # fmt: skip
+    logits: Tensor,
+    topk: int,
+    softmax_first: bool,
+    groups: int,
+    group_topk: int,
+    scale: float | None,
+    score_function: str,
+    expert_bias: Tensor | None,
+    routing_map_format: IntEnum,
+    indices: Tensor | None,
+) -> tuple[Tensor, Tensor, Tensor]:
     if indices is not None:
         absent.refuse("fused router that returns indices")
     ranking = wide(logits)
@@ -35,23 +49,37 @@ def fused_topk_with_score_function_fwd(
 
 @kernel
 def fused_topk_with_score_function_bwd(
-    routes, logits, dprobs, dlogits, topk, softmax_first, scale, score_function, *_formats
-):
+    routes: Tensor,
+    logits: Tensor,
+    dprobs: Tensor,
+    dlogits: Tensor,
+    topk: int,
+    softmax_first: bool,
+    scale: float | None,
+    score_function: str,
+    *_formats: object,
+) -> None:
     settings = routes, topk, softmax_first, scale, score_function
     store(dlogits, _gradient(lambda x: _probs(x, *settings), logits, dprobs))
 
 
 @kernel
-def fused_score_for_moe_aux_loss_fwd(logits, topk, score_function, routing_map_format):
+def fused_score_for_moe_aux_loss_fwd(
+    logits: Tensor, topk: int, score_function: str, routing_map_format: IntEnum
+) -> tuple[Tensor, Tensor, Tensor]:
     shares = _normalized(_scores(wide(logits), score_function))
     return shares, _routing_map(shares, topk, routing_map_format), wide(logits).clone()
 
 
 @kernel
 def fused_score_for_moe_aux_loss_bwd(
-    intermediate_output, grad_scores, grad_logits, topk, score_function
-):
-    def shares(logits):
+    intermediate_output: Tensor,
+    grad_scores: Tensor,
+    grad_logits: Tensor,
+    topk: int,
+    score_function: str,
+) -> None:
+    def shares(logits: Tensor) -> Tensor:
         return _normalized(_scores(logits, score_function))
 
     store(grad_logits, _gradient(shares, intermediate_output, grad_scores))
@@ -59,8 +87,14 @@ def fused_score_for_moe_aux_loss_bwd(
 
 @kernel
 def fused_moe_aux_loss_fwd(
-    probs, tokens_per_expert, total_num_tokens, num_experts, topk, coeff, **_
-):
+    probs: Tensor,
+    tokens_per_expert: Tensor,
+    total_num_tokens: int | Tensor,
+    num_experts: int,
+    topk: int,
+    coeff: float,
+    **_: object,
+) -> tuple[Tensor, Tensor]:
     """Return the loss of the Switch Transformer, and its constant factor."""
     factor = wide(probs.new_ones(())) * (coeff * num_experts / topk / total_num_tokens**2)
     return ((wide(probs) * tokens_per_expert).sum() * factor).to(probs.dtype), factor
@@ -70,23 +104,36 @@ fused_moe_aux_loss_fwd_graph_safe = fused_moe_aux_loss_fwd
 
 
 @kernel
-def fused_moe_aux_loss_bwd(Const_buf, tokens_per_expert, num_rows, num_cols, grad_aux_loss):  # noqa: N803
+def fused_moe_aux_loss_bwd(
+    Const_buf: Tensor,  # noqa: N803
+    tokens_per_expert: Tensor,
+    num_rows: int,
+    num_cols: int,
+    grad_aux_loss: Tensor,
+) -> Tensor:
     row = tokens_per_expert * Const_buf * grad_aux_loss
     return row.to(grad_aux_loss.dtype).expand(num_rows, num_cols).contiguous()
 
 
 @kernel
-def get_moe_aux_loss_workspace_config():
+def get_moe_aux_loss_workspace_config() -> tuple[tuple[int], int]:
     return (1,), DType.kFloat32
 
 
-def _scores(logits, score_function):
+def _scores(logits: Tensor, score_function: str) -> Tensor:
     if score_function == "sqrtsoftplus":
         return functional.softplus(logits).sqrt()
     return logits.sigmoid() if score_function == "sigmoid" else logits.softmax(-1)
 
 
-def _probs(logits, routes, topk, softmax_first, scale, score_function):
+def _probs(
+    logits: Tensor,
+    routes: Tensor,
+    topk: int,
+    softmax_first: bool,
+    scale: float | None,
+    score_function: str,
+) -> Tensor:
     if score_function == "softmax" and not softmax_first:
         logits = logits.masked_fill(~routes, -torch.inf)
     probs = _scores(logits, score_function) * routes
@@ -95,21 +142,21 @@ def _probs(logits, routes, topk, softmax_first, scale, score_function):
     return probs * (scale or 1)
 
 
-def _normalized(scores):
+def _normalized(scores: Tensor) -> Tensor:
     return scores / (scores.sum(-1, keepdim=True) + 1e-20)
 
 
-def _routing_map(ranking, topk, routing_map_format):
+def _routing_map(ranking: Tensor, topk: int, routing_map_format: IntEnum) -> Tensor:
     if routing_map_format != NVTERoutingMapFormat.BYTEMAP:
         absent.refuse("fused router that returns a bitmap")
     return _largest(ranking, topk)
 
 
-def _largest(values, count):
+def _largest(values: Tensor, count: int) -> Tensor:
     return torch.zeros_like(values, dtype=torch.bool).scatter_(-1, values.topk(count).indices, True)
 
 
-def _gradient(function, x, dy):
+def _gradient(function: Callable[..., Tensor], x: Tensor, dy: Tensor) -> Tensor:
     x = x.detach().requires_grad_()
     with torch.enable_grad():
         y = function(x)

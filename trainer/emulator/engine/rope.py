@@ -1,27 +1,58 @@
 """Rotary position embeddings."""
 
-import torch
+from __future__ import annotations
 
-from tests.emulator.engine.enums import NVTE_QKV_Format
-from tests.emulator.engine.kernel import kernel, wide
-from tests.emulator.engine.packed import global_position, locate
+from enum import IntEnum
+
+import torch
+from torch import Tensor
+
+from everstep.trainer.emulator.engine.enums import NVTE_QKV_Format
+from everstep.trainer.emulator.engine.kernel import kernel, wide
+from everstep.trainer.emulator.engine.packed import global_position, locate
 
 
 @kernel
-def fused_rope_forward(x, table, starts, qkv_format, interleaved, offsets, cp_size, cp_rank):
+def fused_rope_forward(
+    x: Tensor,
+    table: Tensor,
+    starts: Tensor | None,
+    qkv_format: IntEnum,
+    interleaved: bool,
+    offsets: Tensor,
+    cp_size: int,
+    cp_rank: int,
+) -> Tensor:
     angles = _angles(x, table, starts, qkv_format, offsets, cp_size, cp_rank)
     rotary = wide(x[..., : angles.shape[-1]])
     return _replace(x, rotary * angles.cos() + _quarter_turn(rotary, interleaved) * angles.sin())
 
 
 @kernel
-def fused_rope_backward(dy, table, starts, qkv_format, interleaved, offsets, cp_size, cp_rank):
+def fused_rope_backward(
+    dy: Tensor,
+    table: Tensor,
+    starts: Tensor | None,
+    qkv_format: IntEnum,
+    interleaved: bool,
+    offsets: Tensor,
+    cp_size: int,
+    cp_rank: int,
+) -> Tensor:
     angles = _angles(dy, table, starts, qkv_format, offsets, cp_size, cp_rank)
     rotary = wide(dy[..., : angles.shape[-1]])
     return _replace(dy, rotary * angles.cos() - _quarter_turn(rotary * angles.sin(), interleaved))
 
 
-def _angles(x, table, starts, qkv_format, offsets, cp_size, cp_rank):
+def _angles(
+    x: Tensor,
+    table: Tensor,
+    starts: Tensor | None,
+    qkv_format: IntEnum,
+    offsets: Tensor,
+    cp_size: int,
+    cp_rank: int,
+) -> Tensor:
     """The row of `table` for each token of `x`, with a dimension of 1 for the heads."""
     if qkv_format == NVTE_QKV_Format.NVTE_THD:
         local = offsets // cp_size
@@ -42,12 +73,12 @@ def _angles(x, table, starts, qkv_format, offsets, cp_size, cp_rank):
     return table.flatten(1)[position].unsqueeze(-2)
 
 
-def _quarter_turn(x, interleaved):
+def _quarter_turn(x: Tensor, interleaved: bool) -> Tensor:
     """Turn (a, b) into (-b, a). A pair is two neighbours, or one feature from each half."""
     dim = -1 if interleaved else -2
     a, b = x.unflatten(-1, (-1, 2) if interleaved else (2, -1)).unbind(dim)
     return torch.stack([-b, a], dim).flatten(-2)
 
 
-def _replace(x, rotated):
+def _replace(x: Tensor, rotated: Tensor) -> Tensor:
     return torch.cat([rotated.to(x.dtype), x[..., rotated.shape[-1] :]], -1).contiguous()

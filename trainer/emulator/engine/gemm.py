@@ -3,22 +3,45 @@
 cuBLAS stores matrices by columns, so its product of A and B is `B @ A` in torch's terms.
 """
 
+from __future__ import annotations
+
 import math
+from collections.abc import Sequence
+from typing import Any
 
 import torch
+from torch import Tensor
 from torch.nn import functional
 
-from tests.emulator.engine import absent, fp8
-from tests.emulator.engine.enums import torch_dtype
-from tests.emulator.engine.kernel import kernel, store, wide
+from everstep.trainer.emulator.engine import absent, fp8
+from everstep.trainer.emulator.engine.enums import torch_dtype
+from everstep.trainer.emulator.engine.kernel import kernel, store, wide
 
 
 @kernel
 def generic_gemm(
-    a, transpose_a, b, transpose_b, out, quantizer, out_dtype, bias, _bias_dtype, gelu, gelu_input,
-    is_backward, _workspace, _workspace_size, accumulate, _split_accumulator,
-    *, comm_overlap=None, alpha=1.0, beta=None, **_overlap_options,
-):  # fmt: skip
+    a: Any,
+    transpose_a: bool,
+    b: Any,
+    transpose_b: bool,
+    out: Any,
+    quantizer: Any,
+    out_dtype: int | None,
+    bias: Tensor | None,
+    _bias_dtype: object,
+    gelu: bool,
+    gelu_input: Any,
+    is_backward: bool,
+    _workspace: object,
+    _workspace_size: object,
+    accumulate: bool,
+    _split_accumulator: object,
+    *,
+    comm_overlap: object = None,
+    alpha: float = 1.0,
+    beta: float | None = None,
+    **_overlap_options: object,
+) -> tuple[Any, Tensor | None, Tensor | None, None]:
     """In the backward pass, a `bias` only asks for its gradient, and `gelu` for its derivative."""
     a, b = _operands(a, transpose_a, b, transpose_b)
     if comm_overlap is not None:
@@ -40,17 +63,32 @@ def generic_gemm(
         before = wide(gelu_input).view_as(result)
         result = torch.ops.aten.gelu_backward(result, before, approximate="tanh")
     elif gelu:
-        gelu_input, result = result.to(dtype), functional.gelu(result, approximate="tanh")
+        gelu_input = result.to(dtype)
+        result = functional.gelu(result, approximate="tanh")
 
     return fp8.output(result, dtype, quantizer, out), bias_grad, gelu_input, None
 
 
 @kernel
 def te_general_grouped_gemm(
-    all_a, transpose_a, all_b, transpose_b, outs, _out_dtype, row_counts, biases, _bias_dtype,
-    single_output, gelu_inputs, is_backward, _workspaces, _workspace_size, accumulate,
-    _split_accumulator, _sm_count,
-):  # fmt: skip
+    all_a: Sequence[Any],
+    transpose_a: bool,
+    all_b: Sequence[Any],
+    transpose_b: bool,
+    outs: Sequence[Tensor],
+    _out_dtype: object,
+    row_counts: Sequence[int],
+    biases: Sequence[Tensor],
+    _bias_dtype: object,
+    single_output: bool,
+    gelu_inputs: Sequence[Tensor],
+    is_backward: bool,
+    _workspaces: object,
+    _workspace_size: object,
+    accumulate: bool,
+    _split_accumulator: object,
+    _sm_count: object,
+) -> Sequence[Tensor]:
     """An empty tensor stands for no bias. In the backward pass, `biases` receive the gradients."""
     if any(each.numel() for each in gelu_inputs):
         absent.refuse("GELU epilogue in te_general_grouped_gemm")
@@ -69,19 +107,20 @@ def te_general_grouped_gemm(
     return biases
 
 
-def _operands(a, transpose_a, b, transpose_b):
+def _operands(a: Any, transpose_a: bool, b: Any, transpose_b: bool) -> tuple[Tensor, Tensor]:
     """Return plain tensors. FP8 is read from the bytes that run along the inner dimension."""
     if fp8.is_quantized(a) != fp8.is_quantized(b):
         raise RuntimeError("cuBLAS cannot multiply an FP8 matrix by one of another type.")
     if not fp8.is_quantized(a):
         return a, b
-    a, b = fp8.values(a, columnwise=not transpose_a), fp8.values(b, columnwise=transpose_b)
+    a = fp8.values(a, columnwise=not transpose_a)
+    b = fp8.values(b, columnwise=transpose_b)
     if (inner := _rows(a).shape[transpose_a]) % 16:
         raise RuntimeError(f"An FP8 matmul's inner dimension is {inner}, not a multiple of 16.")
     return a, b
 
 
-def _product(a, transpose_a, b, transpose_b):
+def _product(a: Tensor, transpose_a: bool, b: Tensor, transpose_b: bool) -> Tensor:
     if a.dtype != b.dtype:
         raise RuntimeError(f"cuBLAS cannot multiply {a.dtype} by {b.dtype}.")
     right = _rows(a).T if transpose_a else _rows(a)
@@ -90,5 +129,5 @@ def _product(a, transpose_a, b, transpose_b):
     return (_rows(b) @ right).view(*b.shape[:-1], right.shape[1])
 
 
-def _rows(tensor):
+def _rows(tensor: Tensor) -> Tensor:
     return wide(tensor).reshape(math.prod(tensor.shape[:-1]), tensor.shape[-1])

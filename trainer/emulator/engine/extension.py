@@ -1,8 +1,11 @@
 """The module that Transformer Engine imports as `transformer_engine_torch`."""
 
-from enum import EnumType
+from __future__ import annotations
 
-from tests.emulator.engine import (
+from enum import EnumType
+from typing import Any
+
+from everstep.trainer.emulator.engine import (
     absent,
     activations,
     attention,
@@ -17,18 +20,18 @@ from tests.emulator.engine import (
     router,
     softmax,
 )
-from tests.emulator.engine.kernel import kernels_of
+from everstep.trainer.emulator.engine.kernel import kernels_of
 
 
-def get_cudnn_version():
+def get_cudnn_version() -> int:
     return 92400
 
 
-def get_cublasLt_version():  # noqa: N802
+def get_cublasLt_version() -> int:  # noqa: N802
     return 130100
 
 
-def get_num_cublas_streams():
+def get_num_cublas_streams() -> int:
     return 1
 
 
@@ -37,7 +40,7 @@ class FP8TensorMeta:
 
 
 class _Userbuffers:
-    def __init__(self, *args, **kwargs):
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         absent.refuse("Userbuffers")
 
 

@@ -8,17 +8,21 @@ There is no flash-attn, Userbuffers or KV cache. A kernel that is absent raises
 NotImplementedError with its name.
 """
 
+from __future__ import annotations
+
 import importlib
 import os
 import sys
+from pathlib import Path
+from types import ModuleType
+from typing import Any
 
 from everstep.trainer.emulator.imports import after_import
-from tests.emulator.engine import absent
 
 _TRITON = "transformer_engine.common.triton"
 
 
-def install():
+def install() -> None:
     """Prepare for an import of Transformer Engine. This imports neither it nor torch."""
     os.environ["NVTE_PROJECT_BUILDING"] = "1"  # It then loads none of CUDA's libraries.
     os.environ["NVTE_TORCH_COMPILE"] = "0"
@@ -29,15 +33,22 @@ def install():
     after_import("transformer_engine.pytorch.quantization", _allow_block_scaling)
 
 
-def _own(name):
+def __getattr__(name: str) -> ModuleType:
+    """Serve `from PACKAGE import name`, for which Python would import `everstep` too."""
+    if not Path(__file__).with_name(f"{name}.py").exists():
+        raise AttributeError(name)
+    return _own(name)
+
+
+def _own(name: str) -> ModuleType:
     return importlib.import_module(f"{__name__}.{name}")
 
 
-def _replace_kernels(common):
+def _replace_kernels(common: Any) -> None:
     common.load_framework_extension = _load_extension
 
 
-def _load_extension(framework):
+def _load_extension(framework: str) -> None:
     """Take the place of the function that loads the shared library of a framework."""
     if framework != "torch":
         raise ImportError(f"The emulator has no Transformer Engine kernels for {framework}.")
@@ -49,23 +60,23 @@ def _load_extension(framework):
         f"{_TRITON}.permutation",
         "transformer_engine.pytorch.onnx_extensions",  # It would need onnx and onnxscript.
     ):
-        sys.modules[name] = absent.module(name)
+        sys.modules[name] = _own("absent").module(name)
 
 
-def _shrink_workspaces(gemm):
-    """Nothing uses cuBLAS's workspaces here, and they are larger than the models of the tests."""
+def _shrink_workspaces(gemm: Any) -> None:
+    """Nothing uses cuBLAS's workspaces here, and they are larger than a tiny model."""
     gemm.get_cublas_workspace_size_bytes = lambda: 1024
 
 
-def _allow_block_scaling(quantization):
+def _allow_block_scaling(quantization: Any) -> None:
     """The checks want a CUDA version, which a CPU build of torch lacks, or a Blackwell."""
     for name in "_FP8_BLOCK_SCALING_SUPPORT", "_MXFP8_SUPPORT", "_NVFP4_SUPPORT":
         setattr(quantization, name, (True, ""))
 
 
-def _replace_padding(launchers):
+def _replace_padding(launchers: Any) -> None:
     launchers.pad_columnwise_scale_inv = _own("fp4").pad_scales
 
 
-def _replace_permutations(launchers):
+def _replace_permutations(launchers: Any) -> None:
     vars(launchers).update(_own("kernel").kernels_of(_own("permutation")))

@@ -6,38 +6,54 @@ a stale transpose gives a wrong result here too. MXFP8, which needs a Blackwell 
 its column-wise bytes separately, and does not transpose them.
 """
 
+from __future__ import annotations
+
 import math
+from collections.abc import Sequence
+from typing import Any
 
 import torch
+from torch import Tensor
 from torch.nn import functional
 
-from tests.emulator.engine import absent, fp4
-from tests.emulator.engine.enums import torch_dtype
-from tests.emulator.engine.kernel import kernel, store
+from everstep.trainer.emulator.engine import absent, fp4
+from everstep.trainer.emulator.engine.enums import torch_dtype
+from everstep.trainer.emulator.engine.kernel import kernel, store
 
-DELAYED, CURRENT = "Float8Quantizer", "Float8CurrentScalingQuantizer"
+DELAYED = "Float8Quantizer"
+CURRENT = "Float8CurrentScalingQuantizer"
 BLOCKWISE = "Float8BlockQuantizer"
 BLOCK = 128
-MX, MX_BLOCK = "MXFP8Quantizer", 32
+MX = "MXFP8Quantizer"
+MX_BLOCK = 32
 
 
 @kernel
-def create_empty_quantized_tensor(quantizer, shape, dtype, device, _pin_memory=False):
+def create_empty_quantized_tensor(
+    quantizer: Any,
+    shape: Sequence[int],
+    dtype: torch.dtype,
+    device: torch.device,
+    _pin_memory: object = False,
+) -> Any:
     from transformer_engine.pytorch import tensor as classes
 
     if fp4.is_fp4(quantizer):
         return fp4.empty(quantizer, shape, dtype, device)
     named = {"fp8_dtype": quantizer.dtype, "quantizer": quantizer, "fake_dtype": dtype}
     if _recipe(quantizer) == BLOCKWISE:
-        internal, public = classes.Float8BlockwiseQTensorStorage, classes.Float8BlockwiseQTensor
+        internal = classes.Float8BlockwiseQTensorStorage
+        public = classes.Float8BlockwiseQTensor
         named |= {name.lstrip("_"): None for name in _buffers(quantizer, shape)}
         named["is_2D_scaled"] = quantizer.block_scaling_dim == 2
     elif _recipe(quantizer) == MX:
-        internal, public = classes.MXFP8TensorStorage, classes.MXFP8Tensor
+        internal = classes.MXFP8TensorStorage
+        public = classes.MXFP8Tensor
         named |= {name.lstrip("_"): None for name in _buffers(quantizer, shape)}
         named["with_gemm_swizzled_scales"] = False
     else:
-        internal, public = classes.Float8TensorStorage, classes.Float8Tensor
+        internal = classes.Float8TensorStorage
+        public = classes.Float8Tensor
         inverse = torch.empty(1, dtype=torch.float32, device=device)
         if _recipe(quantizer) == DELAYED:
             store(inverse, quantizer.scale.reciprocal())
@@ -51,7 +67,7 @@ def create_empty_quantized_tensor(quantizer, shape, dtype, device, _pin_memory=F
 
 
 @kernel
-def quantize(x, quantizer, out=None, skip=None):
+def quantize(x: Tensor, quantizer: Any, out: Any = None, skip: Tensor | None = None) -> Any:
     """In a CUDA graph, the tensor `skip` says whether `out` keeps the values of an earlier cast."""
     held = () if skip is None else (*vars(out).values(), getattr(quantizer, "amax", None))
     before = [(it, it.clone()) for it in held if type(it) is torch.Tensor]
@@ -62,35 +78,39 @@ def quantize(x, quantizer, out=None, skip=None):
 
 
 @kernel
-def split_quantize(x, row_counts, quantizers, **_allocation):
+def split_quantize(
+    x: Tensor, row_counts: Sequence[int], quantizers: Sequence[Any], **_allocation: object
+) -> list[Any]:
     return [quantize(*pair) for pair in zip(x.split(list(row_counts)), quantizers, strict=True)]
 
 
 @kernel
-def bgrad_quantize(dy, quantizer):
+def bgrad_quantize(dy: Tensor, quantizer: Any) -> tuple[Tensor, Any]:
     return _rows(dy).float().sum(0).to(dy.dtype), quantize(dy, quantizer)
 
 
 @kernel
-def dequantize(tensor, dtype):
+def dequantize(tensor: Any, dtype: int) -> Tensor:
     return values(tensor).to(torch_dtype(dtype))
 
 
 @kernel
-def fp8_transpose(data, _dtype, out=None):
+def fp8_transpose(data: Tensor, _dtype: object, out: Tensor | None = None) -> Tensor:
     if out is None:
         out = data.new_empty(data.shape[-1], *data.shape[:-1])
     return store(out, _rows(data).T)
 
 
 @kernel
-def swap_first_dims(tensor, out=None):
+def swap_first_dims(tensor: Tensor, out: Tensor | None = None) -> Tensor:
     swapped = tensor.transpose(0, 1)
     return store(tensor.new_empty(swapped.shape) if out is None else out, swapped)
 
 
 @kernel
-def fused_multi_row_padding(source, target, source_counts, target_counts):
+def fused_multi_row_padding(
+    source: Tensor, target: Tensor, source_counts: Sequence[int], target_counts: Sequence[int]
+) -> None:
     """Pad each expert's rows with zeros, or cut the padding off."""
     parts = zip(source.split(list(source_counts)), target_counts, strict=True)
     store(target, torch.cat([functional.pad(x, (0, 0, 0, rows - len(x))) for x, rows in parts]))
@@ -100,9 +120,17 @@ fused_multi_row_unpadding = fused_multi_row_padding
 
 
 @kernel
-def fused_amax_and_scale_update_after_reduction(reduced, histories, scales, algo, dtype, margin):
+def fused_amax_and_scale_update_after_reduction(
+    reduced: Tensor,
+    histories: list[Tensor],
+    scales: list[Tensor],
+    algo: str,
+    dtype: int,
+    margin: int,
+) -> None:
     """Delayed scaling. A tensor that no rank has cast since the last update keeps its state."""
-    history, sizes = torch.cat(histories, 1), [len(scale) for scale in scales]
+    history = torch.cat(histories, 1)
+    sizes = [len(scale) for scale in scales]
     history[0] = torch.where(reduced != 0, reduced, history[0])
     was_cast = history[0] != 0
     amax = history.amax(0) if algo == "max" else history[0]
@@ -116,34 +144,47 @@ def fused_amax_and_scale_update_after_reduction(reduced, histories, scales, algo
 
 
 @kernel
-def compute_amax(x, amax):
+def compute_amax(x: Tensor, amax: Tensor) -> None:
     store(amax, amax_of(x))
 
 
 @kernel
-def multi_tensor_compute_scale_and_scale_inv(_chunk_size, _overflow, lists, *settings):
+def multi_tensor_compute_scale_and_scale_inv(
+    _chunk_size: object, _overflow: object, lists: Sequence[Sequence[Tensor]], *settings: Any
+) -> None:
     for amax, scale, inverse in zip(*lists, strict=True):
         store(inverse, store(scale, _scale(amax, *settings)).reciprocal())
 
 
 @kernel
-def fp8_block_scaling_compute_partial_amax(shard, amax, height, width, start, block):
+def fp8_block_scaling_compute_partial_amax(
+    shard: Tensor, amax: Tensor, height: int, width: int, start: int, block: int
+) -> None:
     """`shard` has the elements of a flattened matrix from `start` on."""
     whole = functional.pad(shard.flatten(), (start, height * width - start - shard.numel()))
     _store_padded(amax, _block_amax(whole.view(height, width), block))
 
 
 @kernel
-def fp8_block_scaling_partial_cast(shard, out, scales, height, width, start, block, dtype):
+def fp8_block_scaling_partial_cast(
+    shard: Tensor,
+    out: Tensor,
+    scales: Tensor,
+    height: int,
+    width: int,
+    start: int,
+    block: int,
+    dtype: int,
+) -> None:
     scale = _spread(scales, block, (height, width)).flatten()[start : start + shard.numel()]
     store(out, cast(shard.flatten(), scale, dtype))
 
 
-def is_quantized(tensor):
+def is_quantized(tensor: object) -> bool:
     return hasattr(tensor, "_fp8_dtype") or fp4.is_fp4(tensor)
 
 
-def output(result, dtype, quantizer, out=None):
+def output(result: Tensor, dtype: torch.dtype, quantizer: Any, out: Any = None) -> Any:
     """Return a kernel's result in `dtype`, or quantized if there is a `quantizer`."""
     if quantizer is None:
         return store(result.new_empty(result.shape, dtype=dtype) if out is None else out, result)
@@ -168,7 +209,7 @@ def output(result, dtype, quantizer, out=None):
     return out
 
 
-def values(tensor, *, columnwise=False):
+def values(tensor: Any, *, columnwise: bool = False) -> Tensor:
     """Return an FP8 tensor in float32, as its row-wise or its column-wise bytes have it."""
     usage = "columnwise" if columnwise else "rowwise"
     if fp4.is_fp4(tensor):
@@ -192,16 +233,17 @@ def values(tensor, *, columnwise=False):
     return result.movedim(0, -1).contiguous() if columnwise else result
 
 
-def _recipe(quantizer):
+def _recipe(quantizer: Any) -> str:
     name = type(quantizer).__name__
     if name not in (DELAYED, CURRENT, BLOCKWISE, MX):
         absent.refuse(name)
     return name
 
 
-def _buffers(quantizer, shape):
+def _buffers(quantizer: Any, shape: Sequence[int]) -> dict[str, tuple[bool, Sequence[int]]]:
     """Return whether the quantizer fills each buffer of its tensors, and the buffer's shape."""
-    rows, columns = quantizer.rowwise_usage, quantizer.columnwise_usage
+    rows = quantizer.rowwise_usage
+    columns = quantizer.columnwise_usage
     transposed = shape if _recipe(quantizer) == MX else (*shape[-1:], *shape[:-1])
     if _recipe(quantizer) in (DELAYED, CURRENT):
         return {"_data": (rows, shape), "_transpose": (columns, transposed)}
@@ -213,7 +255,7 @@ def _buffers(quantizer, shape):
     }
 
 
-def _allocate(tensor, quantizer, shape, device):
+def _allocate(tensor: Any, quantizer: Any, shape: Sequence[int], device: torch.device) -> None:
     """Give the tensor the buffers that the quantizer fills, and drop its others."""
     for name, (is_filled, size) in _buffers(quantizer, shape).items():
         if not is_filled:
@@ -227,7 +269,7 @@ def _allocate(tensor, quantizer, shape, device):
     tensor._fp8_dtype = quantizer.dtype
 
 
-def _cast_whole(rows, quantizer, out):
+def _cast_whole(rows: Tensor, quantizer: Any, out: Any) -> None:
     amax = amax_of(rows)
     if _recipe(quantizer) == DELAYED:
         scale = quantizer.scale
@@ -245,7 +287,7 @@ def _cast_whole(rows, quantizer, out):
             store(target, value)
 
 
-def _cast_blocks(matrix, quantizer, data, inverses):
+def _cast_blocks(matrix: Tensor, quantizer: Any, data: Tensor | None, inverses: Tensor) -> None:
     """The scales of blocks that are one row high are stored transposed."""
     if data is None or not data.numel():
         return
@@ -255,7 +297,9 @@ def _cast_blocks(matrix, quantizer, data, inverses):
     _store_padded(inverses, (scales.T if height == 1 else scales).reciprocal())
 
 
-def _cast_mx(matrix, dim, quantizer, data, exponents):
+def _cast_mx(
+    matrix: Tensor, dim: int, quantizer: Any, data: Tensor | None, exponents: Tensor
+) -> None:
     """Every 32 values along `dim` share a power of two. The exponents are never swizzled."""
     if data is None or not data.numel():
         return
@@ -265,18 +309,20 @@ def _cast_mx(matrix, dim, quantizer, data, exponents):
     _store_padded(exponents[: len(powers)], powers + 127)
 
 
-def cast(x, scale, dtype):
+def cast(x: Tensor, scale: Tensor, dtype: int) -> Tensor:
     """CUDA's cast saturates, where torch's may overflow."""
     scaled = (x.float() * scale).clamp(-_largest(dtype), _largest(dtype))
     return scaled.to(torch_dtype(dtype)).view(torch.uint8)
 
 
-def _current_scale(amax, quantizer):
+def _current_scale(amax: Tensor, quantizer: Any) -> Tensor:
     largest = _largest(quantizer.dtype)
     return _scale(amax, largest, quantizer.force_pow_2_scales, quantizer.amax_epsilon)
 
 
-def _scale(amax, largest, is_power_of_two=False, epsilon=0.0):
+def _scale(
+    amax: Tensor, largest: float, is_power_of_two: bool = False, epsilon: float = 0.0
+) -> Tensor:
     amax = amax.clamp(min=epsilon)
     scale = (torch.full_like(amax, largest) / amax).clamp(max=torch.finfo(torch.float32).max)
     if is_power_of_two:
@@ -284,34 +330,34 @@ def _scale(amax, largest, is_power_of_two=False, epsilon=0.0):
     return scale.masked_fill((amax == 0) | ~amax.isfinite(), 1.0)
 
 
-def _largest(dtype):
+def _largest(dtype: int) -> float:
     return torch.finfo(torch_dtype(dtype)).max
 
 
-def _magnitudes(x):
+def _magnitudes(x: Tensor) -> Tensor:
     """CUDA's maximum ignores NaNs."""
     return x.float().abs().nan_to_num(0.0, math.inf)
 
 
-def amax_of(x):
+def amax_of(x: Tensor) -> Tensor:
     return _magnitudes(x).amax().view(1) if x.numel() else x.new_zeros(1, dtype=torch.float32)
 
 
-def _block_amax(matrix, height):
+def _block_amax(matrix: Tensor, height: int) -> Tensor:
     rows, columns = matrix.shape
     padded = functional.pad(_magnitudes(matrix), (0, -columns % BLOCK, 0, -rows % height))
     return padded.unflatten(1, (-1, BLOCK)).unflatten(0, (-1, height)).amax((1, 3))
 
 
-def _spread(scales, height, shape):
+def _spread(scales: Tensor, height: int, shape: Sequence[int]) -> Tensor:
     """Return the scale of each element of a matrix, given the scales of its blocks."""
     tiled = scales[:, None, :, None].expand(-1, height, -1, BLOCK)
     return tiled.flatten(2).flatten(0, 1)[: shape[0], : shape[1]]
 
 
-def _store_padded(target, matrix):
+def _store_padded(target: Tensor, matrix: Tensor) -> None:
     store(target[:, : matrix.shape[1]], matrix)
 
 
-def _rows(tensor):
+def _rows(tensor: Tensor) -> Tensor:
     return tensor.reshape(math.prod(tensor.shape[:-1]), math.prod(tensor.shape[-1:]))

@@ -3,14 +3,22 @@
 Each takes parallel lists of tensors and a flag on the GPU that says whether a value overflowed.
 """
 
-import torch
+from __future__ import annotations
 
-from tests.emulator.engine import fp8
-from tests.emulator.engine.kernel import kernel, store, wide
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.trainer.emulator.engine import fp8
+from everstep.trainer.emulator.engine.kernel import kernel, store, wide
 
 
 @kernel
-def multi_tensor_scale(_chunk_size, overflow, lists, scale):
+def multi_tensor_scale(
+    _chunk_size: object, overflow: Tensor, lists: Sequence[Sequence[Tensor]], scale: float | Tensor
+) -> None:
     for source, target in _zip(lists):
         _note_overflow(overflow, source)
         store(target, wide(source).flatten() * scale)
@@ -20,12 +28,20 @@ multi_tensor_scale_tensor = multi_tensor_scale
 
 
 @kernel
-def multi_tensor_l2norm(chunk_size, overflow, lists, per_tensor=False):
+def multi_tensor_l2norm(
+    chunk_size: int, overflow: Tensor, lists: Sequence[Sequence[Tensor]], per_tensor: bool = False
+) -> tuple[Tensor, Tensor]:
     return multi_tensor_unscale_l2norm(chunk_size, overflow, lists, 1.0, per_tensor)
 
 
 @kernel
-def multi_tensor_unscale_l2norm(_chunk_size, overflow, lists, inverse_scale, per_tensor=False):
+def multi_tensor_unscale_l2norm(
+    _chunk_size: object,
+    overflow: Tensor,
+    lists: Sequence[Sequence[Tensor]],
+    inverse_scale: float | Tensor,
+    per_tensor: bool = False,
+) -> tuple[Tensor, Tensor]:
     squares = torch.stack([(wide(each) * inverse_scale).square().sum() for (each,) in _zip(lists)])
     _note_overflow(overflow, squares)
     norms = squares.sqrt() if per_tensor else squares.new_empty(0)
@@ -33,7 +49,9 @@ def multi_tensor_unscale_l2norm(_chunk_size, overflow, lists, inverse_scale, per
 
 
 @kernel
-def multi_tensor_adam(_chunk_size, _overflow, lists, *settings):
+def multi_tensor_adam(
+    _chunk_size: object, _overflow: object, lists: Sequence[Sequence[Tensor]], *settings: Any
+) -> None:
     """A fifth list has the float32 master copies of the parameters."""
     for grad, param, mean, square, *master in _zip(lists):
         new = _adam(grad, master[0] if master else param, mean, square, *settings)
@@ -42,7 +60,9 @@ def multi_tensor_adam(_chunk_size, _overflow, lists, *settings):
 
 
 @kernel
-def multi_tensor_adam_fp8(_chunk_size, _overflow, lists, *settings):
+def multi_tensor_adam_fp8(
+    _chunk_size: object, _overflow: object, lists: Sequence[Sequence[Tensor]], *settings: Any
+) -> None:
     """The parameters are FP8 bytes with delayed scaling."""
     *settings, dtype = settings
     for grad, data, mean, square, master, scale, amax, inverse_scale in _zip(lists):
@@ -55,7 +75,9 @@ def multi_tensor_adam_fp8(_chunk_size, _overflow, lists, *settings):
 
 
 @kernel
-def multi_tensor_adam_capturable(_chunk_size, overflow, lists, *settings):
+def multi_tensor_adam_capturable(
+    _chunk_size: object, overflow: Tensor, lists: Sequence[Sequence[Tensor]], *settings: Any
+) -> None:
     """The learning rate and the step are on the GPU, and an overflow skips the update."""
     *settings, inverse_scale = settings
     for grad, param, mean, square, *master in _zip(lists):
@@ -69,7 +91,9 @@ multi_tensor_adam_capturable_master = multi_tensor_adam_capturable
 
 
 @kernel
-def multi_tensor_adam_param_remainder(_chunk_size, _overflow, lists, *settings):
+def multi_tensor_adam_param_remainder(
+    _chunk_size: object, _overflow: object, lists: Sequence[Sequence[Tensor]], *settings: Any
+) -> None:
     """The bits of a master copy are those of the bfloat16 parameter plus a signed remainder."""
     for grad, param, mean, square, remainder in _zip(lists):
         high = param.detach().view(torch.int16)
@@ -85,12 +109,23 @@ def multi_tensor_adam_param_remainder(_chunk_size, _overflow, lists, *settings):
 
 @kernel
 def multi_tensor_sgd(
-    _chunk_size, overflow, lists, weight_decay, momentum, dampening, lr, nesterov, is_first_step,
-    decay_after_momentum, scale,
-):  # fmt: skip
+    _chunk_size: object,
+    overflow: Tensor,
+    lists: Sequence[Sequence[Tensor]],
+    weight_decay: float,
+    momentum: float,
+    dampening: float,
+    lr: float,
+    nesterov: bool,
+    is_first_step: bool,
+    decay_after_momentum: bool,
+    scale: float,
+) -> None:
     """A fourth list has 16-bit copies of the parameters."""
     for grad, param, velocity, *copies in _zip(lists):
-        change, decay, written = wide(grad) * scale, wide(param) * weight_decay, []
+        change = wide(grad) * scale
+        decay = wide(param) * weight_decay
+        written = []
         if not decay_after_momentum:
             change = change + decay
         if momentum:
@@ -104,7 +139,20 @@ def multi_tensor_sgd(
             store(target, torch.where(overflow != 0, target, value))
 
 
-def _adam(grad, param, mean, square, lr, beta1, beta2, eps, step, decoupled, corrects, decay):
+def _adam(
+    grad: Tensor,
+    param: Tensor,
+    mean: Tensor,
+    square: Tensor,
+    lr: float | Tensor,
+    beta1: float,
+    beta2: float,
+    eps: float,
+    step: int | Tensor,
+    decoupled: bool,
+    corrects: bool,
+    decay: float,
+) -> tuple[Tensor, Tensor, Tensor]:
     """Return the new moments and the new parameter, flat.
 
     Each operator rounds once, so a value does not depend on where in a tensor it is. Sharding the
@@ -122,12 +170,14 @@ def _adam(grad, param, mean, square, lr, beta1, beta2, eps, step, decoupled, cor
     return mean, square, param - change * lr
 
 
-def _targets(new, mean, square, *params):
+def _targets(
+    new: tuple[Tensor, Tensor, Tensor], mean: Tensor, square: Tensor, *params: Tensor
+) -> tuple[tuple[Tensor, Tensor], ...]:
     new_mean, new_square, new_param = new
     return (mean, new_mean), (square, new_square), *((each, new_param) for each in params)
 
 
-def _zip(lists):
+def _zip(lists: Sequence[Sequence[Tensor]]) -> Iterator[tuple[Tensor, ...]]:
     """The real kernels walk raw memory, and take each list's dtype from its first tensor."""
     for tensors in lists:
         if any(each.dtype != tensors[0].dtype for each in tensors):
@@ -137,5 +187,5 @@ def _zip(lists):
     return zip(*lists, strict=True)
 
 
-def _note_overflow(flag, values):
+def _note_overflow(flag: Tensor, values: Tensor) -> None:
     flag.data.masked_fill_(~values.isfinite().all(), 1)
