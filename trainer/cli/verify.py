@@ -93,7 +93,7 @@ def verify(
         torchrun.check(is_allocated=slurm, command="verify")
     forget_variables()
     if (gpus := count_accelerators()) == 0:
-        refuse("This machine has no GPU. Run everstep verify where the script trains.")
+        refuse("This machine has no GPU. Run this where the script trains, or in everstep emulate.")
     allocation = own_allocation(slurm=slurm) or torchrun.allocation(gpus)
     if allocation and run_dir is None:
         refuse("On several nodes, give a new --run-dir that all of them see.")

@@ -31,6 +31,7 @@ from everstep.trainer.script import code_archive
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 
 NO_GPUS: Final = "this machine has no GPUs"
+_EMULATE: Final = "To try Megatron's loop here, begin with: everstep emulate --gpus N --"
 
 
 class ScriptJob(NamedTuple):
@@ -71,10 +72,12 @@ class ScriptJob(NamedTuple):
         """A banner if the job gets everstep's loop without having named it, or else ""."""
         if not self.choice:
             return ""
+        emulate = f"{_EMULATE}\n" if self.why == NO_GPUS else ""
         return (
             f"{'!' * 78}\nWARNING: THIS JOB DOES NOT TRAIN AS IT WOULD UNDER TORCHRUN.\n"
             f"{self.choice}\n"
             "That loop has other initial weights, numerics and checkpoints than Megatron's.\n"
+            f"{emulate}"
             f"Give --loop megatron to rule it out, or --loop everstep to confirm it.\n{'!' * 78}"
         )
 
@@ -194,9 +197,10 @@ def _on_everstep(command: Command, why: str) -> ScriptJob:
     try:
         return command.on("everstep")._replace(why=why)
     except ModelRefused as error:
+        emulate = f" {_EMULATE}" if why == NO_GPUS else ""
         raise ModelRefused(
             f"{error}\nThe job was given everstep's loop, because {why.removesuffix('.')}. On "
-            "GPUs, Megatron's loop accepts all flags."
+            f"GPUs, Megatron's loop accepts all flags.{emulate}"
         ) from None
 
 

@@ -64,7 +64,8 @@ class MegatronLoop(Loop[MegatronStart]):
         if present == 0:
             yield (
                 "Megatron's loop runs on GPUs, but torch would find none on this machine. Start "
-                "the job on a machine with GPUs, or use `everstep megatron --loop everstep`."
+                "the job on a machine with GPUs, try a tiny model with `everstep emulate`, or use "
+                "`everstep megatron --loop everstep`."
             )
         if is_short:
             yield (
