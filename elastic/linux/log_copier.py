@@ -42,6 +42,8 @@ MESSAGE_BYTES = 1 << 16
 FINISH = b"finish"
 """The message that ends all spools, even those that a process still has open."""
 DROPPED = "everstep: WARNING: Dropped"
+TIMES_SUFFIX = ".times"
+"""Of the file beside a worker's log that has a line for each write: its time, and the new size."""
 PIPE_BYTES = 1 << 20
 PUNCH_HOLE = 0x03
 """The mode of fallocate that frees a part of a file, and keeps its size."""
@@ -112,14 +114,13 @@ class _Stream:
 
 
 class _File:
-    """A log, which is opened again after an error, and named once in the list `listed_in`."""
+    """A log, which is opened again after an error."""
 
     part_bytes = 256 << 10
 
-    def __init__(self, path: Path, listed_in: str, rotate_at: int = 0) -> None:
+    def __init__(self, path: Path, rotate_at: int = 0) -> None:
         self._rotate_at = rotate_at
         self._path = path
-        self._listed_in = listed_in
         self._descriptor: int | None = None
 
     def write(self, data: bytes) -> int:
@@ -128,9 +129,7 @@ class _File:
                 self._rotate_if_full()
             if self._descriptor is None:
                 self._descriptor = open_to_append(self._path)
-            if self._listed_in:
-                self._add_to_list(os.fstat(self._descriptor).st_size)
-            return os.write(self._descriptor, data)
+            return self._append(self._descriptor, data)
         except OSError:
             self.close()
             raise
@@ -149,6 +148,32 @@ class _File:
         with suppress(FileNotFoundError):
             if self._path.stat().st_size >= self._rotate_at:
                 self._path.replace(f"{self._path}.1")
+
+    def _append(self, descriptor: int, data: bytes) -> int:
+        return os.write(descriptor, data)
+
+
+class _WorkerLog(_File):
+    """A log that is named once in the list `listed_in`, and has the times of its writes."""
+
+    def __init__(self, path: Path, listed_in: str) -> None:
+        super().__init__(path)
+        self._listed_in = listed_in
+        self._times = _File(path.with_suffix(TIMES_SUFFIX))
+
+    def close(self) -> None:
+        super().close()
+        self._times.close()
+
+    def _append(self, descriptor: int, data: bytes) -> int:
+        if self._listed_in:
+            self._add_to_list(os.fstat(descriptor).st_size)
+        # `everstep logs` merges the logs by these times, and Megatron's are of the wall clock too.
+        at = time.time()  # noqa: TID251
+        written = os.write(descriptor, data)
+        with suppress(OSError):
+            self._times.write(b"%.3f %d\n" % (at, os.lseek(descriptor, 0, os.SEEK_CUR)))
+        return written
 
     def _add_to_list(self, size: int) -> None:
         with suppress(OSError):
@@ -317,7 +342,11 @@ def main() -> None:
                     os.set_inheritable(descriptor, False)
                 number, path, listed_in, rotate_at, has_pipe = json.loads(message)
                 pipe = descriptors[1] if has_pipe else None
-                log = _File(Path(path), listed_in, rotate_at) if path else _Stream(descriptors[1])
+                log: _File | _Stream
+                if listed_in:
+                    log = _WorkerLog(Path(path), listed_in)
+                else:
+                    log = _File(Path(path), rotate_at) if path else _Stream(descriptors[1])
                 series = Path(path).name.partition(".")[0] or str(number)
                 copies[number] = _Copy(descriptors[0], log, newest.get(series), pipe)
                 newest[series] = copies[number].has_begun

@@ -138,7 +138,7 @@ RUN: Final[Files] = {
     r"injected/\d{5,}\.(yaml|waits)": _by_name,
     r"injected/storage/\d+\.(json|healed|hit\d+)": _by_name,
     r"prometheus/.+\.json": _has(rb'^\[\{"targets": \["[^"]*"\], "labels": \{"everstep":'),
-    r"logs/node\d+-\d+\.\d+\.(log|error\.json)": _by_name,
+    r"logs/node\d+-\d+\.\d+\.(log|times|error\.json)": _by_name,
     r"logs/(workers-of-node\d+\.jsonl|fork_server\d*\.log|not_started\.txt)": _by_name,
     r"logs/(cluster_warnings\.txt|first_iteration\.json)": _by_name,
     r"logs/everstep-debug-(node\d+|controller)\.log(\.1)?": _by_name,
