@@ -27,6 +27,7 @@ from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.emulate import emulate
 from everstep.trainer.cli.faults import chaos, inject
 from everstep.trainer.cli.health import app as health
+from everstep.trainer.cli.logs import logs
 from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import (
     TORCHRUN,
@@ -302,6 +303,7 @@ for command in (
     hosts.agent,
     hosts.stop,
     hosts.drain,
+    logs,
     update,
     upgrade,
     scale,

@@ -21,6 +21,7 @@ GROUPS: Final = {
     },
     "Monitor a job": {
         "status": "Show a job's progress, throughput, failures and stragglers.",
+        "logs": "Print Megatron's log across recoveries, or the last error.",
         "report": "Write an HTML report of loss, goodput and failures.",
         "compare": "Compare the losses and samples of two runs.",
         "profile": "Record a torch profiler trace of the next iterations.",
