@@ -42,9 +42,7 @@ def render(
     """Yield the tables of results, followed by the assumptions."""
     yield Text(f"{job}: {found.gpus:,} GPUs for {found.days:g} days, simulated", style="bold")
     yield _headline(found)
-    yield Text(
-        "\nThis goodput counts all GPUs that are paid for, including spares and failed ones."
-    )
+    yield Text("\nPaid goodput is the job's goodput spread over all GPUs, including its spares.")
     if low := [f"{100 * value:.1f} for {key}" for key, value in found.with_low_overhead.items()]:
         overhead = scenario.all_costs.megatron_ratio - 1
         yield Text(
@@ -63,7 +61,7 @@ def render(
         table = _table(title, NAMES)
         for key, comparison in sweep.items():
             table.add_row(f"{key:,}", *(_paid(comparison.get(policy)) for policy in NAMES))
-        heading = Text(f"\nGoodput by {title} (a dash if the job cannot run)", style="bold")
+        heading = Text(f"\nPaid goodput by {title} (a dash if the job cannot run)", "bold")
         if sweep:
             yield Group(heading, table, "")
     for policy, rivals in found.wins.items():
@@ -77,7 +75,7 @@ def render(
 
 
 def _headline(found: Answer) -> Table:
-    numbers = (Column(name, justify="right") for name in ("goodput, %", "spare\nnodes"))
+    numbers = (Column(name, justify="right") for name in ("paid\ngoodput, %", "spare\nnodes"))
     table = Table("policy", "", *numbers, box=None, pad_edge=False)
     for policy, result in found.policies.items():
         table.add_row(policy, NAMES[policy], _paid(result), f"{result.spares:,}")
@@ -87,7 +85,7 @@ def _headline(found: Answer) -> Table:
 def _breakdown(found: Answer) -> Table:
     table = _table("% of wall time", found.policies)
     own = found.policies.values()
-    table.add_row("job's goodput", *(f"{100 * result.goodput:.2f}" for result in own), style="bold")
+    table.add_row("goodput", *(f"{100 * result.goodput:.2f}" for result in own), style="bold")
     for cause, words in LOSSES.items():
         table.add_row(words, *(f"{100 * result.lost[cause]:.2f}" for result in own))
     return table
@@ -179,7 +177,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         "layouts": f"Layouts {layouts}. Those of the search for spares and of other sizes "
         "above 512 GPUs are always estimated. --verify prints the error.",
         "goodput": "Goodput is the GPU time that stock Megatron needs for the kept samples, "
-        "divided by that of the cluster. The job's goodput leaves the spares out. "
+        "divided by that of the job's GPUs. Paid goodput divides by the spares' too. "
         "Results are the mean and 95 % interval of "
         f"{found.seeds} seeds. A GPU-hour costs ${found.price:g}.",
     } | {
@@ -248,7 +246,7 @@ def verdict(checks: Sequence[Check]) -> Iterator[str]:
 
 
 def draw(sizes: Mapping[int, Comparison], path: Path, title: str) -> None:
-    """Plot goodput against the size of the job, with its 95 % interval."""
+    """Plot paid goodput against the size of the job, with its 95 % interval."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -259,7 +257,7 @@ def draw(sizes: Mapping[int, Comparison], path: Path, title: str) -> None:
         margins = [100 * point.paid_margin for point in own.values()]
         axes.errorbar(list(own), means, margins, label=name, marker=marker, capsize=2)
     axes.set(xscale="log", xlabel="GPUs", title=f"{title} (simulated)")
-    axes.set_ylabel("goodput over all GPUs, %")
+    axes.set_ylabel("paid goodput, %")
     axes.set_xticks(list(sizes), [f"{gpus:,}" for gpus in sizes], rotation=45)
     axes.minorticks_off()
     axes.grid(alpha=0.3)
