@@ -14,7 +14,7 @@ from everstep.trainer.config.schema import describe, with_entries
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 FOR_CONTRIBUTORS = ("architecture.md", "development.md")
 GENERAL = sorted(path.name for path in DOCS.glob("*.md") if path.name not in FOR_CONTRIBUTORS)
-SIGNPOSTS = ("runbook.md", "troubleshooting.md")
+SIGNPOSTS = ("glossary.md", "runbook.md", "troubleshooting.md")
 """The pages for someone who may be on that loop unawares. One paragraph of each may point to it."""
 LOOPS = re.compile(
     r"(megatron's|everstep's|frozen|both|either|two) (own )?(training )?loop"

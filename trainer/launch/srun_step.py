@@ -26,8 +26,8 @@ from everstep.trainer.config.run import RunConfig
 
 LOOK_SECONDS = 5.0
 WITH_THE_OPTION = (
-    "With --slurm and the batch script of docs/slurm.md, this job would also requeue itself, "
-    "replace lost or broken nodes, and leave those that Slurm drains."
+    "With --slurm and the batch script of docs/slurm-reference.md, this job would also requeue "
+    "itself, replace lost or broken nodes, and leave those that Slurm drains."
 )
 
 

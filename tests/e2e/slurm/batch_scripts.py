@@ -8,6 +8,8 @@ import pytest
 from tests.emulator import ROOT
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
+PAGE = (ROOT / "docs/slurm.md").read_text()
+REFERENCE = (ROOT / "docs/slurm-reference.md").read_text()
 STEPS = 16
 FLAGS = (
     SMALL,
@@ -24,9 +26,23 @@ def has_gpus():
     return True
 
 
+def commands_of_the_manual():
+    """The commands with which the Slurm page begins, for two nodes with one GPU each."""
+    commands = re.search(r"```sh\n(.*?)```", PAGE, re.S)[1]
+    for old, new in {
+        "--nnodes 32 --nproc-per-node 8": f"--nnodes 2 --nproc-per-node 1 {SETTINGS}",
+        "-N 32 --gpus-per-node 8": "-N 2 --gpus-per-node 1",
+        "runs/gpt": "run",
+        "pretrain_gpt.py": str(Path(__file__).with_name("pretrain_gated.py")),
+    }.items():
+        assert old in commands
+        commands = commands.replace(old, new)
+    return commands
+
+
 def script_of_the_manual(nodes=2, spares=1):
-    """The page's first block, for nodes with one GPU each."""
-    script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
+    """The reference's batch script, for nodes with one GPU each."""
+    script = re.search(r"```bash\n(.*?)```", REFERENCE, re.S)[1]
     for old, new in {
         "--nodes=32 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
         "--nnodes 32": f"--nnodes {nodes} {SETTINGS}",
@@ -39,9 +55,8 @@ def script_of_the_manual(nodes=2, spares=1):
 
 
 def array_script_of_the_manual(program, nodes, settings=SETTINGS):
-    """The page's job array, for nodes with one GPU each."""
-    page = (ROOT / "docs/slurm-reference.md").read_text()
-    blocks = re.findall(r"```bash\n(.*?)```", page, re.S)
+    """The reference's job array, for nodes with one GPU each."""
+    blocks = re.findall(r"```bash\n(.*?)```", REFERENCE, re.S)
     (script,) = (block for block in blocks if "--array" in block)
     for old, new in {
         "%32 --nodes=1 --gpus-per-node=8": f"%{nodes} --nodes=1 --gpus-per-node=1",
@@ -56,15 +71,14 @@ def array_script_of_the_manual(program, nodes, settings=SETTINGS):
 
 def in_apptainer(script):
     """Add the manual's words for Apptainer, and its lines for a container without Slurm."""
-    page = (ROOT / "docs/slurm.md").read_text()
-    lines = re.search(r"```bash\n(export EVERSTEP_HOST_PIPES.*?)```", page, re.S)[1]
-    container = re.search(r"srun \.\.\. (apptainer exec .*) \\\n", page)[1]
+    lines = re.search(r"```bash\n(export EVERSTEP_HOST_PIPES.*?)```", PAGE, re.S)[1]
+    container = re.search(r"srun \.\.\. (apptainer exec .*) \\\n", PAGE)[1]
     head, srun, rest = script.partition("SLURM_PTY_PORT=0")
     return head + lines + srun + rest.replace("everstep megatron", f"{container} everstep megatron")
 
 
 def chained(script):
     """Add the manual's lines for a chain to its script."""
-    lines = re.search(r"```bash\n(chain=.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
+    lines = re.search(r"```bash\n(chain=.*?)```", REFERENCE, re.S)[1]
     head, last_if, rest = script.rpartition("\nif ")
     return f"{head}\n{lines}{last_if}{rest}"

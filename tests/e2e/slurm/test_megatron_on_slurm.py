@@ -1,4 +1,4 @@
-"""The batch script of docs/slurm.md runs Megatron's loop under a real Slurm, on emulated GPUs.
+"""The manual's batch scripts run Megatron's loop under a real Slurm, on emulated GPUs.
 
 `make slurm-test` puts a recent Megatron on the path.
 """
@@ -10,7 +10,13 @@ import pytest
 
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.trainer.emulator import reports
-from tests.e2e.slurm.batch_scripts import FLAGS, STEPS, has_gpus, script_of_the_manual
+from tests.e2e.slurm.batch_scripts import (
+    FLAGS,
+    STEPS,
+    commands_of_the_manual,
+    has_gpus,
+    script_of_the_manual,
+)
 from tests.e2e.slurm.requeues import check_failed_for_good, ends, start_again, with_hold
 from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator.environment import variables
@@ -71,6 +77,28 @@ def test_a_job_ends_on_stock_bits_after_a_lost_node_and_a_requeue(slurm, tmp_pat
     assert not [name for name in ours if not ours[name].equal(theirs[name])]
     assert not reports_beyond(stock, reports.read_reports(reported))
     assert not re.search("WARNING: (The batch script|A shell|The time limit)", output.read_text())
+
+
+@pytest.mark.chaos
+def test_the_job_of_everstep_slurm_saves_requeues_and_completes(slurm, tmp_path):
+    job = Job(tmp_path)
+    slurm.environment |= variables(1) | connections()
+    slurm.environment["PATH"] = f"{EVERSTEP.parent}:{os.environ['PATH']}"
+    slurm.environment["ARGS"] = " ".join(words(*FLAGS))
+    (tmp_path / "hold-4").touch()
+    number = slurm("bash", "-ec", commands_of_the_manual(), cwd=tmp_path).split()[-1]
+    output = tmp_path / f"slurm-{number}.out"
+
+    until((tmp_path / "reached-4").exists, job.logs, 600)
+    slurm("scancel", "--signal=USR1", number)
+    until(lambda: "received SIGUSR1" in output.read_text(), job.logs)
+    (tmp_path / "hold-4").unlink()
+    until(lambda: slurm.job(number)["JobState"] in ("COMPLETED", "FAILED"), job.logs, 600)
+
+    assert ends(slurm, job, number) == ("COMPLETED", "0:0", "1"), job.logs()
+    assert [each["outcome"] for each in job.entries("finish")] == ["saved", "completed"]
+    assert [line["step"] for line in job.steps()] == [*range(STEPS)]
+    assert "lm loss" in output.read_text()
 
 
 @pytest.mark.chaos

@@ -1,4 +1,4 @@
-"""How soon a real Slurm continues a run under the scripts of docs/slurm.md. Nothing trains here."""
+"""How soon a real Slurm continues a run under the manual's scripts. Nothing trains here."""
 
 import tempfile
 from itertools import pairwise

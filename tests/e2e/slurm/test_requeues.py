@@ -1,4 +1,4 @@
-"""With the batch script of docs/slurm.md, a job asks a real Slurm for its next allocation."""
+"""With the manual's batch script, a job asks a real Slurm for its next allocation."""
 
 import json
 import shutil
