@@ -23,7 +23,7 @@ from tests.megatron.support import PROGRAMS
 from tests.megatron.support.commands import everstep
 from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import kill, run_job
-from tests.megatron.support.loggers import LOGGERS, history
+from tests.megatron.support.loggers import LOGGERS, history, incidents
 
 SCRIPT = PROGRAMS / "pretrain_with_logits.py"
 LLAMA = """--swiglu --normalization RMSNorm --position-embedding-type rope --disable-bias-linear
@@ -81,9 +81,16 @@ def test_the_output_has_megatrons_log_to_its_last_line_and_its_arguments_once(jo
     assert logs.count("- end of arguments -") == 2
 
 
+def test_one_grep_finds_every_line_that_no_rank_has_printed(job):
+    logs = "".join(each.read_text() for each in (job.folder / "run/logs").glob("node*.log"))
+    added = [line for line in job.run.output.splitlines() if line not in logs]
+    assert len(added) > 5
+    assert [line for line in added if "everstep: " not in line] == []
+
+
 def test_status_report_and_summary_fit_the_loop(job):
     run = job.folder / "run"
-    status = everstep("status", run).output
+    status = everstep("status", run, "--verbose").output
     for words in (
         "2 replicas of TP1 x PP1",
         "after every iteration, on two nodes",
@@ -122,7 +129,7 @@ def test_console_status_and_report_tell_the_failure_alike(job):
         assert fact in incident["line"]
     everstep("report", run, "--output", run / "report.html")
     page, _, settings = unescape((run / "report.html").read_text()).partition("<h2>Configuration")
-    console = "\n".join(re.findall(r"^\[pretrain.*", job.run.output, re.MULTILINE))
+    console = "\n".join(re.findall(r"^everstep: .*", job.run.output, re.MULTILINE))
     for view in console, " ".join(everstep("status", run).output.split()), page:
         assert incident["line"] in view
         assert not re.search(r"(?i)\bstep \d|generation|slot|reshard", re.sub("<.*?>", " ", view))
@@ -134,7 +141,7 @@ def test_console_status_and_report_tell_the_failure_alike(job):
 def test_tensorboard_has_each_iteration_once(job):
     from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
-    files, points = sorted((job.folder / "curves").iterdir()), defaultdict(list)
+    files, points = sorted(job.folder.glob("curves/events.*")), defaultdict(list)
     for file in files:
         for event in LegacyEventFileLoader(str(file)).Load():
             for value in event.summary.value:
@@ -157,7 +164,7 @@ def test_steps_and_status_have_throughput_mfu_and_the_memory_of_the_fullest_rank
     assert last["peak_memory_bytes"] == max(rank.peak_bytes for rank in ranks)
     progress = json.loads(everstep("status", job.folder / "run", "--json").output)["progress"]
     assert all(progress[field] > 0 for field in SPEED_CURVES.values())
-    status = everstep("status", job.folder / "run").output
+    status = everstep("status", job.folder / "run", "--verbose").output
     assert all(name in status for name in ("tokens/s/GPU", "TFLOP/s/GPU", "MFU", "peak memory"))
 
 
@@ -168,6 +175,24 @@ def test_the_last_offline_run_of_wandb_has_each_iteration_once(job):
     losses = [(row["_step"], row["focal loss"]) for row in history(last)]
     assert losses == [(line["step"] + 1, line["loss"]) for line in job.run.steps]
     assert all(row[f"speed/{name}"] > 0 for row in history(last) for name in SPEED_CURVES)
+
+
+def test_tensorboard_and_wandb_have_the_gpus_the_goodput_and_the_incident(job):
+    from tests.support.curves import curve, texts
+
+    status = json.loads(everstep("status", job.folder / "run", "--json").output)
+    (incident,) = status["incidents"]
+    last = max(job.folder.glob("wandb/offline-run-*/*.wandb"))
+    assert texts(job.folder) == [(4, incident["line"])]
+    assert incidents(last) == [incident["line"]]
+    # The spare does not count until it has replaced the lost GPU.
+    gpus = [(row["_step"], row["everstep/gpus_in_use"]) for row in history(last)]
+    assert curve(job.folder, "everstep/gpus_in_use") == gpus == [(n, 2) for n in ITERATIONS]
+    goodput = {
+        it["_step"]: it["everstep/goodput"] for it in history(last) if "everstep/goodput" in it
+    }
+    assert dict(curve(job.folder, "everstep/goodput")) == pytest.approx(goodput)
+    assert 0 < goodput[max(goodput)] < 1 and max(goodput) >= 4
 
 
 def test_ls_and_verify_read_the_run_or_its_save_directory(job):

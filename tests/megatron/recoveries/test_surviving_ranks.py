@@ -19,7 +19,7 @@ from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.flags import SHARDED
 from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
-from tests.megatron.support.loggers import LOGGERS, history
+from tests.megatron.support.loggers import LOGGERS, history, incidents
 from tests.megatron.support.numbered import SCRIPT
 
 NO_FLAPPING = "health.flap_window_seconds=0.001"
@@ -207,7 +207,7 @@ def test_a_rank_leaves_a_vote_in_a_silent_store(stock, tmp_path):
 def test_a_surviving_last_rank_logs_each_iteration_once(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     find_optional_packages()
-    from tests.support.curves import curve
+    from tests.support.curves import curve, texts
 
     offline = {"MODE": "offline", "ERROR_REPORTING": "false", "CACHE_DIR": tmp_path / "cache"}
     for name, value in offline.items():
@@ -219,6 +219,8 @@ def test_a_surviving_last_rank_logs_each_iteration_once(tmp_path, monkeypatch):
     last = max(tmp_path.glob("wandb/offline-run-*/*.wandb"))
     assert [(row["_step"], row["focal loss"]) for row in history(last)] == expected
     assert curve(tmp_path, "focal loss") == expected and len(expected) == 6
+    ((iteration, line),) = texts(tmp_path)
+    assert iteration == 4 and incidents(last) == [line]
 
 
 @pytest.mark.chaos

@@ -137,7 +137,8 @@ def test_a_spare_starts_its_loggers_only_as_the_real_last_rank(tmp_path, monkeyp
     options["patches"].append(find_optional_packages)
     flags = FLAGS, LOGGERS, "--pipeline-model-parallel-size 2"
     check_warm_spare_joined(run_job(tmp_path, *flags, **options, **OPTIONS))
-    assert len([*tmp_path.glob("curves/*")]) == len([*tmp_path.glob("wandb/offline-run-*")]) == 2
+    for pattern in "curves/events.*", "wandb/offline-run-*":
+        assert len([*tmp_path.glob(pattern)]) == 2
 
 
 @pytest.mark.chaos

@@ -58,7 +58,7 @@ def run_with_break(folder, step, act, *flags, patches, **options):
 def plotted_iterations(folder):
     from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
-    files = sorted((folder / "curves").iterdir())
+    files = sorted(folder.glob("curves/events.*"))
     events = (event for file in files for event in LegacyEventFileLoader(str(file)).Load())
     return [it.step for it in events if any(value.tag == "grad-norm" for value in it.summary.value)]
 

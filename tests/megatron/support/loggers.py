@@ -6,8 +6,8 @@ LOGGERS = """--tensorboard-dir curves --wandb-project tests --wandb-exp-name one
 --wandb-save-dir ."""
 
 
-def history(path):
-    """The rows in an offline file of W&B, which is a log of LevelDB's after 7 bytes of its own."""
+def _records(path):
+    """The records in W&B's offline file, which is a log of LevelDB's after 7 bytes of its own."""
     from wandb.proto.wandb_internal_pb2 import Record
 
     content, at, record, block = path.read_bytes(), 7, b"", 1 << 15
@@ -16,6 +16,20 @@ def history(path):
         record, at = record + content[at + 7 : at + 7 + size], at + 7 + size
         at += -at % block if -at % block < 7 else 0
         if kind in (1, 4):
-            items, record = Record.FromString(record).history.item, b""
-            if row := {e.key or e.nested_key[0]: json.loads(e.value_json) for e in items}:
-                yield row
+            yield Record.FromString(record)
+            record = b""
+
+
+def _values(items):
+    return [(it.key or it.nested_key[0], json.loads(it.value_json)) for it in items]
+
+
+def history(path):
+    """The rows in an offline file of W&B."""
+    return [row for it in _records(path) if (row := dict(_values(it.history.item)))]
+
+
+def incidents(path):
+    """Each line about an incident that an offline file of W&B sets in the run's summary."""
+    values = (value for it in _records(path) for value in _values(it.summary.update))
+    return [text for key, text in values if key.startswith("incidents/")]

@@ -1,10 +1,10 @@
 """Keeps TensorBoard and W&B logging in one run across restarts, with each step logged once.
 
-The last rank logs as in stock Megatron, and adds everstep's speed and memory metrics. Before an
-iteration's snapshot is committed, a background thread syncs the iteration's events to disk and
-records them in `logged_steps`. After a restart, the new last rank, on whichever node, truncates the
-event files to the iteration that it loaded, unless the run has gone back. It also resumes the W&B
-run and sends the missing steps. A run that has gone back gets a new W&B run instead.
+The last rank logs as in stock Megatron, and adds the speed, the memory and what `run_follower` has.
+Before an iteration's snapshot is committed, a background thread syncs the iteration's events to
+disk and records them in `logged_steps`. After a restart, the new last rank, on whichever node,
+truncates the event files to the iteration that it loaded, unless the run has gone back. It also
+resumes the W&B run and sends the missing steps. A run that has gone back gets a new one instead.
 
 W&B cannot discard a step, so it keeps the first values of a step that is redone. If ranks
 recover in place, a step's values may be the garbage of an aborted collective (`soundness`). They
@@ -17,7 +17,6 @@ from __future__ import annotations
 import atexit
 import os
 import socket
-import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -28,6 +27,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.rollbacks import read_record
 from everstep.elastic.run_files.speed import speed_scalars
 from everstep.trainer.megatron_loop.adapter import hooks
@@ -36,6 +36,7 @@ from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import CannotStay
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps, Mark, Rows
+from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
 from everstep.trainer.script.training_options import training_options
 
 PATIENCE_SECONDS = 2.0
@@ -85,10 +86,12 @@ class Loggers:
         folder: Path,
         interruption: Interruption | None = None,
         find_attempt: Callable[[], Attempt] = Attempt,
+        follower: RunFollower | None = None,
     ) -> None:
         self._folder = folder
         self._interruption = interruption
         self._find_attempt = find_attempt
+        self._follower = follower
         self._held: list[Call] = []
         """The calls of `wandb.log` for the newest step."""
         self._record: LoggedSteps | None = None
@@ -165,6 +168,7 @@ class Loggers:
             around(wandb, "log", self._log)
             for name in ("log", "finish") if self._interruption else ():
                 around(run, name, self._after_held)
+            around(run, "finish", self._after_last_incidents)
             # This runs before the exit handler with which W&B ends the run.
             atexit.register(self._send_held)
             with self._recording() as record:
@@ -179,8 +183,10 @@ class Loggers:
         if self._writer is None and self._run is None:
             return
         self._iteration = iteration
+        if self._follower is not None:
+            self._follower.start(self._writer and self._writer.log_dir, self._run)
         if (last := self._first_missing - 1) > iteration:
-            print(f"everstep: W&B already has the iterations up to {last}, and keeps their values.")
+            say(f"W&B already has the iterations up to {last}, and keeps their values.")
         with self._recording() as record:
             if record is None:
                 return
@@ -200,7 +206,7 @@ class Loggers:
                     Path(f"{path}.synced").touch()
 
     def add_speed(self, done: StepDone, interval: int, peak_of_others: int) -> None:
-        """Record a finished step, and log the speed and memory metrics every `interval` steps."""
+        """Record a finished step, and log everstep's own curves every `interval` steps."""
         if self._iteration is None:
             return
         # The speed leaves out a save before the step, so the first step's time must include it too.
@@ -213,6 +219,8 @@ class Loggers:
             return
         points = speed_scalars(self._unplotted)
         self._unplotted = []
+        if self._follower is not None:
+            points |= self._follower.take_scalars()
         for name, value in points.items() if self._writer is not None else ():
             self._writer.add_scalar(name, value, iteration)
         if self._wandb is not None:
@@ -240,6 +248,7 @@ class Loggers:
 
     def close(self) -> None:
         """Flush the logs at exit. Values logged after the last step count for that step."""
+        self._stop_following(after_reading=True)
         if self._iteration is not None:
             self._marks.append(Mark(self._iteration, self._event_bytes, self._rows))
             with suppress(RuntimeError):  # An exiting interpreter has already ended the thread.
@@ -258,11 +267,20 @@ class Loggers:
         ended.result()
 
     def _end_writers(self) -> None:
+        self._stop_following(after_reading=False)
         if self._writer is not None:
             self._writer.close()
         if self._run is not None:
             self._run.finish()
             self._wandb.teardown()
+
+    def _stop_following(self, *, after_reading: bool) -> None:
+        if self._follower is not None:
+            self._follower.stop(after_reading=after_reading)
+
+    def _after_last_incidents(self, call: Call) -> Any:
+        self._stop_following(after_reading=True)
+        return call()
 
     def _after_held(self, call: Call) -> Any:
         self._send_held()
@@ -330,10 +348,10 @@ class Loggers:
     def _warn(self, error: OSError) -> None:
         if not self._has_warned:
             self._has_warned = True
-            print(
-                f"everstep: WARNING: Cannot record the logged steps: {error}. TensorBoard and "
+            say(
+                f"WARNING: Cannot record the logged steps: {error}. TensorBoard and "
                 "W&B may lack steps, or have them twice after a restart.",
-                file=sys.stderr,
+                err=True,
             )
 
 

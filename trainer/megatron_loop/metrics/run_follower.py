@@ -29,13 +29,14 @@ from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.redaction import redacted, secrets_of_config
 from everstep.elastic.run_files.time_breakdown import goodput
 
-READ_SECONDS = 1.0
+READ_SECONDS = 5.0
+"""The pause between two reads, each of which opens three files on shared storage."""
 RETRY_SECONDS = 60.0
 """The pause after an error. It is long, because each try may leave an empty event file."""
 STOP_SECONDS = 2.0
-"""The time that the end of the script, or of a plan, waits for the last lines."""
+"""The time that the end of the script, or of a plan, waits for the thread."""
 WRITTEN = "logs/loggers/incidents.json"
-"""The run's file with the tags of the latest lines that TensorBoard has."""
+"""The run's file with the latest texts that TensorBoard has, by their tags."""
 
 
 class Line(NamedTuple):
@@ -60,10 +61,12 @@ class RunFollower:
         self._now = now
         self._stats: _Stats | None = None
         self._goodput: float | None = None
-        self._in_tensorboard: set[str] | None = None
-        self._in_wandb: set[str] = set()
+        self._trained_at = 0.0
+        self._in_tensorboard: dict[str, str] | None = None
+        self._in_wandb: dict[str, str] = {}
         self._thread: threading.Thread | None = None
         self._is_over = threading.Event()
+        self._reads_at_end = False
         self._has_warned = False
 
     def start(self, tensorboard_dir: str | None, wandb_run: Any) -> None:
@@ -73,9 +76,10 @@ class RunFollower:
             self._thread = threading.Thread(None, self._follow, "incidents", loggers, daemon=True)
             self._thread.start()
 
-    def stop(self) -> None:
-        """Log what has become known since the last read, unless the storage hangs."""
+    def stop(self, *, after_reading: bool) -> None:
+        """End the thread. A last read is of use only if no plan follows, which would do it too."""
         if self._thread is not None and not self._is_over.is_set():
+            self._reads_at_end = after_reading
             self._is_over.set()
             self._thread.join(STOP_SECONDS)
 
@@ -88,12 +92,11 @@ class RunFollower:
         return points
 
     def _follow(self, tensorboard_dir: str | None, wandb_run: Any) -> None:
-        while True:
-            is_last = self._is_over.is_set()
-            has_worked = self.poll(tensorboard_dir, wandb_run)
-            if is_last:
-                return
-            self._is_over.wait(READ_SECONDS if has_worked else RETRY_SECONDS)
+        pause = 0.0
+        while not self._is_over.wait(pause):
+            pause = READ_SECONDS if self.poll(tensorboard_dir, wandb_run) else RETRY_SECONDS
+        if self._reads_at_end:
+            self.poll(tensorboard_dir, wandb_run)
 
     def poll(self, tensorboard_dir: str | None, wandb_run: Any) -> bool:
         """Read the run's new lines, log its new incidents, and return whether that has worked."""
@@ -101,7 +104,10 @@ class RunFollower:
             self._stats = self._stats or _Stats(self._run_dir)
             stats = self._stats.read(self._now())
             now = max(self._now(), stats.last_at)
-            self._goodput = goodput(stats.time_breakdown.seconds(now))
+            # Without new steps the files may be out of date, and the time would count as lost.
+            if stats.trained_at != self._trained_at:
+                self._trained_at = stats.trained_at
+                self._goodput = goodput(stats.time_breakdown.seconds(now))
             lines = dict(_lines_by_tag(stats, now))
             if wandb_run is not None:
                 self._log_to_wandb(wandb_run, lines, stats)
@@ -119,27 +125,32 @@ class RunFollower:
         return True
 
     def _log_to_wandb(self, run: Any, lines: dict[str, Line], stats: JobStats) -> None:
-        if new := self._texts(lines, self._in_wandb, stats):
+        if new := self._unlogged(lines, self._in_wandb, stats):
             run.summary.update(new)
-            self._in_wandb = set(lines)
+            self._in_wandb = _texts_of(lines)
 
     def _log_to_tensorboard(self, folder: str, lines: dict[str, Line], stats: JobStats) -> None:
         from torch.utils.tensorboard.writer import SummaryWriter
 
         record = self._run_dir / WRITTEN
         if self._in_tensorboard is None:
-            self._in_tensorboard = _read_tags(record)
-        if new := self._texts(lines, self._in_tensorboard, stats):
+            self._in_tensorboard = _read_texts(record)
+        if new := self._unlogged(lines, self._in_tensorboard, stats):
             open_writer: Any = SummaryWriter
             with open_writer(f"{folder}/incidents") as writer:
                 for tag, text in new.items():
                     writer.add_text(tag, _as_markdown(text), lines[tag].iteration, lines[tag].at)
-            self._in_tensorboard = set(lines)
-            replace_file(record, json.dumps(list(lines)).encode())
+            self._in_tensorboard = _texts_of(lines)
+            replace_file(record, json.dumps(self._in_tensorboard).encode())
 
-    def _texts(self, lines: dict[str, Line], known: set[str], stats: JobStats) -> dict[str, str]:
-        """Return the texts whose tags are not `known`, without the secrets that status hides."""
-        new = {tag: line.text for tag, line in lines.items() if tag not in known}
+    def _unlogged(
+        self, lines: dict[str, Line], known: dict[str, str], stats: JobStats
+    ) -> dict[str, str]:
+        """Return the new texts, without the secrets that status hides.
+
+        If an incident has recurred or got another outcome, its text replaces the `known` one.
+        """
+        new = {tag: line.text for tag, line in lines.items() if line.text != known.get(tag)}
         if not new:
             return {}
         secrets = secrets_of_config(read_config(self._run_dir)) | secrets_of_config(stats.updated)
@@ -170,18 +181,24 @@ def _lines_by_tag(stats: JobStats, now: float) -> Iterator[tuple[str, Line]]:
 
 def _rollback_text(entry: RollbackEntry) -> str:
     target = f"iteration {entry.resume_step}" if entry.resume_step else "the start"
-    why = " on request" if entry.request else f": {entry.reason}"
-    text = f"The job rolled back from iteration {entry.step + 1} to {target}{why}."
+    if entry.request:
+        text = f"The job rolled back to {target} on request."
+    else:
+        text = f"The job rolled back from iteration {entry.step + 1} to {target}: {entry.reason}."
     if entry.skipped:
         parts = (f"{it.start + 1}-{it.stop}" if len(it) > 1 else it.stop for it in entry.skipped)
         text += f" Skipped iterations: {', '.join(map(str, parts))}."
     return f"{time_of_day(entry.at)}: {text}"
 
 
-def _read_tags(record: Path) -> set[str]:
+def _texts_of(lines: dict[str, Line]) -> dict[str, str]:
+    return {tag: line.text for tag, line in lines.items()}
+
+
+def _read_texts(record: Path) -> dict[str, str]:
     with suppress(FileNotFoundError, ValueError):
-        return set(json.loads(record.read_bytes()))
-    return set()
+        return dict(json.loads(record.read_bytes()))
+    return {}
 
 
 def _as_markdown(text: str) -> str:

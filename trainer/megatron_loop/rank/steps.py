@@ -34,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     SnapshotRequested,
 )
 from everstep.elastic.protocol.own_files import OwnFiles
+from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.snapshots.pace import LONGEST_INTERVAL, is_urgent_for_some
 from everstep.elastic.worker.link import AgentLink, Received
@@ -65,6 +66,7 @@ from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
 from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
 from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
+from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
 from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, readings_in
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
@@ -136,10 +138,12 @@ class StepCoordinator:
         self._interruption = watch.interruption
         self._may_stay = assignment.config.megatron.may_stay
         self._resources = resources
+        gpus = len(assignment.plan.placement)
         self._loggers = Loggers(
             assignment.logs / "loggers",
             self._interruption if self._may_stay else None,
             partial(attempt_of, assignment),
+            RunFollower(assignment.logs.parent, gpus, assignment.spec.clock.now),
         )
         resources.callback(self._loggers.plan_ends)
         if assignment.rank == assignment.world_size - 1:
@@ -784,7 +788,7 @@ class StepCoordinator:
     def _vetoed(self, reading: Reading, why: str) -> None:
         self._raise_held_error()
         if why != self._last_veto and self._assignment.rank == 0:
-            print(f"WARNING: No rerun checks the GPUs, because {why}, although {reading}.")
+            say(f"WARNING: No rerun checks the GPUs, because {why}, although {reading}.")
         self._last_veto = why
 
     def _keep_from_reruns(self) -> None:
