@@ -16,6 +16,7 @@ import fcntl
 import json
 import mmap
 import os
+import re
 import select
 import signal
 import socket
@@ -43,7 +44,9 @@ FINISH = b"finish"
 """The message that ends all spools, even those that a process still has open."""
 DROPPED = "everstep: WARNING: Dropped"
 TIMES_SUFFIX = ".times"
-"""Of the file beside a worker's log that has a line for each write: its time, and the new size."""
+"""Of the file that says when a rank's output in training was written, with the log's new size."""
+MARK = re.compile(rb"=== everstep: rank (\d+) (\w+) in generation (\d+) ===\n")
+"""What a rank logs when it starts, trains or leaves (`elastic.run_files.script_output.mark_of`)."""
 PIPE_BYTES = 1 << 20
 PUNCH_HOLE = 0x03
 """The mode of fallocate that frees a part of a file, and keeps its size."""
@@ -154,12 +157,17 @@ class _File:
 
 
 class _WorkerLog(_File):
-    """A log that is named once in the list `listed_in`, and has the times of its writes."""
+    """A log that is named once in the list `listed_in`, and has the times of its writes.
+
+    `everstep logs` merges the logs by these times. Outside training, the marks suffice for that,
+    so the thousands of ranks that train silently get no second file.
+    """
 
     def __init__(self, path: Path, listed_in: str) -> None:
         super().__init__(path)
         self._listed_in = listed_in
         self._times = _File(path.with_suffix(TIMES_SUFFIX))
+        self._is_training = False
 
     def close(self) -> None:
         super().close()
@@ -168,12 +176,23 @@ class _WorkerLog(_File):
     def _append(self, descriptor: int, data: bytes) -> int:
         if self._listed_in:
             self._add_to_list(os.fstat(descriptor).st_size)
-        # `everstep logs` merges the logs by these times, and Megatron's are of the wall clock too.
+        # Megatron's timestamps are of the wall clock too.
         at = time.time()  # noqa: TID251
         written = os.write(descriptor, data)
-        with suppress(OSError):
-            self._times.write(b"%.3f %d\n" % (at, os.lseek(descriptor, 0, os.SEEK_CUR)))
+        if self._has_line_of_training(data[:written]):
+            with suppress(OSError):
+                self._times.write(b"%.3f %d\n" % (at, os.lseek(descriptor, 0, os.SEEK_CUR)))
         return written
+
+    def _has_line_of_training(self, data: bytes) -> bool:
+        """Follow the marks in the next output, and return whether a line ends while it trains."""
+        has_line = False
+        start = 0
+        for mark in MARK.finditer(data):
+            has_line |= self._is_training and b"\n" in data[start : mark.start()]
+            self._is_training = mark[2] == b"trains"
+            start = mark.end()
+        return has_line or (self._is_training and b"\n" in data[start:])
 
     def _add_to_list(self, size: int) -> None:
         with suppress(OSError):

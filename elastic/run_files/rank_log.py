@@ -1,8 +1,8 @@
 """Reads a worker's log in parts, and tells under which plan and when each line was printed.
 
 A worker may be another rank in each plan, and its ranks mark where they start, train and leave
-(`script_output.mark_of`). A file beside the log says when each part of it was written. The logs of
-releases up to 0.8 lack that file, so only Megatron's own timestamps date their lines.
+(`script_output.mark_of`). A file beside the log says when the lines of training were written. Only
+Megatron's own timestamps date the others, and all lines of releases up to 0.8.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from everstep.elastic.linux.log_copier import POLL_SECONDS, TIMES_SUFFIX
+from everstep.elastic.linux.log_copier import MARK, POLL_SECONDS, TIMES_SUFFIX
 from everstep.elastic.run_files.script_output import LEAVES, TRAINS
 
 PART_BYTES: Final = 64 << 10
@@ -24,7 +24,6 @@ PART_BYTES: Final = 64 << 10
 ZONE_SECONDS: Final = 900
 """Any two time zones differ by a multiple of this."""
 
-_MARK: Final = re.compile(rb"=== everstep: rank (\d+) (\w+) in generation (\d+) ===\n")
 _TIME: Final = re.compile(rb"(\d{10}\.\d{3}) (\d+)\n")
 _TIMESTAMP: Final = re.compile(
     r"(?: *\[|\[[^\]]*\] datetime: )(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d(\.\d+)?)"
@@ -48,6 +47,7 @@ class Moment(NamedTuple):
     generation: int
     phase: Phase
     at: float
+    """The Unix time, or 0 if it is unknown."""
 
 
 class Line(NamedTuple):
@@ -104,14 +104,16 @@ class RankLog:
         written = self._times.up_to(self._file.offset)
         for line in lines:
             end += len(line)
-            mark = _MARK.search(line)
+            mark = MARK.search(line)
             if mark:
                 generation = int(mark[3])
                 phase = _PHASES.get(mark[2].decode(), Phase.STARTING)
+                at = 0.0
             text = line[: mark.start() if mark else None].decode(errors="replace").rstrip("\n")
             while written and written[0].end < end:
                 written.popleft()
-            printed_at = _printed_at(text, written[0].at if written else None)
+            is_timed = written and phase is Phase.TRAINING and not mark
+            printed_at = _printed_at(text, written[0].at if is_timed else None)
             # A timestamp from another time zone may lie in the future.
             at = max(at, min(printed_at, self._file.changed_at))
             moment = Moment(generation, phase, at)
@@ -193,7 +195,7 @@ class _Marks:
             lines = self._file.read()
             if not lines:
                 return None
-            found = _MARK.finditer(b"".join(lines))
+            found = MARK.finditer(b"".join(lines))
             self._marks.extend(_Mark(int(mark[1]), int(mark[3])) for mark in found)
 
 

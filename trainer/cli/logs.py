@@ -25,7 +25,8 @@ def logs(
         typer.Option(
             "--follow",
             "-f",
-            help="Keep printing new lines until the job ends, or exits to be requeued.",
+            help="Begin at the latest launch, and keep printing new lines until the job ends or "
+            "exits to be requeued.",
         ),
     ] = False,
     rank: Annotated[

@@ -109,11 +109,12 @@ def _first_on_device(failure: _Failure) -> tuple[int, str]:
 
 def _recorded(failure: _Failure, member: str) -> str:
     """Return the traceback or the stack of a hang, if the journal has it."""
+    device = failure.incident.device or ""
     for _, sign in failure.signs:
         if isinstance(sign, ScriptErrorEntry) and sign.member == member:
             return sign.traceback.rstrip()
-        if isinstance(sign, HangEntry) and failure.incident.device in sign.workers:
-            return "\n".join(sign.workers[failure.incident.device].stack)
+        if isinstance(sign, HangEntry) and device in sign.workers:
+            return "\n".join(sign.workers[device].stack)
     return ""
 
 

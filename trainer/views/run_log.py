@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ from everstep.elastic.protocol.journal.job import FinishEntry, RestartEntry, Sta
 from everstep.elastic.protocol.journal.recovery import PlanEntry, RunningEntry
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.run_files.incident import time_of_day
+from everstep.elastic.run_files.lines import DamagedFile, lines_backward, parse
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.rank_log import Line, Moment, Phase, RankLog
@@ -43,8 +45,11 @@ def whole(run_dir: Path, choice: Choice) -> Iterator[str]:
 
 
 def followed(run_dir: Path, choice: Choice, pause: Callable[[], None]) -> Iterator[str]:
-    """Yield the log until the job ends, and call `pause` whenever there is nothing new."""
-    log = RunLog(run_dir, choice)
+    """Yield the log from the latest launch until the job ends. Call `pause` between two reads."""
+    offset = _latest_restart(run_dir / JOURNAL)
+    if offset:
+        yield prefixed("This is the log since the latest launch. Without --follow, it has all.")
+    log = RunLog(run_dir, choice, offset)
     # Only a job on one node has a launcher, which ends after the last line is written. A look at
     # a free lock takes it for an instant, and could turn a launch away if it were repeated.
     is_alive = launcher_of(run_dir).is_alive
@@ -59,12 +64,22 @@ def followed(run_dir: Path, choice: Choice, pause: Callable[[], None]) -> Iterat
         yield prefixed(f"The job's launcher is gone. {why}")
 
 
-class RunLog:
-    """A reader of a run's log, which continues where its last read has ended."""
+def _latest_restart(journal: Path) -> int:
+    """Return the offset of the entry with which the run was last launched again, or 0."""
+    with suppress(FileNotFoundError), journal.open("rb") as file:
+        for offset, line in lines_backward(file):
+            with suppress(DamagedFile):
+                if isinstance(parse(line, JournalEntry, ""), RestartEntry):
+                    return offset
+    return 0
 
-    def __init__(self, run_dir: Path, choice: Choice) -> None:
+
+class RunLog:
+    """A reader of a run's log from the launch at `offset` in the journal. Each read continues."""
+
+    def __init__(self, run_dir: Path, choice: Choice, offset: int = 0) -> None:
         self._choice = choice
-        self._journal = Tail(run_dir / JOURNAL, kind=JournalEntry)
+        self._journal = Tail(run_dir / JOURNAL, offset, JournalEntry)
         self._unread: list[JournalEntry] = []
         self._sources = LogSources(run_dir / "logs", choice)
         # The logs of the plan before, whose last lines may reach the file after the next plan.
@@ -74,8 +89,12 @@ class RunLog:
         self._repeats = Repeats()
         self._generation = 0
         self._phase = Phase.LEAVING
-        self.has_ended = False
-        """Whether the entries told so far say that the job has ended."""
+        self._is_finished = False
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the journal ends with the job's end, and all of it was told."""
+        return self._is_finished and not self._unread
 
     def read(self, now: float, *, is_last: bool) -> Iterator[str]:
         """Yield the new text, without final line breaks.
@@ -131,19 +150,19 @@ class RunLog:
         """Begin the launch, plan or end that an entry stands for, and return what to say of it."""
         match entry:
             case StartEntry() | RestartEntry():
-                self.has_ended = False
+                self._is_finished = False
                 self._earlier = []
                 self._repeats = Repeats()
                 again = " again" if isinstance(entry, RestartEntry) else ""
                 return f"The job was launched{again} at {time_of_day(entry.at)}.", text
             case PlanEntry():
-                self.has_ended = False
+                self._is_finished = False
                 self._generation = entry.generation
                 self._phase = Phase.STARTING
                 return text, self._sources.absence()
             case FinishEntry():
                 # The launcher starts such a job again at once.
-                self.has_ended = entry.unconfirmed is not True
+                self._is_finished = entry.unconfirmed is not True
                 return text, f"The job has ended ({entry.outcome}): {entry.reason}"
         return (text,)
 
@@ -166,7 +185,9 @@ class RunLog:
 
     def _shown(self, line: Line, log: RankLog) -> str | None:
         if self._choice.is_megatrons_log:
-            return self._repeats.shown(log.path.name, line.text + line.mark, line.moment.at)
+            # Most lines of a start have no time, and the filter would take them for old ones.
+            at = line.moment.at if line.moment.phase is Phase.TRAINING else 0.0
+            return self._repeats.shown(log.path.name, line.text + line.mark, at)
         if line.mark and not line.text:
             return None
         if self._choice.host is None:

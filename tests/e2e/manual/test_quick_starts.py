@@ -32,6 +32,7 @@ NOT_RUN = {
     r"torchrun ": "needs 30 hosts; its options are checked below, and tests/e2e/torchrun runs it",
     r"everstep megatron": "needs Megatron-LM and Python 3.12: tests/e2e/scripts",
     r"everstep emulate": "needs Megatron-LM: make test-wheel runs it with the example",
+    r"everstep logs": "needs a run on Megatron's loop: tests/megatron/shrinking",
     r"everstep verify": "needs GPUs: tests/megatron/operations/test_verify.py",
     r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
     r"everstep (controller|agent|stop|drain|profile)": "needs an etcd, or a running job",

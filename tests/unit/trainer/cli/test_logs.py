@@ -1,6 +1,7 @@
 """`everstep logs` on small run directories."""
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -290,20 +291,27 @@ def test_a_long_log_is_not_held_in_memory(tmp_path):
     assert peak < run.path(LAST).stat().st_size / 5
 
 
-def test_a_workers_log_gets_the_times_of_its_writes(tmp_path):
+def test_a_workers_log_gets_times_only_for_lines_of_training(tmp_path):
     log = tmp_path / "node0-0.1.log"
     log.write_text("earlier\n")
     spool = open_worker_log(log)
-    for text in b"one\n", b"two\n":
-        with open(spool.pipe, "wb", closefd=False) as pipe:
-            pipe.write(text)
+
+    def size_after(text):
+        os.write(spool.pipe, text.encode())
         assert flush_logs()
+        return log.stat().st_size
+
+    for text in mark_of(0, 1, STARTS), "setup", mark_of(0, 1, TRAINS):
+        size_after(f"{text}\n")
+    size_after("a progress bar\r")
+    assert not log.with_suffix(".times").exists()
+    expected = [size_after("one\n"), size_after(f"two\n{mark_of(0, 1, LEAVES)}\n")]
+    size_after("leaving\n")
     spool.close()
     assert flush_logs()
-    written = log.with_suffix(".times").read_text().splitlines()
-    times, sizes = zip(*map(str.split, written), strict=True)
-    assert sizes == ("12", "16")
-    assert float(times[-1]) == pytest.approx(log.stat().st_mtime, abs=5)
+    written = [line.split() for line in log.with_suffix(".times").read_text().splitlines()]
+    assert [int(size) for _, size in written] == expected
+    assert float(written[-1][0]) == pytest.approx(log.stat().st_mtime, abs=5)
 
 
 def test_error_is_the_traceback_of_the_last_failure(tmp_path):
@@ -363,11 +371,28 @@ def test_following_waits_for_late_files_and_ends_with_the_job(tmp_path):
         run.prints(LAST, "a line that the storage has delayed")
         run.train(2)
         run.finish()
-        yield from (None, None)
+        yield from (None, None, None)
 
     output = "\n".join(followed(tmp_path, Choice(), job().__next__))
     assert iterations(output) == [1, 2]
     assert_in_order(output, " 1/", "SIGKILL", "has delayed", " 2/", r"ended \(completed\)[^\n]*$")
+
+
+def test_following_begins_at_the_latest_launch(tmp_path):
+    recovered(tmp_path)
+    output = "\n".join(followed(tmp_path, Choice(), lambda: None))
+    assert iterations(output) == [5]
+    assert_in_order(output, "Without --follow", "launched again", "on alpha", "completed")
+
+
+def test_an_end_before_unread_entries_is_not_the_jobs_end(tmp_path):
+    run = Run(tmp_path)
+    run.finish("saved")
+    log = RunLog(tmp_path, Choice())
+    assert not [*log.read(run.at, is_last=False)]
+    run.launch()
+    assert "ended (saved)" in "".join(log.read(run.at, is_last=False))
+    assert not log.has_ended
 
 
 def test_a_new_line_waits_for_an_earlier_event(tmp_path):
