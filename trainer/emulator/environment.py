@@ -20,6 +20,8 @@ STARTUP = Path(__file__).with_name("startup")
 ENGINE = Path(sys.prefix, "packages", "engine")
 """Transformer Engine is installed apart. Megatron imports it wherever it finds it, and without its
 kernels, that import fails outside the emulator."""
+if not (ENGINE.exists() or os.access(sys.prefix, os.W_OK)):
+    ENGINE = build.cache() / "engine"
 ENGINE_VERSION = "2.21.0"
 INSTALL_ENGINE = (
     f"{PIP_INSTALL} --no-deps --target {shlex.quote(str(ENGINE))} "

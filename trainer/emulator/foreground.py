@@ -23,7 +23,12 @@ STOP_SECONDS = 60.0
 """The time that a stopped command's other processes get, for example to save a checkpoint."""
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
-SI_KERNEL = 0x80
+WITNESS = """
+import signal, sys
+for line in sys.stdin:
+    print(bool(signal.sigtimedwait({int(line)}, 0.1)), flush=True)
+"""
+"""A program that says whether it has received a signal too, which then went to the whole group."""
 
 
 def run(command: Sequence[str]) -> int:
@@ -45,8 +50,9 @@ def run(command: Sequence[str]) -> int:
         signal.pthread_sigmask(signal.SIG_SETMASK, usual)
 
     try:
-        process = subprocess.Popen(command, preexec_fn=prepare_child, close_fds=False)
-        code, was_signaled = _wait_and_forward(process.pid)
+        with _witness() as witness:
+            process = subprocess.Popen(command, preexec_fn=prepare_child, close_fds=False)
+            code, was_signaled = _wait_and_forward(process.pid, witness)
         process.returncode = code
         if was_signaled or code < 0:
             _end_orphans(earlier)
@@ -57,21 +63,33 @@ def run(command: Sequence[str]) -> int:
     return code if code >= 0 else 128 - code
 
 
-def _wait_and_forward(pid: int) -> tuple[int, bool]:
+def _witness() -> subprocess.Popen[bytes]:
+    """Start `WITNESS`, which inherits the blocked signals, and ends with its input."""
+    program = sys.executable, "-I", "-S", "-c", WITNESS
+    return subprocess.Popen(program, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+
+def _has_received(witness: subprocess.Popen[bytes], number: int) -> bool:
+    assert witness.stdin and witness.stdout
+    with suppress(BrokenPipeError):
+        witness.stdin.write(b"%d\n" % number)
+    return witness.stdout.readline() == b"True\n"
+
+
+def _wait_and_forward(pid: int, witness: subprocess.Popen[bytes]) -> tuple[int, bool]:
     """Pass signals on until the process ends. Returns its code, and whether it was told to stop."""
     was_signaled = False
     while True:
-        received = signal.sigwaitinfo(AWAITED)
-        number = received.si_signo
+        number = signal.sigwait(AWAITED)
         if number == signal.SIGCHLD:
             codes = _reap()
             if pid in codes:
                 return codes[pid], was_signaled
             continue
         was_signaled |= _asks_to_stop(number)
-        # The terminal sends Ctrl-C to the command too, and a second one would skip a job's save.
-        is_typed = number in (signal.SIGINT, signal.SIGQUIT) and received.si_code == SI_KERNEL
-        if not is_typed:
+        # Ctrl-C and `kill -- -GROUP` reach the command too, and a second SIGINT skips a job's save.
+        has_it = _has_received(witness, number) and os.getpgid(pid) == os.getpgrp()
+        if not has_it:
             os.kill(pid, number)
 
 

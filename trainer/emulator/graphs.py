@@ -28,7 +28,7 @@ _open: list[_Capture] = []
 
 class _Capture(TorchDispatchMode):
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.nodes: list[Callable[[], object]] = []
         self.undo: list[Callable[[], object]] = []
 
@@ -57,8 +57,8 @@ class _Capture(TorchDispatchMode):
         )
         result = function(*given, **named)
         if _on_gpu((given, named, result)):
-            tensors = _aliases((given, named, _on_gpu(result)))
-            self.nodes.append(partial(_run_operator, function, *tensors, random))
+            given, named, outputs = _aliases((given, named, _on_gpu(result)))
+            self.nodes.append(partial(_run_operator, function, given, named, outputs, random))
         return result
 
     def add_collective(self, communicator: Communicator, operations: Sequence[Operation]) -> None:
@@ -115,12 +115,12 @@ def _launch_or_record(
 
 
 def _begin(self: Any, *_: object, **__: object) -> None:
-    _open.append(_Capture().__enter__())
+    _open.append(_Capture().__enter__())  # type: ignore[no-untyped-call]
 
 
 def _end(self: Any) -> None:
     capture = _open.pop()
-    capture.__exit__(None, None, None)
+    capture.__exit__(None, None, None)  # type: ignore[no-untyped-call]
     torch.cuda.synchronize()
     while capture.undo:
         capture.undo.pop()()

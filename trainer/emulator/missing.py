@@ -14,6 +14,8 @@ from pathlib import Path
 
 FOLDER = "EMULATED_MISSING_PACKAGES"
 """The variable that names the directory of the marks."""
+LOCAL_LAYERS = "--transformer-impl local"
+"""With this flag, Megatron still looks for Transformer Engine, but does not need it."""
 PIP_INSTALL = f"{shlex.quote(sys.executable)} -m pip install"
 REMEDIES = {
     "megatron": f"Megatron. Run: {PIP_INSTALL} megatron-core",
@@ -34,13 +36,20 @@ REMEDIES = {
 
 def install() -> None:
     """Have this process leave its marks, if its environment names a directory for them."""
-    if FOLDER in os.environ:
-        sys.meta_path.append(_LastFinder(os.environ[FOLDER]))
+    if FOLDER not in os.environ:
+        return
+    finder = _LastFinder(os.environ[FOLDER])
+    sys.meta_path.append(finder)
+    if LOCAL_LAYERS in " ".join(sys.orig_argv).replace("=", " "):
+        finder.mark(LOCAL_LAYERS)
 
 
 def remedies(folder: Path) -> list[str]:
     """Return the name and the remedy of each package that has a mark."""
-    return [remedy for module, remedy in REMEDIES.items() if (folder / module).exists()]
+    marks = {mark.name for mark in folder.glob("*")}
+    if LOCAL_LAYERS in marks:
+        marks.discard("transformer_engine")
+    return [remedy for module, remedy in REMEDIES.items() if module in marks]
 
 
 class _LastFinder:
@@ -51,7 +60,10 @@ class _LastFinder:
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         if name in REMEDIES:
-            import ctypes
+            self.mark(name)
 
-            # everstep would take a file that Python creates for one of the script's.
-            ctypes.CDLL(None).mkdir(os.fsencode(f"{self._folder}/{name}"), 0o700)
+    def mark(self, name: str) -> None:
+        import ctypes
+
+        # everstep would take a file that Python creates for one of the script's.
+        ctypes.CDLL(None).mkdir(os.fsencode(f"{self._folder}/{name}"), 0o700)

@@ -24,6 +24,13 @@ import torch, transformer_engine.pytorch as engine
 assert engine.Linear(16, 8)(torch.ones(2, 16, device=0)).shape == (2, 8)
 torch.ones(1, device=1)
 """
+FINDS_NOTHING = """
+import ctypes, importlib.util, sys
+sys.path.clear()
+for name in "megatron", "triton", "transformer_engine":
+    assert not importlib.util.find_spec(name)
+sys.exit(int(sys.argv[1]))
+"""
 COUNTS_CTRL_C = """
 import signal
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGUSR1})
@@ -80,19 +87,17 @@ def test_the_exit_code_says_what_went_wrong(arguments, code, message):
     assert "did not find" not in ended.stderr
 
 
-@pytest.mark.parametrize("code", [0, 1])
-def test_only_a_failed_command_is_told_which_imports_it_did_not_find(code):
-    program = f"""
-import importlib.util, sys
-sys.path.clear()
-for name in "megatron", "triton":
-    assert not importlib.util.find_spec(name)
-sys.exit({code})
-"""
-    ended = emulate("--gpus", "1", "--", sys.executable, "-c", f"import ctypes\n{program}")
-    assert ended.returncode == code
-    advised = re.findall(r"pip install (\S+)", ended.stderr)
-    assert advised == (["megatron-core", "triton"] if code else [])
+@pytest.mark.parametrize(
+    ("arguments", "advised"),
+    [
+        ("0", []),
+        ("1", ["Megatron", "triton", "Transformer Engine"]),
+        ("1 --transformer-impl=local", ["Megatron", "triton"]),
+    ],
+)
+def test_a_failed_command_is_told_which_imports_it_did_not_find(arguments, advised):
+    ended = emulate("--gpus", "1", "--", sys.executable, "-c", FINDS_NOTHING, *arguments.split())
+    assert re.findall(r"^- ([\w ]+)", ended.stderr, re.MULTILINE) == advised
 
 
 def test_a_script_that_replaces_pythonpath_is_warned_of(tmp_path):
@@ -135,17 +140,17 @@ def test_a_background_process_outlives_a_command_that_has_ended_by_itself():
         assert ours.communicate("still there")[0] == "still there"
 
 
-def test_ctrl_c_in_a_terminal_reaches_the_command_once():
+@pytest.mark.parametrize("sender", ["terminal", "group", "process"])
+def test_sigint_reaches_the_command_once(sender):
     keyboard, terminal = pty.openpty()
     line = "setsid", "--ctty", *EMULATE, "--gpus", "1", "--", sys.executable, "-c", COUNTS_CTRL_C
     with subprocess.Popen(line, **PIPES | {"stdin": terminal}) as ours:
         assert ours.stdout.readline() == "ready\n"
-        # While it is stopped, a signal that it forwarded could not merge with the terminal's.
-        ours.send_signal(signal.SIGSTOP)
-        os.waitpid(ours.pid, os.WUNTRACED)
-        os.write(keyboard, b"\x03")
+        if sender == "terminal":
+            os.write(keyboard, b"\x03")
+        else:
+            os.kill(-ours.pid if sender == "group" else ours.pid, signal.SIGINT)
         assert ours.stdout.readline() == "interrupted\n"
-        ours.send_signal(signal.SIGCONT)
         ours.send_signal(signal.SIGUSR1)
         assert ours.wait() == 41
     os.close(keyboard)

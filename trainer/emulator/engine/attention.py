@@ -34,7 +34,7 @@ def get_fused_attn_backend(asked: Any) -> tuple[NVTE_Fused_Attn_Backend, str]:
     """Where this declines, Transformer Engine falls back on its unfused attention if it can."""
     if asked.head_dim_qk % 8 or asked.head_dim_v % 8:
         reason = "cuDNN needs a head dimension that is a multiple of 8."
-    elif asked.bias_type not in _BIASES or _format(asked.qkv_layout) is None:
+    elif asked.bias_type not in _BIASES or not _format(asked.qkv_layout):
         reason = f"The emulator has no {asked.bias_type.name} with {asked.qkv_layout.name}."
     else:
         return NVTE_Fused_Attn_Backend.NVTE_F16_arbitrary_seqlen, ""
@@ -236,18 +236,18 @@ class _Tokens:
         return self.write(tensor, tensor.dtype) if self._format == "thd" else tensor
 
 
-def _format(layout: IntEnum) -> str | None:
-    """The order of dimensions that queries, keys and values share, or None if there is none."""
+def _format(layout: IntEnum) -> str:
+    """The order of dimensions that queries, keys and values share, or "" if there is none."""
     parts = layout.name.removeprefix("NVTE_").lower().replace("2", "").replace("3", "").split("_")
-    return parts[0] if len(set(parts)) == 1 and parts[0] in ("sbhd", "bshd", "thd") else None
+    return parts[0] if len(set(parts)) == 1 and parts[0] in ("sbhd", "bshd", "thd") else ""
 
 
 def _has_bias(bias_type: IntEnum) -> bool:
-    return bias_type == NVTE_Bias_Type.NVTE_POST_SCALE_BIAS
+    return bool(bias_type == NVTE_Bias_Type.NVTE_POST_SCALE_BIAS)
 
 
 def _has_sink(softmax_type: IntEnum) -> bool:
-    return softmax_type != NVTE_Softmax_Type.NVTE_VANILLA_SOFTMAX
+    return bool(softmax_type != NVTE_Softmax_Type.NVTE_VANILLA_SOFTMAX)
 
 
 def _scores(q: Tensor, k: Tensor, scale: float, bias: Tensor | None) -> Tensor:

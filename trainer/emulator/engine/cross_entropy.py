@@ -87,10 +87,10 @@ def _finish(summaries: Tensor, given: dict[str, Any]) -> None:
 
 
 def _is_target(given: dict[str, Any], rank: int) -> Tensor:
-    targets = given["Y_ptr"].reshape(-1, 1)
+    targets: Tensor = given["Y_ptr"].reshape(-1, 1)
     columns = given["n_cols"]
     return targets == torch.arange(rank * columns, (rank + 1) * columns, device=targets.device)
 
 
 def _is_ignored(given: dict[str, Any]) -> Tensor:
-    return given["Y_ptr"].flatten() == given["ignore_idx"]
+    return torch.eq(given["Y_ptr"].flatten(), given["ignore_idx"])

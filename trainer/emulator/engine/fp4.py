@@ -180,7 +180,8 @@ def _global_scale(amax: Tensor) -> Tensor:
 
 
 def _block_amax(matrix: Tensor, height: int) -> Tensor:
-    return matrix.float().abs().unflatten(1, (-1, BLOCK)).unflatten(0, (-1, height)).amax((1, 3))
+    blocks: Tensor = matrix.float().abs().unflatten(1, (-1, BLOCK)).unflatten(0, (-1, height))
+    return blocks.amax((1, 3))
 
 
 def _block_scales(of_blocks: Tensor, amax: Tensor) -> Tensor:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -36,8 +37,7 @@ def create_empty_quantized_tensor(
     device: torch.device,
     _pin_memory: object = False,
 ) -> Any:
-    from transformer_engine.pytorch import tensor as classes
-
+    classes = import_module("transformer_engine.pytorch.tensor")
     if fp4.is_fp4(quantizer):
         return fp4.empty(quantizer, shape, dtype, device)
     named = {"fp8_dtype": quantizer.dtype, "quantizer": quantizer, "fake_dtype": dtype}
@@ -67,7 +67,7 @@ def create_empty_quantized_tensor(
 
 
 @kernel
-def quantize(x: Tensor, quantizer: Any, out: Any = None, skip: Tensor | None = None) -> Any:
+def quantize(x: Tensor, quantizer: Any, out: Any = None, skip: Any = None) -> Any:
     """In a CUDA graph, the tensor `skip` says whether `out` keeps the values of an earlier cast."""
     held = () if skip is None else (*vars(out).values(), getattr(quantizer, "amax", None))
     before = [(it, it.clone()) for it in held if type(it) is torch.Tensor]
@@ -219,7 +219,7 @@ def values(tensor: Any, *, columnwise: bool = False) -> Tensor:
     data = tensor.get_data_tensors()[columnwise]
     if type(tensor).__name__.startswith("MXFP8"):
         matrix = _rows(data).view(torch_dtype(tensor._fp8_dtype)).float()
-        powers = (getattr(tensor, f"_{usage}_scale_inv").float() - 127).exp2()
+        powers: Tensor = (getattr(tensor, f"_{usage}_scale_inv").float() - 127).exp2()
         powers = powers.repeat_interleave(MX_BLOCK, int(not columnwise))
         return (matrix * powers[: len(matrix), : matrix.shape[1]]).reshape(data.shape)
     matrix = data.flatten(1) if columnwise else _rows(data)
@@ -229,7 +229,9 @@ def values(tensor: Any, *, columnwise: bool = False) -> Tensor:
         inverse = _spread(inverse, height, matrix.shape)
     else:
         inverse = tensor._scale_inv
-    result = (matrix.view(torch_dtype(tensor._fp8_dtype)).float() * inverse).reshape(data.shape)
+    result: Tensor = (matrix.view(torch_dtype(tensor._fp8_dtype)).float() * inverse).reshape(
+        data.shape
+    )
     return result.movedim(0, -1).contiguous() if columnwise else result
 
 
@@ -346,7 +348,8 @@ def amax_of(x: Tensor) -> Tensor:
 def _block_amax(matrix: Tensor, height: int) -> Tensor:
     rows, columns = matrix.shape
     padded = functional.pad(_magnitudes(matrix), (0, -columns % BLOCK, 0, -rows % height))
-    return padded.unflatten(1, (-1, BLOCK)).unflatten(0, (-1, height)).amax((1, 3))
+    blocks: Tensor = padded.unflatten(1, (-1, BLOCK)).unflatten(0, (-1, height))
+    return blocks.amax((1, 3))
 
 
 def _spread(scales: Tensor, height: int, shape: Sequence[int]) -> Tensor:

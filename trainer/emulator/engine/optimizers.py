@@ -64,9 +64,9 @@ def multi_tensor_adam_fp8(
     _chunk_size: object, _overflow: object, lists: Sequence[Sequence[Tensor]], *settings: Any
 ) -> None:
     """The parameters are FP8 bytes with delayed scaling."""
-    *settings, dtype = settings
+    *of_adam, dtype = settings
     for grad, data, mean, square, master, scale, amax, inverse_scale in _zip(lists):
-        new = _adam(grad, master, mean, square, *settings)
+        new = _adam(grad, master, mean, square, *of_adam)
         for target, value in _targets(new, mean, square, master):
             store(target, value)
         store(data, fp8.cast(master, scale, dtype))
@@ -79,10 +79,10 @@ def multi_tensor_adam_capturable(
     _chunk_size: object, overflow: Tensor, lists: Sequence[Sequence[Tensor]], *settings: Any
 ) -> None:
     """The learning rate and the step are on the GPU, and an overflow skips the update."""
-    *settings, inverse_scale = settings
+    *of_adam, inverse_scale = settings
     for grad, param, mean, square, *master in _zip(lists):
         unscaled = wide(grad).flatten() * inverse_scale
-        new = _adam(unscaled, master[0] if master else param, mean, square, *settings)
+        new = _adam(unscaled, master[0] if master else param, mean, square, *of_adam)
         for target, value in (grad, unscaled), *_targets(new, mean, square, param, *master):
             store(target, torch.where(overflow == 1, target.flatten(), value))
 

@@ -63,9 +63,9 @@ def _angles(
             position = position + starts[sequence]
     else:
         batch_first = qkv_format == NVTE_QKV_Format.NVTE_BSHD
-        length = x.shape[1 if batch_first else 0]
-        position = torch.arange(length, device=x.device)[:, None]
-        position = global_position(position, length, cp_size, cp_rank)
+        tokens = x.shape[1 if batch_first else 0]
+        position = torch.arange(tokens, device=x.device)[:, None]
+        position = global_position(position, tokens, cp_size, cp_rank)
         if starts is not None:
             position = position + starts
         if batch_first:
