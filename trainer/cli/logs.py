@@ -33,14 +33,12 @@ def logs(
         int | None,
         typer.Option(
             min=0,
-            metavar="RANK",
             help="Print everything that this global rank has printed, on whichever GPU it ran.",
         ),
     ] = None,
     host: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME",
             help="Print everything that the ranks on this host have printed, with the rank before "
             "each line. Give its host name, or a node such as `node3`.",
         ),
@@ -65,8 +63,6 @@ def logs(
 
     The exit code is 0 however the job has ended, 2 if the command was refused, and 130 after
     Ctrl-C.
-
-    On the frozen loop, the command is refused, because Megatron prints no log there.
     """
     from everstep.trainer.views.last_error import last_error
     from everstep.trainer.views.log_sources import Choice, check_choice
