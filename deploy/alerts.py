@@ -304,7 +304,7 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "5m",
         "warning",
         "The level of protection of {{ $labels.job }} has dropped",
-        "The next failure will cost more. Run `everstep status` to see the reason and the remedy.",
+        "The next failure will cost more. Run `everstep status -v` for the reason and the remedy.",
     )
     yield Alert(
         "EverstepFeatureLost",
@@ -436,7 +436,7 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "warning",
         "{{ $labels.job }} had a loss spike",
-        "The loss or the gradient norm jumped. Run `everstep status` to see the iteration.",
+        "The loss or the gradient norm jumped. Run `everstep status -v` to see the iteration.",
     )
     yield Alert(
         "EverstepBatchesSkipped",

@@ -322,7 +322,7 @@ FAILURES = Board(
         ),
         Panel(
             "Loss spikes and NaNs",
-            "Counts of the last hour. everstep status gives the iterations.",
+            "Counts of the last hour. everstep status -v gives the iterations.",
             {
                 name.replace("_", " "): f"round({_last_hour(f'{name}_total')})"
                 for name in ("loss_spikes", "rollbacks", "batches_skipped", "updates_skipped")
@@ -344,7 +344,7 @@ SNAPSHOTS = Board(
     (
         Panel(
             "Level of protection",
-            "From 1 (restarts) to 4 (reduced TP). everstep status says why it is not higher.",
+            "From 1 (restarts) to 4 (reduced TP). everstep status -v says why it is not higher.",
             {"{{level}}": "max by (level) (everstep_protection_level{JOB})"},
             span=12,
         ),
@@ -364,7 +364,7 @@ SNAPSHOTS = Board(
         ),
         Panel(
             "Iterations between snapshots",
-            "A failure repeats up to about this many. everstep status says what decides it.",
+            "A failure repeats up to about this many. everstep status -v says what decides it.",
             {"iterations": _gauge("snapshot_interval_steps")},
             span=12,
         ),

@@ -383,7 +383,7 @@ groups:
       severity: warning
     annotations:
       summary: The level of protection of {{ $labels.job }} has dropped
-      description: The next failure will cost more. Run `everstep status` to see the reason and the remedy.
+      description: The next failure will cost more. Run `everstep status -v` for the reason and the remedy.
       runbook: Section EverstepProtectionLowered of everstep's docs/runbook.md
   - alert: EverstepFeatureLost
     expr: "max by (cluster, namespace, job, feature) (everstep_features_lost{})\n  unless on (cluster,\
@@ -549,7 +549,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.job }} had a loss spike'
-      description: The loss or the gradient norm jumped. Run `everstep status` to see the iteration.
+      description: The loss or the gradient norm jumped. Run `everstep status -v` to see the iteration.
       runbook: Section EverstepLossSpike of everstep's docs/runbook.md
   - alert: EverstepBatchesSkipped
     expr: sum by (cluster, namespace, job) (increase(everstep:batches_skipped_total{}[1h])) > 0

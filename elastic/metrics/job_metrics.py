@@ -371,7 +371,7 @@ class JobMetrics:
             yield gauge("guest_samples_ratio", text, share)
             text = (
                 "Whether a replica that loses a GPU may continue at a reduced "
-                "TP degree (1) or is dropped (0). `everstep status` shows the reason for a 0."
+                "TP degree (1) or is dropped (0). `everstep status -v` shows the reason for a 0."
             )
             yield gauge("guests_allowed", text, int(not stats.why_no_guests))
 
@@ -382,7 +382,7 @@ class JobMetrics:
             return
         text = (
             "Number of ranks after recoveries, by whether their process was "
-            "kept, was a warm spare or is new. `everstep status` says why no more were kept."
+            "kept, was a warm spare or is new. `everstep status -v` says why no more were kept."
         )
         ranks = (((it,), counted[f"{it} ranks"]) for it in ("kept", "warm_spare", "new"))
         yield counters("recovered_ranks", text, ("origin",), ranks)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import logging
 import os
+import re
 import select
 import stat
 import sys
@@ -52,6 +53,11 @@ def last_line(outcome: str, exit_code: int) -> str:
     first, _, rest = outcome.partition("\n")
     line = f"{first} [{PREFIX}exit code {exit_code:d}]"
     return f"{line}\n{prefixed(rest)}" if rest else line
+
+
+def unprefixed(output: str) -> str:
+    """Return a part of a job's output without what `prefixed` and `last_line` have added."""
+    return re.sub(rf"^{PREFIX}| \[{PREFIX}exit code \d+\]$", "", output, flags=re.MULTILINE)
 
 
 class _PrefixingFormatter(logging.Formatter):

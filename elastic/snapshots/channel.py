@@ -395,8 +395,8 @@ class Channel:
         index = self.receive_bytes(size)
         if not self._signer(snapshot, rank).has_signed(index, self.receive_bytes(SIGNATURE_BYTES)):
             raise Damaged(
-                f"the index of rank {rank} for step {snapshot.step} arrived from {self.peer} "
-                "without this job's signature"
+                f"the index of rank {rank} for iteration {snapshot.step + 1} arrived from "
+                f"{self.peer} without this job's signature"
             )
         return index
 

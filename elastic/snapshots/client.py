@@ -279,7 +279,7 @@ class SnapshotReader:
             raise ValueError(f"The snapshot has {self.world_size} ranks, so it has no rank {rank}.")
         if self._is_aborted:
             raise ConnectionAbortedError(ABORTED)
-        what = f"the snapshot of rank {rank} for step {self._snapshot.step}"
+        what = f"the snapshot of rank {rank} for iteration {self._snapshot.step + 1}"
         if not self._files:
             with self._lock:
                 return self._from_memory(rank, use, what)

@@ -475,8 +475,8 @@ class SnapshotServer:
             if channel.receive(ShardInfo).checksums != checksums:
                 self._notify_of_damage(SnapshotId(slot.generation, request.step), slot.rank)
                 raise Refused(
-                    f"the snapshot of rank {slot.rank} for step {request.step} arrived corrupted "
-                    f"on node {self._node}"
+                    f"the snapshot of rank {slot.rank} for iteration {request.step + 1} arrived "
+                    f"corrupted on node {self._node}"
                 )
             self._hold(request, _Shard(memory, index, checksums, is_copy=True))
         channel.send(Done())
@@ -627,11 +627,11 @@ class SnapshotServer:
 
     def _notify_of_damage(self, snapshot: SnapshotId, rank: int) -> None:
         _log.warning(
-            "Node %d dropped the snapshot of rank %d for step %d, because its checksums did not "
-            "match.",
+            "Node %d dropped the snapshot of rank %d for iteration %d, because its checksums did "
+            "not match.",
             self._node,
             rank,
-            snapshot.step,
+            snapshot.step + 1,
         )
         self._notify(SnapshotDamaged(self._node, snapshot, rank))
 

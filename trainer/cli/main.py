@@ -30,6 +30,7 @@ from everstep.trainer.cli.health import app as health
 from everstep.trainer.cli.logs import logs
 from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import (
+    JOB_COMMANDS,
     TORCHRUN,
     ExistingRun,
     Overrides,
@@ -70,8 +71,6 @@ app = typer.Typer(
 )
 CONFIGS = Path(everstep.__file__).with_name("configs")
 """The directory of the job files that come with everstep."""
-JOB_COMMANDS = ("agent", "controller", "megatron", "run", "script")
-"""The commands that keep a job alive. All others may wait for the reader of their output."""
 MUCH_BYTES = 100_000_000
 """The size of a run's files from which reading takes seconds, so the command prints a notice."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from everstep.elastic.run_files.output import last_line
 from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
     from everstep.trainer.launch.written_job import Use
 
+JOB_COMMANDS = ("agent", "controller", "megatron", "run", "script")
+"""The commands that keep a job alive. All others may wait for the reader of their output."""
 TORCHRUN = "TORCHELASTIC_RUN_ID"
 """An environment variable that torchrun sets in the processes that it starts."""
 
@@ -154,7 +158,9 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
 
 def refuse(problem: str) -> NoReturn:
     """Print why the command cannot run, and exit with code 2."""
-    typer.echo(f"refused: {problem}", err=True)
+    text = f"refused: {problem}"
+    is_job = any(word in JOB_COMMANDS for word in sys.argv[1:2])
+    typer.echo(last_line(text, ExitCode.REFUSED) if is_job else text, err=True)
     raise typer.Exit(ExitCode.REFUSED)
 
 

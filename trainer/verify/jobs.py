@@ -19,6 +19,7 @@ import psutil
 from everstep.elastic.linux.system_calls import adopt_orphans, as_child
 from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
 from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.run_files.output import unprefixed
 from everstep.elastic.run_files.ownership import check_verification
 from everstep.trainer.verify import records
 from everstep.trainer.verify.orders import VARIABLE, Orders
@@ -56,7 +57,7 @@ class Node:
         with self._running(line, orders, output) as process:
             self._follow(title, process, orders)
             if process.poll():
-                said = self._log(orders).read_text(errors="replace")
+                said = unprefixed(self._log(orders).read_text(errors="replace"))
                 orders.end(said.rpartition("refused: ")[2].strip() or f"{title} failed.")
         if problem := orders.ending():
             raise ValueError(problem)

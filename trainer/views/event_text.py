@@ -288,9 +288,11 @@ def _of_plans(entry: JournalEntry, loop: str) -> str | None:
             return "All ranks are running"
         case TakenBackEntry() if entry.steps:
             steps = counted(entry.steps, f"committed {step_noun(loop)}")
+            if loop == "everstep":
+                return f"The job rolls back to step {entry.step} and repeats {steps}"
             # As in `--to` and in Megatron's checkpoints, it is the last iteration that is kept.
-            target = f"step {entry.step}" if loop == "everstep" else f"iteration {entry.step}"
-            return f"The job rolls back to {target} and repeats {steps}"
+            target = f"iteration {entry.step}" if entry.step else "the start"
+            return f"The job rolls back to {target}, which undoes {steps}"
     return None
 
 

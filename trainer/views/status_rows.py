@@ -224,9 +224,22 @@ def _is_hooked(status: JobStatus) -> bool:
     return status.loop == "megatron" and status.sees_steps and bool(status.degrees)
 
 
+def _is_on_its_last_gpus(status: JobStatus) -> bool:
+    """Return whether failures have left the job with nothing more to do without."""
+    return status.condition is Condition.DEGRADED and _cannot_shrink(status)
+
+
+def _cannot_shrink(status: JobStatus) -> bool:
+    level = status.protection.level if status.protection else None
+    is_smallest = 0 < len(status.degrees) <= status.fewest_replicas
+    return level in (Level.FEWER_REPLICAS, Level.REDUCED_TP) and is_smallest and not status.spares
+
+
 def _lost_protection_rows(status: JobStatus) -> Rows:
     if _is_hooked(status) and status.why_no_snapshots:
         yield "snapshots", snapshots_of(0, None, status.why_no_snapshots, None)
+    if _is_on_its_last_gpus(status):
+        yield "protection", protection_of(status)
     if status.reset_state:
         yield "own files", status.reset_state
     yield from _check_rows(status, failed=True)
@@ -257,8 +270,8 @@ def _snapshot_rows(status: JobStatus) -> Rows:
 
 
 def _protection_rows(status: JobStatus) -> Rows:
-    if protection := protection_of(status):
-        yield "protection", protection
+    if status.protection is not None and not _is_on_its_last_gpus(status):
+        yield "protection", protection_of(status)
     if _is_hooked(status) and status.why_no_guests:
         yield "no guests", no_guests(status.why_no_guests)
     yield from _check_rows(status, failed=False)
@@ -272,9 +285,7 @@ def protection_of(status: JobStatus) -> str:
     """Describe the level of protection, without promising a replica that is not there to drop."""
     if (protection := status.protection) is None:
         return ""
-    can_shrink = protection.level in (Level.FEWER_REPLICAS, Level.REDUCED_TP)
-    is_smallest = 0 < len(status.degrees) <= status.fewest_replicas
-    if can_shrink and is_smallest and not status.spares:
+    if _cannot_shrink(status):
         level = "reduced TP" if protection.level is Level.REDUCED_TP else "fewer replicas"
         return (
             f"{level}, but no spare and no replica to drop are left. Another lost GPU would stop "

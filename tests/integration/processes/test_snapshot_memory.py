@@ -465,7 +465,7 @@ def test_a_damaged_copy_is_dropped_and_reported_and_the_other_is_used(nodes: Nod
 
     nodes.damage(1)
     with pytest.raises(
-        SnapshotLost, match=r"rank 0 for step 0 .* node 1 dropped its corrupted copy"
+        SnapshotLost, match=r"rank 0 for iteration 1 .* node 1 dropped its corrupted copy"
     ):
         whole(nodes.reader(1, 0))
     assert nodes.notice() == SnapshotDamaged(1, FIRST, 0)

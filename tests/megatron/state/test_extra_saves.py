@@ -1,5 +1,7 @@
 """The checkpoints that only everstep asks for displace none of the script's."""
 
+import re
+
 import pytest
 
 from everstep.elastic.checkpoint.megatron_tracker import iterations
@@ -25,4 +27,4 @@ def test_most_recent_k_counts_only_the_recipes_checkpoints(tmp_path):
     )
     assert {each["step"] + 1 for each in job.entries("checkpoint")} > {3, 4, 6}, job.run.output
     assert iterations(tmp_path / "saved") == [3, 6]
-    assert "everstep: WARNING" not in job.run.output
+    assert not re.search("everstep: WARNING: .* failed", job.run.output)

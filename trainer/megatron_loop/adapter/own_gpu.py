@@ -102,7 +102,7 @@ def _patch_torch(variables: Mapping[str, str]) -> None:
         if (index := cuda._utils._get_device_index(device)) in wrong_guesses():
             device = local_rank(variables)
             warnings.warn(
-                f"everstep selects this rank's GPU {device} instead of GPU {index}. Choose the "
+                f"everstep: This rank gets its GPU {device} instead of GPU {index}. Choose the "
                 "GPU by LOCAL_RANK, because a failure changes which rank runs on which GPU.",
                 stacklevel=2,
             )

@@ -102,7 +102,7 @@ class GuestCheck:
         if not doubt:
             return ""
         if megatron.is_trusted or getattr(megatron, setting) == value:
-            warnings.warn(f"everstep allows reduced TP as requested, but {doubt}.", stacklevel=1)
+            warnings.warn(f"everstep: Reduced TP runs as requested, but {doubt}.", stacklevel=1)
             return ""
         return f"{doubt}; if that cannot affect the loss, set megatron.{setting} to {value}"
 

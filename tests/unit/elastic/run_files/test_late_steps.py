@@ -104,7 +104,8 @@ def progress_rows(*entries: Entry) -> JobStats:
 
 def shown(*entries: Entry) -> str:
     console = Console(file=(text := io.StringIO()), width=250)
-    console.print(render(job_status(progress_rows(*entries), entries[-1]["at"], FIRST + 100)))
+    status = job_status(progress_rows(*entries), entries[-1]["at"], FIRST + 100)
+    console.print(render(status, verbose=True))
     return text.getvalue()
 
 
@@ -211,7 +212,7 @@ def test_status_shows_an_uncommitted_step_until_a_recovery_undoes_it() -> None:
     stats.add(notice_of(TRAINED))
     status = job_status(stats, 1350.0, FIRST + 100)
     assert status == replace(before, trained=notice_of(TRAINED))
-    Console(file=(text := io.StringIO()), width=250).print(render(status))
+    Console(file=(text := io.StringIO()), width=250).print(render(status, verbose=True))
     for part in "50031/50100, trained", "1.2500", "iteration 50003, which ended":
         assert part in text.getvalue()
     assert job_status(stats, 1500.0).condition is Condition.SILENT

@@ -201,7 +201,7 @@ def test_gpus_that_keep_up_are_not_listed_as_slowest(tmp_path: Path) -> None:
     ratios = {"node0/0": 1.04, "node0/1": 0.88}
     speeds = {"event": "device_speeds", "at": 105.0, "step": 0, "slowest": ratios}
     write(tmp_path, [*BEGUN, speeds], steps(104.0))
-    output = CliRunner().invoke(app, ["status", str(tmp_path)]).output
+    output = CliRunner().invoke(app, ["status", "-v", str(tmp_path)]).output
     assert "node0/0 1.04 x" in output and "0.88 x" not in output
 
 
@@ -215,7 +215,7 @@ def test_status_and_report_have_the_same_figures(
         lines[step] |= {"valid_loss": 2.25, "valid_seconds": 5.0, "seconds": 6.0}
     write(tmp_path, BEGUN, lines)
     write_settings(tmp_path / "config.yaml", "train: {steps: 80}")
-    printed = CliRunner().invoke(app, ["status", str(tmp_path)], env={"COLUMNS": "80"}).output
+    printed = CliRunner().invoke(app, ["status", "-v", str(tmp_path)], env={"COLUMNS": "80"}).output
     # 60 steps of a second are left, and 6 validations of 5.
     stats = ("19/79", "4,096", "90 s", "3.00e-04", "2.2500 (step 10)", "replica 1 (node1)")
     for text in (printed, report(tmp_path)):
@@ -312,7 +312,7 @@ def test_status_and_report_after_a_rollback_that_a_failure_interrupts(tmp_path: 
     assert (found["step"], found["checkpoint"], found["skipped_batches"]) == (10, 2, [[3, 8]])
     # The median step time is approximate.
     assert (found["ledger"]["productive"], found["ledger"]["redo"]) == (pytest.approx(5, 0.01), 6)
-    shown, page = CliRunner().invoke(app, ["status", str(tmp_path)]).stdout, report(tmp_path)
+    shown, page = CliRunner().invoke(app, ["status", "-v", str(tmp_path)]).stdout, report(tmp_path)
     for text in "loss 40", "from iteration 9 back to iteration 3", "iterations 4-9":
         assert text in shown
         assert text in page

@@ -53,7 +53,7 @@ def test_only_the_warnings_of_eversteps_loggers_get_the_prefix(monkeypatch):
 def test_a_rollback_names_the_last_iteration_that_it_keeps():
     entry = typed({"event": "taken_back", "at": 1.0, "generation": 2, "step": 30, "steps": 12})
     assert describe(entry, "megatron") == (
-        "The job rolls back to iteration 30 and repeats 12 committed iterations."
+        "The job rolls back to iteration 30, which undoes 12 committed iterations."
     )
 
 

@@ -76,7 +76,7 @@ def shown(stage):
             stats.add(entry)
             metrics.add(entry)
     console = Console(width=900, record=True)
-    console.print(render(job_status(stats, stage.now)))
+    console.print(render(job_status(stats, stage.now), verbose=True))
     samples = (sample for family in metrics.collect(stage.now) for sample in family.samples)
     return console.export_text(), {(it.name, *it.labels.values()): it.value for it in samples}
 
