@@ -1,10 +1,14 @@
-"""Simulate everstep and its alternatives on the same failures, for the README and the manual.
+r"""Simulate everstep and its alternatives on the same failures, for the README and the manual.
 
     python -m benchmarks.goodput [--models llama] [--gpus 2048] [--set megatron.warm_up=script]
 
 This is `everstep simulate --estimate` for each job, size, batch rule and cluster, with failures
-that vary less between seeds (`benchmarks.lib.stratified`). Each cell has the goodput over all paid
-GPUs, and the best number of spare nodes. The README's rows are in the last table.
+that vary less between seeds (`benchmarks.lib.stratified`). Each cell has the paid goodput, which
+counts the spares, and the best number of spare nodes. The README's rows are in the last table.
+This draws the manual's plot:
+
+    python -m benchmarks.goodput --models llama-3.1-70b --gpus 256 2048 16384 \
+        --plot docs/goodput.svg
 
 Llama 70B has NVIDIA's layout for H100s (TP4 x PP8, five virtual stages), and its batch grows with
 its size. The mixtures of experts are Megatron Bridge's FP8 recipes, resized. The effect of a free
@@ -47,6 +51,11 @@ CLUSTERS = {
     "owned": PRESETS["llama3"],
     "rented": PRESETS["llama3"].repaired_in(1),
     "slurm": PRESETS["llama3"].repaired_in(5 / 60),
+}
+CLUSTER_TITLES = {
+    "owned": "Repairs take 5.5 days",
+    "rented": "A new node in an hour",
+    "slurm": "Slurm, with a four-hour limit",
 }
 TIME_LIMIT = 4 * HOUR - 630
 """Every launcher saves as long before the manual's limit as everstep does by default."""
@@ -132,12 +141,15 @@ def main() -> None:
     parser.add_argument("--restart", type=float, help="Scale all restarts, as in --cost restart=S.")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--failures", type=int, default=1000, help="The failures of each seed.")
+    parser.add_argument("--plot", type=Path, help="Draw the last table into this .svg or .png.")
     options = parser.parse_args()
     if min(*options.gpus or (), options.failures, options.seeds - 1) < 1:
         parser.error("--gpus and --failures must be at least 1, and --seeds at least 2.")
     models = [model for model in MODELS if options.models in model.file.stem]
     if not models:
         parser.error(f"--models matches none of {', '.join(it.file.stem for it in MODELS)}.")
+    if options.plot and len(models) > 1 and not options.job:
+        parser.error("--plot draws one job. Choose it with --models or --job.")
     summary: dict[tuple[str, int], dict[str, Column]] = {}
     for model in [Model(options.job, SIZES)] if options.job else models:
         for cluster in options.clusters or CLUSTERS:
@@ -149,6 +161,8 @@ def main() -> None:
             for gpus, column in by_size.items():
                 summary.setdefault((model.file.stem, gpus), {})[cluster] = column
     print_table(_summary(summary))
+    if options.plot:
+        draw({gpus: columns for (_, gpus), columns in summary.items()}, options.plot)
 
 
 def _columns(model: Model, cluster: str, options: argparse.Namespace) -> dict[int, Column]:
@@ -248,6 +262,40 @@ def _summary(jobs: dict[tuple[str, int], dict[str, Column]]) -> Iterator[Sequenc
     yield " / ".join(ROWS["exact"]), "GPUs", *CLUSTERS
     for (name, gpus), columns in jobs.items():
         yield name, f"{gpus:,}", *(text(columns[it]) if it in columns else "" for it in CLUSTERS)
+
+
+def draw(sizes: dict[int, dict[str, Column]], path: Path) -> None:
+    """Plot the launchers that keep the batch exact, with a panel for each cluster.
+
+    Each has a row of its own at every size, because their lines would cover each other.
+    """
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    clusters = [name for name in CLUSTERS if any(name in columns for columns in sizes.values())]
+    figure = Figure(figsize=(1 + 2.6 * len(clusters), 1.3 + 0.8 * len(sizes)), layout="constrained")
+    (panels,) = figure.subplots(1, len(clusters), sharex=True, sharey=True, squeeze=False)
+    for axes, cluster in zip(panels, clusters, strict=True):
+        columns = {row: it[cluster] for row, it in enumerate(sizes.values()) if cluster in it}
+        for name, marker, shift in zip(ROWS["exact"], "os^", (-0.26, 0, 0.26), strict=True):
+            rows = [row + shift for row in columns]
+            means = [fmean(column["exact", name].goodputs) for column in columns.values()]
+            axes.plot(means, rows, marker, label=name)
+            for point in zip(means, rows, strict=True):
+                place = {"textcoords": "offset points", "ha": "right", "va": "center"}
+                axes.annotate(f"{point[0]:.1f}", point, (-6, 0), fontsize=9, **place)
+        for row in range(1, len(sizes)):
+            axes.axhline(row - 0.5, color="lightgray", linewidth=0.8)
+        axes.set_title(CLUSTER_TITLES[cluster], fontsize=10)
+        axes.margins(x=0.25)
+    panels[0].set_xlim(right=100.5)
+    panels[0].set_ylim(len(sizes) - 0.5, -0.5)
+    panels[0].set_yticks(range(len(sizes)), [f"{gpus:,} GPUs" for gpus in sizes])
+    figure.supxlabel("simulated paid goodput, %", fontsize=10)
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=3)
+    # With a fixed salt and no date, the same result gives the same file.
+    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "everstep"}):
+        figure.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None)
 
 
 def print_table(rows: Iterable[Sequence[str]]) -> None:
