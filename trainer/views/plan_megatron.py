@@ -93,15 +93,16 @@ def forecast_losses(
                 rows += _gpu_state(shape, result)
         if warning := gpu_memory_warning(shape, results):
             rows.append(("", warning))
+    waits = any(isinstance(outcome, NoPlan) for outcome in outcomes)
+    rows += _state(config, shape, waits)
     if need := host_memory_need(config, outcomes):
         rows.append(("host memory", need))
-    waits = any(isinstance(outcome, NoPlan) for outcome in outcomes)
     grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
     grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
     spares = counted(len(devices) - shape.workers, "spare GPU")
     forecast = Group(
         Text(f"{config.job}: Megatron's loop, {grid}, {spares}", style="bold"),
-        row_table((*rows, *_state(config, shape, waits))),
+        row_table(rows),
         Text(),
         Text(OF_MODULES if rules_of(shape).modules else MODEL, style="dim"),
     )
@@ -125,8 +126,8 @@ def host_memory_need(config: RunConfig, outcomes: Iterable[ForecastLayout | NoPl
         return ""
     if not megatron.state_bytes:
         return (
-            "The flags do not show how much host memory the snapshots need. The job checks that "
-            "before its first iteration."
+            "everstep cannot estimate the host memory for this model's snapshots. The job checks "
+            "it before its first iteration."
         )
     per_node = config.cluster.devices_per_node
     saves = config.checkpoint.is_on
@@ -143,16 +144,12 @@ def host_memory_need(config: RunConfig, outcomes: Iterable[ForecastLayout | NoPl
     later = [
         host_memory.least_need(of_a_node(n), has_buddy=n > per_node, saves=saves) for n in left
     ]
-    text = host_memory.describe_need(
+    return host_memory.describe_need(
         of_a_node(parallel.devices),
         has_buddy=parallel.devices > per_node,
         saves=saves,
         later=max(later, default=0),
     )
-    model = megatron.guests.model
-    if model is None or model.attention_layers is not None:
-        text += " Of a hybrid or heterogeneous model, this estimate counts only the embedding."
-    return text
 
 
 def gpu_memory_warning(shape: JobShape, outcomes: Iterable[ForecastLayout | NoPlan]) -> str:

@@ -252,26 +252,27 @@ def _guests(args: Namespace) -> dict[str, Any]:
 
 
 def _state_bytes(args: Namespace) -> int:
-    """Return a low estimate of the bytes of weights and optimizer state.
+    """Return a low estimate of the bytes of weights and optimizer state, or 0 if there is none.
 
     Only the model's large matrices are counted.
     """
     flags = vars(args)
     if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
         return 0
+    if args.hybrid_layer_pattern or args.heterogeneous_layers_config_path:
+        return 0
     hidden = args.hidden_size
     layers = args.num_layers
     parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)
-    if not (args.hybrid_layer_pattern or args.heterogeneous_layers_config_path):
-        sparse = expert_layers(args)
-        matrices = 3 if args.swiglu else 2
-        width = flags.get("moe_latent_size") or hidden
-        experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
-        dense = (layers - sparse) * hidden * args.ffn_hidden_size
-        parameters += matrices * (dense + sparse * width * experts)
-        if not (args.multi_latent_attention or args.experimental_attention_variant):
-            # The projections of the queries and of the output.
-            parameters += layers * 2 * hidden * args.kv_channels * args.num_attention_heads
+    sparse = expert_layers(args)
+    matrices = 3 if args.swiglu else 2
+    width = flags.get("moe_latent_size") or hidden
+    experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
+    dense = (layers - sparse) * hidden * args.ffn_hidden_size
+    parameters += matrices * (dense + sparse * width * experts)
+    if not (args.multi_latent_attention or args.experimental_attention_variant):
+        # The projections of the queries and of the output.
+        parameters += layers * 2 * hidden * args.kv_channels * args.num_attention_heads
     is_plain_adam = args.optimizer == "adam" and not args.use_precision_aware_optimizer
     return int(parameters * (12 if is_plain_adam else 4))
 

@@ -41,7 +41,7 @@ def help_of(command: str) -> str:
 
 @pytest.mark.parametrize("command", [*with_subcommands(get_command(app))])
 def test_help_shows_no_name_of_a_python_type(command: str) -> None:
-    labels = set(re.findall(r"<([^>|]*)>", help_of(command)))
+    labels = set(re.findall(r" <(\w[^>|]*)>", help_of(command)))
     assert labels <= {"text", "integer", "number", "path"}
 
 

@@ -70,23 +70,18 @@ def test_plan_warns_that_a_guest_may_not_fit(plan, options):
 
 
 @pytest.mark.parametrize(
-    ("options", "most"), [(("--fail", "1.0"), "6.7"), (("--fail=0.0", "--fail=1.0"), "6.0")]
+    ("options", "most"),
+    [(("--fail", "1.0"), "6.7"), (("--fail=0.0", "--fail=1.0", "--fail=2.0"), "6.0")],
 )
 def test_plan_shows_the_host_memory_of_a_node_before_and_after_the_failure(plan, options, most):
-    text = plan(*options, state_bytes=2 << 30, guests={"model": MODEL})[1]
+    text = plan(*options, state_bytes=2 << 30)[1]
     assert "host memory Each node needs at least 5.0 GiB of host memory" in text
-    assert f"grows to {most} GiB. This machine" in text and "hybrid" not in text
+    assert f"grows to {most} GiB. This machine" in text
 
 
-@pytest.mark.parametrize(
-    ("megatron", "words"),
-    [
-        ({}, "The flags do not show how much host memory the snapshots need."),
-        ({"state_bytes": 1 << 30}, "this estimate counts only the embedding."),
-    ],
-)
-def test_plan_admits_what_it_does_not_know_about_host_memory(plan, megatron, words):
-    assert words in plan(**megatron)[1]
+def test_plan_gives_no_figure_for_a_model_of_unknown_size(plan):
+    text = plan()[1]
+    assert "cannot estimate the host memory" in text and "This machine" not in text
 
 
 def test_a_job_without_snapshots_needs_no_host_memory_for_them(plan):
