@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from everstep.elastic.run_files.output import say
 from everstep.health.formatting import duration
 
 T = TypeVar("T")
@@ -62,6 +62,6 @@ def retried(
             warning = f"WARNING: {what} failed, and is retried for up to {duration(left)}: {error}"
         # The log may be on the same storage.
         with suppress(OSError):
-            say(warning, err=True)
+            print(f"everstep: {warning}", file=sys.stderr, flush=True)
         time.sleep(min(pause, left))
         pause = min(2 * pause, LONGEST_PAUSE_SECONDS)

@@ -78,7 +78,7 @@ def test_a_download_reports_to_a_log(folder, monkeypatch):
     lines, said = [], threading.Event()
     monkeypatch.setattr(hub, "REPORT_SECONDS", (0, 60))
     monkeypatch.setattr(hub.sys.stderr, "isatty", lambda: False)
-    monkeypatch.setattr(hub, "print", lambda line, **_: (lines.append(line), said.set()), False)
+    monkeypatch.setattr(hub, "say", lambda line, **_: (lines.append(line), said.set()))
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", lambda *_: said.wait(60) and "done")
     assert hub.model_file("someone/tiny", "model.safetensors") == Path("done")
     assert lines == ["Downloading model.safetensors of someone/tiny: 3 MB"]
