@@ -1,11 +1,13 @@
 """A job that loses a GPU for good continues with fewer replicas, and the same samples."""
 
+import re
 from functools import partial
 
 import pytest
 import torch
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+from tests.megatron.support.commands import everstep
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.flags import EXPERTS, SHARDED
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
@@ -21,6 +23,22 @@ LAYOUTS = [
         f"{SHARDED} {EXPERTS} {EXPERT_GROUPS}", 4, 2, id="expert groups", marks=pytest.mark.chaos
     ),
 ]
+
+
+def check_log(job, iterations):
+    """`everstep logs` has each iteration in order, and the failure that moves the last rank."""
+    log = everstep("logs", job.run.directory).output
+    before, _, after = log.partition("SIGKILL")
+    first, second = (
+        [int(number) for number in re.findall(r"\] iteration +(\d+)/", part)]
+        for part in (before, after)
+    )
+    resumed = job.entries("plan")[1]["resume_step"]
+    assert first == [*range(1, job.entries("fault_injected")[0]["step"] + 1)], log
+    assert second == [*range(resumed + 1, iterations + 1)], log
+    old, new = (re.search("The next lines are from .*", part)[0] for part in (before, after))
+    assert old != new
+    assert "is missing" not in log
 
 
 @pytest.mark.parametrize(("flags", "full", "fewer"), LAYOUTS)
@@ -41,6 +59,7 @@ def test_the_job_shrinks_and_grows_again(stock, tmp_path, flags, full, fewer):
     assert not any(plan["lost_steps"] for plan in job.entries("plan"))
     assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
     assert samples(job) == samples(reference)
+    check_log(job, len(reference.losses))
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
         torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
         torch.testing.assert_close(ours.optimizer_state, theirs.optimizer_state, atol=1e-5, rtol=0)
@@ -54,5 +73,7 @@ def test_a_job_that_cannot_shrink_writes_its_snapshot_and_resumes_from_it(stock,
     assert first.run.summary["outcome"] == "saved", first.run.output
     (written,) = first.entries("snapshot_written")
     assert written["step"] >= 2
-    check_same_bits(run(), stock(*flags, ranks=2, transformer_engine=True))
+    second = run()
+    check_same_bits(second, stock(*flags, ranks=2, transformer_engine=True))
+    check_log(second, len(second.run.steps))
     assert not [*tmp_path.glob("saved/everstep/snapshot-*")]
