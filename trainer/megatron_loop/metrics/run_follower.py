@@ -139,7 +139,9 @@ class RunFollower:
             open_writer: Any = SummaryWriter
             with open_writer(f"{folder}/incidents") as writer:
                 for tag, text in new.items():
-                    writer.add_text(tag, _as_markdown(text), lines[tag].iteration, lines[tag].at)
+                    line = lines[tag]
+                    # The underscore sorts it before the hundreds of texts with Megatron's flags.
+                    writer.add_text(f"_{tag}", _as_markdown(text), line.iteration, line.at)
             self._in_tensorboard = _texts_of(lines)
             replace_file(record, json.dumps(self._in_tensorboard).encode())
 

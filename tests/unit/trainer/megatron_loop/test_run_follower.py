@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from journals import complete
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.utils.tensorboard import SummaryWriter
 
 from benchmarks import age
@@ -163,6 +164,13 @@ def test_a_later_outcome_replaces_the_text_under_the_same_tag_and_iteration(run)
     (first, _), (second, line) = texts(run.folder)
     assert first == second == 10 and "later saved iteration 21" in line
     assert run.summary == [line]
+
+
+def test_tensorboard_lists_incidents_before_the_first_of_megatrons_flags(run):
+    run.recover()
+    run.poll(run.follower())
+    (tag,) = EventAccumulator(str(run.folder / "curves/incidents")).Reload().Tags()["tensors"]
+    assert tag < "_is_global_batch_size_explicitly_specified"
 
 
 def test_tensorboard_shows_an_error_with_markup_as_status_does(run):
