@@ -419,7 +419,7 @@ def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry], loop: str) -> st
             event = "skip" if entry.only_skips else f"rollback {rollback_of(entry, loop)}"
             event += f", leaving out {skipped}" if skipped else ""
         rows.append((time_of_day(entry.at), [event, entry.reason]))
-    return _table(("time", "event"), (0,), rows)
+    return _table(("time", "event"), (), rows)
 
 
 def _state_name(state: State, loop: str) -> str:
