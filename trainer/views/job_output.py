@@ -34,6 +34,8 @@ def shown_job(
     On Megatron's loop, the output of the ranks on `nodes` is shown too. On a terminal it appears
     above the live panel.
     """
+    from rich.segment import Segment, Segments
+
     from everstep.trainer.views.console import console
     from everstep.trainer.views.event_text import RESTARTS
     from everstep.trainer.views.live import view
@@ -42,7 +44,12 @@ def shown_job(
     loop = RESTARTS if config.megatron.why_no_hooks else config.script.loop
 
     def write(text: str) -> None:
-        output.out(text.removesuffix("\n"), highlight=False)
+        lines = text.removesuffix("\n")
+        if output.is_terminal:
+            output.out(lines, highlight=False)
+        else:
+            # A log file keeps the ranks' tabs and carriage returns, which rich would replace.
+            output.print(Segments([Segment(f"{lines}\n")]), crop=False)
 
     with (
         view(output, title, config.parallel, config.train.steps, loop) as listener,
