@@ -23,7 +23,7 @@ from tests.megatron.support import PROGRAMS
 from tests.megatron.support.commands import everstep
 from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import kill, run_job
-from tests.megatron.support.loggers import LOGGERS, history, incidents
+from tests.megatron.support.loggers import LOGGERS, await_first_goodput, history, incidents
 
 SCRIPT = PROGRAMS / "pretrain_with_logits.py"
 LLAMA = """--swiglu --normalization RMSNorm --position-embedding-type rope --disable-bias-linear
@@ -63,7 +63,7 @@ def job(tmp_path_factory):
             faults=[kill(3, "evaluation", replica=1)],
             settings=[f"model.peak_flops={PEAK_FLOPS}"],
             script=SCRIPT,
-            patches=[find_optional_packages],
+            patches=[find_optional_packages, await_first_goodput],
         )
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert len(job.entries("plan")) == 2
@@ -192,7 +192,8 @@ def test_tensorboard_and_wandb_have_the_gpus_the_goodput_and_the_incident(job):
         it["_step"]: it["everstep/goodput"] for it in history(last) if "everstep/goodput" in it
     }
     assert dict(curve(job.folder, "everstep/goodput")) == pytest.approx(goodput)
-    assert 0 < goodput[max(goodput)] < 1 and max(goodput) >= 4
+    first_after_recovery = job.entries("plan")[1]["resume_step"] + 1
+    assert 0 < goodput[first_after_recovery] < 1
 
 
 def test_ls_and_verify_read_the_run_or_its_save_directory(job):

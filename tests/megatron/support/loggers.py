@@ -1,6 +1,7 @@
 """Turns on Megatron's loggers, and reads what W&B has stored."""
 
 import json
+import threading
 
 LOGGERS = """--tensorboard-dir curves --wandb-project tests --wandb-exp-name one
 --wandb-save-dir ."""
@@ -33,3 +34,23 @@ def incidents(path):
     """Each line about an incident that an offline file of W&B sets in the run's summary."""
     values = (value for it in _records(path) for value in _values(it.summary.update))
     return [text for key, text in values if key.startswith("incidents/")]
+
+
+def await_first_goodput():
+    """Hold each plan until its thread has read the run, which may outlast a few tiny iterations."""
+    from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
+
+    start, poll = RunFollower.start, RunFollower.poll
+    has_read = threading.Event()
+
+    def start_and_wait(*args):
+        has_read.clear()
+        start(*args)
+        has_read.wait()
+
+    def poll_and_tell(*args):
+        has_worked = poll(*args)
+        has_read.set()
+        return has_worked
+
+    RunFollower.start, RunFollower.poll = start_and_wait, poll_and_tell
