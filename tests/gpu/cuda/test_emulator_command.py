@@ -13,6 +13,7 @@ import pytest
 
 from everstep.trainer.emulator import build, command, environment
 from everstep.trainer.emulator.build import CannotEmulate
+from tests.add_ons import add_on
 from tests.emulator import ROOT
 
 EMULATE = (sys.executable, "-m", "everstep", "emulate")
@@ -67,6 +68,8 @@ def test_a_report_fails_the_tests_command():
 
 def test_a_users_command_has_transformer_engine_and_keeps_its_code_after_a_report(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    # Transformer Engine imports triton, which .venv has only beside Megatron.
+    monkeypatch.setenv("PYTHONPATH", str(add_on("megatron")), prepend=os.pathsep)
     ended = emulate("--gpus", "2", "--transformer-engine", "--", sys.executable, "-c", WITH_ENGINE)
     assert ended.returncode == 0, ended.stderr
     assert "CONTEXT: this process also uses GPU 1" in ended.stderr
