@@ -192,14 +192,10 @@ verify-megatron: $(if $(PRETRAIN_GPT),conda-install engine-install) ## Run evers
 		|| { echo "Not every recovery could be verified with this Megatron. The table says why."; exit 1; }
 
 PEERS := $(VENV)-peers
-bench: kube-install $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run the benchmarks of docs/benchmarks.md (needs micromamba and `make system-tools`)
-	$(BIN)/python -m benchmarks.uneven
-	$(BIN)/python -m benchmarks.reshard
-	$(BIN)/python -m benchmarks.uneven_step
+bench: $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run the benchmarks of docs/benchmarks.md (needs micromamba and `make system-tools`)
 	$(BIN)/python -m benchmarks.cost_of_loss
 	$(call path) $(CONDA)/bin/python -m benchmarks.guest_cost
 	$(call path) $(CONDA)/bin/python -m benchmarks.recipes
-	$(BIN)/python -m benchmarks.expert_parallel
 	$(BIN)/python -m benchmarks.simulate
 	$(BIN)/python -m benchmarks.published
 	$(BIN)/python -m benchmarks.goodput
@@ -208,19 +204,9 @@ bench: kube-install $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VE
 	$(call path) $(CONDA)/bin/python -m benchmarks.recovery --loop megatron --runs $(RUNS)
 	$(if $(PRETRAIN_GPT),$(SUDO) env $(call path) $(CONDA)/bin/python -m benchmarks.launch --megatron-lm $(MEGATRON_LM) --runs $(RUNS), \
 		@echo "benchmarks.launch is skipped. It needs a checkout in MEGATRON_LM.")
-	$(BIN)/python -m benchmarks.device_work
-	$(BIN)/python -m benchmarks.sanity
-	$(BIN)/python -m benchmarks.data
-	$(BIN)/python -m benchmarks.health
-	$(BIN)/python -m benchmarks.stragglers
-	$(BIN)/python -m benchmarks.observe
 	$(BIN)/python -m benchmarks.age
-	$(BIN)/python -m benchmarks.kubernetes
-	$(BIN)/python -m benchmarks.checkpoint
-	$(call path) $(CONDA)/bin/python -m benchmarks.snapshot
 	$(call path) $(CONDA)/bin/python -m benchmarks.host_time
 	$(BIN)/python -m benchmarks.scale
-	$(BIN)/python -m benchmarks.all_reduce
 	$(BIN)/python -m benchmarks.overhead
 	$(SUDO) env $(call path,$(MEGATRON)) $(BIN)/python -m benchmarks.measured_goodput --folder $$(mktemp -d)
 

@@ -34,8 +34,7 @@ from rich.table import Table
 
 from benchmarks.lib.common import run_main
 from benchmarks.lib.loopback import job as loopback
-from benchmarks.lib.shapes import atom_counts, tensor_specs
-from benchmarks.uneven import SHAPE
+from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller
@@ -69,6 +68,19 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.trainer.selftest.commands import progress
 
+# A Llama-like model whose heads divide by 8 and 32.
+SHAPE = ModelShape(
+    layers=32,
+    hidden=8192,
+    heads=64,
+    kv_groups=64,
+    kv_channels=128,
+    ffn=28672,
+    vocab=128256,
+    gated=True,
+    bias=False,
+    tied=False,
+)
 DEVICES_PER_NODE = 8
 STAGES = 4
 NODES = (100, 1_000, 10_000)

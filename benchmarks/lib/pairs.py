@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import accumulate
 from math import ceil, inf, sqrt
@@ -26,15 +26,11 @@ from pathlib import Path
 from statistics import mean, median, stdev
 from typing import Any
 
-from rich.table import Table
-
 from benchmarks.lib.turns import Turns
 from everstep.trainer.selftest.commands import (
-    DEMO_CONFIG,
     PROGRESS_SECONDS,
     RunError,
     command,
-    everstep_command,
     line_count,
     log_tail,
     progress,
@@ -42,23 +38,7 @@ from everstep.trainer.selftest.commands import (
     wait_for,
 )
 
-SHAPE = (
-    "model.hidden_size=256",
-    "model.ffn_hidden_size=688",
-    "train.seq_length=128",
-    "train.micro_batch_size=2",
-    "train.dtype=float32",
-    "train.weights_digest_every=0",
-    # These timeouts are far longer than any pause, including the other job's startup. The agent
-    # never sees a stopped worker, because the agent is stopped first and continued last.
-    "health.heartbeat_timeout_seconds=300",
-    "health.progress_floor_seconds=300",
-    "health.progress_initial_seconds=300",
-)
-"""Overrides of the demo job, for a job that runs in turns."""
-
 STEPS = "steps.jsonl"
-WITH, WITHOUT = "with", "without"
 FIRST_TURN_STEPS = 5
 DROPPED_STEPS = 8
 """Number of untimed steps: those of the first turn, which includes startup, and a few more."""
@@ -188,20 +168,6 @@ def done_by_everstep(job: Job, counted: int) -> Done:
     return done_by(job, ends, counted)
 
 
-def run_everstep_pair(
-    settings: Mapping[str, Sequence[str]], counted: int, scratch: Path
-) -> dict[str, Done]:
-    """Run the demo job once with each of the named settings, in turns and in the given order."""
-    of_size = ("train.global_batch_size=8", f"train.steps={steps_of_job(counted)}")
-    commands = {}
-    for name, overrides in settings.items():
-        folder = scratch / name
-        folder.mkdir(parents=True)
-        commands[name] = everstep_command(DEMO_CONFIG, (*overrides, *of_size), folder), folder
-    jobs = run_in_turns(commands, counted)
-    return {name: done_by_everstep(job, counted) for name, job in jobs.items()}
-
-
 def _everstep_ends(
     journal: Sequence[dict[str, Any]], steps: Sequence[dict[str, Any]]
 ) -> list[float]:
@@ -213,41 +179,6 @@ def _everstep_ends(
     return list(
         accumulate((step["seconds"] for step in steps[1:]), initial=first - start["booted_at"])
     )
-
-
-def cost_table(
-    title: str,
-    pairs: int,
-    counted: int,
-    least_speed: float,
-    scratch: Path,
-    settings: Callable[[], AbstractContextManager[Mapping[str, Sequence[str]]]],
-) -> Table:
-    """Tabulate the speed of jobs WITH a feature, compared with jobs WITHOUT it.
-
-    `settings` is entered while a pair runs, and yields the overrides under those two names. Each
-    job has `counted` timed steps.
-    """
-    table = Table(title=title)
-    for name in ("pair", "with, steps/s", "without, steps/s", "ratio", "CPU time ratio"):
-        table.add_column(name, justify="right")
-    ratios, ratios_of_use = [], []
-    for number in range(1, pairs + 1):
-        progress(f"pair {number} of {pairs}")
-        order = (WITH, WITHOUT) if number % 2 else (WITHOUT, WITH)
-        with settings() as found:
-            ordered = {name: found[name] for name in order}
-            done = run_everstep_pair(ordered, counted, scratch / f"pair{number}")
-        ratios.append(done[WITH].speed / done[WITHOUT].speed)
-        ratios_of_use.append(done[WITH].frugality / done[WITHOUT].frugality)
-        speeds = (f"{done[name].speed:.3f}" for name in (WITH, WITHOUT))
-        table.add_row(str(number), *speeds, f"{ratios[-1]:.4f}", f"{ratios_of_use[-1]:.4f}")
-    verdict = "met" if mean(ratios_of_use) >= least_speed else "missed"
-    table.caption = (
-        f"ratio: {mean_text(ratios)}; CPU time ratio: {mean_text(ratios_of_use)}; "
-        f"target >= {least_speed}: {verdict}"
-    )
-    return table
 
 
 def mean_text(ratios: Sequence[float]) -> str:

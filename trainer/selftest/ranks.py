@@ -1,8 +1,8 @@
-"""Worker processes for checks and benchmarks, forked like everstep's but without its runtime.
+"""Worker processes for checks, forked like everstep's but without its runtime.
 
 The processes come from the same kind of fork server, with the same modules imported. They lead
 their own process groups, and die with the caller. One more process serves a rendezvous store.
-Each rank sends the caller any number of progress lines, and then one result.
+Each rank sends the caller one result.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 from everstep.elastic.agent.spawn import Child, ForkServer
 from everstep.elastic.linux.stacks import allow_stack_dumps, dump_stacks
 from everstep.elastic.run_files.output import open_log
-from everstep.trainer.selftest.commands import RunError, log_tail, progress
+from everstep.trainer.selftest.commands import RunError, log_tail
 from everstep.trainer.selftest.rendezvous import serve
 
 LOOPBACK = "127.0.0.1"
@@ -27,15 +27,6 @@ STORE_TIMEOUT_SECONDS = 60.0
 
 RankMain = Callable[..., None]
 """A rank's entry point, called as ``main(connection, rank, size, store_address, *arguments)``."""
-
-
-def run_ranks(main: RankMain, size: int, logs: Path, *args: Any) -> list[Any]:
-    """Run `main` on `size` ranks, and return their results by rank.
-
-    Raises RunError if a rank exits without a result.
-    """
-    with rank_server(logs) as server:
-        return run_forked(server, main, size, logs, *args)
 
 
 @contextmanager
@@ -58,9 +49,9 @@ def run_forked(
     *args: Any,
     limit_seconds: float = math.inf,
 ) -> list[Any]:
-    """Run `main` like `run_ranks`, on ranks that `server` forks.
+    """Run `main` on `size` ranks that `server` forks, and return their results by rank.
 
-    Also raises RunError if a result is still missing after `limit_seconds`.
+    Raises RunError if a rank exits without a result, or still has none after `limit_seconds`.
     """
     logs.mkdir(parents=True, exist_ok=True)
     with _started(server, serve, logs / "store.log", LOOPBACK) as store:
@@ -76,17 +67,12 @@ def run_forked(
                 _end(child)
 
 
-def say(connection: Connection, text: str) -> None:
-    """Send a progress line from a rank to the caller, which prints it."""
-    connection.send(("progress", text))
-
-
 def give(connection: Connection, result: Any) -> None:
     """Send a rank's result to the caller, and wait until the caller ends the rank.
 
     The rank stays alive because other ranks may still need to read its last messages.
     """
-    connection.send(("result", result))
+    connection.send(result)
     with suppress(EOFError, OSError):
         connection.recv_bytes()
 
@@ -127,12 +113,8 @@ def _results(children: list[Child], logs: list[Path], limit_seconds: float) -> l
             assert isinstance(connection, Connection)
             rank = waiting[connection]
             try:
-                kind, value = connection.recv()
+                results[rank] = connection.recv()
             except (EOFError, OSError):
                 raise RunError(f"Rank {rank} failed:\n{log_tail(logs[rank])}") from None
-            if kind == "progress":
-                progress(value)
-            else:
-                results[rank] = value
-                del waiting[connection]
+            del waiting[connection]
     return [results[rank] for rank in range(len(children))]

@@ -1,4 +1,4 @@
-"""A rendezvous store for the ranks of checks and benchmarks, which have no agent."""
+"""A rendezvous store for the ranks of checks, which have no agent."""
 
 from __future__ import annotations
 

@@ -30,8 +30,7 @@ from everstep.ntp.uneven.comm.star import star_all_reduce
 
 STAR_LIMIT_BYTES = 4 * 1024 * 1024
 """The most bytes that the first rank may receive in an all-reduce that it sums alone (a star).
-Larger all-reduces use the ring. `benchmarks/all_reduce.py` measures the size at which the ring
-becomes faster."""
+Larger all-reduces use the ring, which is faster from about this size on."""
 
 
 class GlooCommunicator(Communicator):

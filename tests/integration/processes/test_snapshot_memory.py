@@ -24,7 +24,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from benchmarks.snapshot import COPY, HOST, TOKEN, measure_copies
 from everstep.elastic.checkpoint import retries
 from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
 from everstep.elastic.protocol.snapshots import HeldSnapshot, MegatronPlan, SnapshotId
@@ -47,6 +46,8 @@ from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import Signer, password_of
 
+HOST = "127.0.0.1"
+TOKEN = "the job's token"
 SIZE = 2 * BLOCK_BYTES + 12_345
 FIRST = SnapshotId(1, 0)
 TIMEOUT_SECONDS = 60
@@ -836,10 +837,3 @@ def test_the_newest_on_disk_has_the_highest_step_and_goes_with_a_checkpoint(tmp_
     files.remove_up_to(save, 20)
     left = sorted(each.name for each in (tmp_path / "everstep").iterdir())
     assert left == ["other", SnapshotId(1, 30).folder]
-
-
-@pytest.mark.chaos
-def test_the_benchmark_times_every_round() -> None:
-    seconds = measure_copies(SIZE, rounds=2)
-    assert COPY in seconds
-    assert [len(each) for each in seconds.values()] == [2, 2, 2]

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.observe import _failure, _first_plan
 from everstep.elastic.launch import metrics
 from everstep.elastic.run_files import cached_stats
 from everstep.elastic.run_files.cache_file import cache_path
@@ -22,9 +21,59 @@ def always_cached(monkeypatch):
     monkeypatch.setattr(cached_stats, "WORTH_BYTES", 0)
 
 
+def plan(generation, at, slots, degrees):
+    return {
+        "event": "plan", "at": at, "generation": generation, "action": "REDUCE_TP",
+        "reason": "a device failed, and its replica continues without it", "throughput": 0.99,
+        "redone": True, "kept_samples": 60, "redone_samples": 4, "lost_steps": 0,
+        "degrees": degrees, "slots": slots, "resume_step": int(at), "applies_vote": False,
+        "batch_split": [], "kept_replicas": [], "moves": 0, "moved_elements": 0,
+        "alternatives": [], "digest": "",
+    }  # fmt: skip
+
+
+def first_plan():
+    slots = {
+        f"replica {node} slot {slot}": f"node{node}/{slot}#1"
+        for node in range(2)
+        for slot in range(8)
+    }
+    return plan(1, 1.0, slots, [[8], [8]])
+
+
+def failure(number, at, generation):
+    """Yield the journal entries of a lost worker and of the recovery."""
+    node, slot = number, number % 8
+    member = f"node{node}/{slot}#{number + 1}"
+    yield {
+        "event": "failure", "at": at, "id": member, "kind": "process_exit", "severity": "transient",
+        "device": f"node{node}/{slot}", "member": member, "evidence": "killed by SIGKILL",
+        "signals": [], "same_as": [], "fault_at": None, "fault_phase": None, "phase": "running",
+        "at_step": int(at), "placed": True, "generation": generation - 1, "detected_at": at,
+        "fault": None,
+    }  # fmt: skip
+    yield {
+        "event": "quiesce",
+        "at": at + 0.01,
+        "generation": generation,
+        "urgent": True,
+        "lost": [member],
+        "awaited": 15,
+        "reason": f"{member} died",
+    }
+    who = None if generation % 2 else member
+    degrees = [[8 - generation % 2], [8]]
+    yield plan(generation, at + 0.1, {f"replica {node} slot {slot}": who}, degrees)
+    for phase, seconds in (("rebuild", 0.2), ("reshard", 0.3), ("resume", 0.4)):
+        fields = {"generation": generation, "phase": phase, "done_at": at + seconds}
+        yield {"event": "phase_done", "at": at + seconds, **fields}
+    yield {"event": "running", "at": at + 0.4, "generation": generation}
+    yield {"event": "resumed", "at": at + 1.0, "generation": generation, "step": int(at)}
+
+
 def write(run_dir, until, loss=2.5):
-    journal = [_first_plan(2, 2, 1), {"event": "unheard_of", "at": 1.5}]
-    journal += [e for n in range(39) for e in _failure(n, 101.5 + 100 * n, n + 2, 2, 1)]
+    journal = [first_plan(), {"event": "unheard_of", "at": 1.5}]
+    journal += [e for n in range(39) for e in failure(n, 101.5 + 100 * n, n + 2)]
     steps = [
         {"step": n, "generation": 1 + n // 100, "seconds": 1.0, "loss": loss, "at": 2.0 + n}
         | ({"valid_loss": 3.0, "valid_seconds": 0.25} if n % 70 == 0 else {})

@@ -121,7 +121,7 @@ def _peer_killed(
         me.add_up()
         assert me.result() == size
     if rank == 1:
-        connection.send(("result", []))
+        connection.send([])
         store.get("begun")
         if connecting:
             Timer(0.05, os.kill, (os.getpid(), signal.SIGKILL)).start()

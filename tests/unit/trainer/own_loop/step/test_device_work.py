@@ -4,15 +4,22 @@ import pytest
 import torch
 from builders import model_shape, replica_layout
 
-from benchmarks.device_work import digest_weights
 from benchmarks.lib.counting import Counted
 from benchmarks.lib.shapes import tensor_specs
 from everstep.ntp.uneven.model.attention import CausalAttention
 from everstep.ntp.uneven.model.windows import CACHED, square_norm
 from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.own_loop.checkpoint.chunk_digest import chunk_digest, chunk_keys
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.selftest.gpu_check.own_loop.watched import covered
+
+
+def digest_weights(state: ShardState) -> None:
+    """Compute the digest of each tensor, without reading it on the host."""
+    for placement in state.shards.placements:
+        values = state.shards.tensor(state.master, placement)
+        chunk_digest(values, chunk_keys(placement.spec, state.shards.atoms(placement.spec), values))
 
 
 @pytest.mark.parametrize(
