@@ -33,7 +33,11 @@ class StorageUnreadable(Exception):
 
 
 def is_transient(error: OSError) -> bool:
-    """Return whether the storage itself failed, as opposed to a wrong path or wrong contents."""
+    """Return whether the storage itself failed, as opposed to a wrong path or wrong contents.
+
+    This is wider than `log_copier.OUTAGES`. Only storage was called here, so an unknown error is
+    its failure too, and must not pass for damage of what is stored.
+    """
     if error.errno is None:
         return isinstance(error, ConnectionError | TimeoutError)
     return error.errno not in _ABOUT_THE_PATH

@@ -12,20 +12,21 @@ from uuid import uuid4
 
 import psutil
 
-_OF_SHARED_STORAGE: Final = (errno.EDQUOT, errno.ESTALE, errno.EIO, errno.ENOTCONN, errno.ESHUTDOWN)
-"""The last two come from a FUSE mount without its daemon, and from an evicted Lustre client."""
-_OUTAGES: Final = (*_OF_SHARED_STORAGE, errno.ENOSPC, errno.ETIMEDOUT, errno.EREMOTEIO)
+from everstep.elastic.linux.log_copier import OUTAGES
+
+_ALSO_LOCAL: Final = (errno.ENOSPC, errno.ETIMEDOUT, errno.EREMOTEIO)
+"""The `OUTAGES` whose text may also be about shared memory, a socket or a device."""
 _NO_LINKS: Final = (errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EMLINK)
 
 
 def outage_in(error: BaseException) -> OSError | None:
     """Return the outage of storage that has caused `error`, if one has."""
     for cause in (error, error.__cause__):
-        if isinstance(cause, OSError) and cause.errno in _OUTAGES:
+        if isinstance(cause, OSError) and cause.errno in OUTAGES:
             return cause
     # Only the text is left of an error in another process, or of one in a list of problems.
-    for number in _OF_SHARED_STORAGE:
-        if os.strerror(number) in str(error):
+    for number in OUTAGES:
+        if number not in _ALSO_LOCAL and os.strerror(number) in str(error):
             return OSError(number, os.strerror(number))
     return None
 

@@ -28,7 +28,18 @@ from pathlib import Path
 
 POLL_SECONDS = 0.05
 RETRY_SECONDS = 1.0
-OUTAGES = (errno.EDQUOT, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESHUTDOWN, errno.ESTALE)
+OUTAGES = (
+    errno.EDQUOT,
+    errno.ESTALE,
+    errno.EIO,
+    errno.ENOTCONN,  # A FUSE mount has lost its daemon.
+    errno.ESHUTDOWN,  # A Lustre client was evicted.
+    errno.ENOSPC,
+    errno.ETIMEDOUT,
+    errno.EREMOTEIO,
+)
+"""The errors of storage that may pass by themselves. All of everstep uses this list, which is here
+because this script can import none."""
 KEPT_BYTES = 2 << 20
 """How much of the copied output stays in a spool, for those who look for the cause of a failure."""
 STALL_SECONDS = 5.0

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Sequence
 from typing import TypeVar
 
 import msgspec
 
+from everstep.elastic.linux.log_copier import OUTAGES
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.redaction import redacted
 from everstep.ntp.layout.model_metadata import ModelRefused
@@ -15,7 +15,6 @@ from everstep.trainer.model import reader
 from everstep.trainer.script import code_archive
 
 Result = TypeVar("Result")
-_TRANSIENT = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT)
 
 
 class Inconclusive(ModelRefused):
@@ -31,7 +30,7 @@ def refusal_for(error: BaseException, message: str) -> ModelRefused:
     is_io = type(error) in (OSError, TimeoutError) or (isinstance(error, OSError) and error.errno)
     cause = error.__cause__ or error.__context__
     while cause is not None and not is_io:
-        is_io = isinstance(cause, OSError) and cause.errno in _TRANSIENT
+        is_io = isinstance(cause, OSError) and cause.errno in OUTAGES
         cause = cause.__context__
     return Inconclusive(message) if is_io else ModelRefused(message)
 

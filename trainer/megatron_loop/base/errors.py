@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import torch.distributed as dist
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
+from everstep.elastic.linux.log_copier import OUTAGES
 from everstep.elastic.run_files.redaction import redacted
 from everstep.elastic.snapshots import client
 from everstep.health.error_causes import (
@@ -25,7 +26,8 @@ from everstep.trainer.megatron_loop.base.variables import RendezvousLost
 
 MAX_ERROR_CHARACTERS = 2000
 _BUGS = (KeyError, TypeError, NameError, AttributeError)
-_STORAGE_ERRNOS = (errno.EIO, errno.ESTALE, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENOTCONN)
+_STORAGE_ERRNOS = (*OUTAGES, errno.EROFS)
+"""A read-only file system is a wrong path at a start, but a failure of storage later."""
 
 
 class Paused(BaseException):

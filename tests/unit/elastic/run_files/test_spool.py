@@ -1,12 +1,14 @@
 """Output reaches its log, and its writer never waits. An unread FIFO is a log that hangs."""
 
+import errno
 import os
 import re
 import signal
 import subprocess
 import sys
 from contextlib import closing, contextmanager
-from unittest.mock import patch
+from tempfile import TemporaryFile
+from unittest.mock import Mock, patch
 
 import psutil
 import pytest
@@ -108,6 +110,18 @@ def test_output_waits_for_room_on_a_full_disk(tmp_path):
         log.unlink()
         until(lambda: last_line(log) == "kept")
     assert log.read_text() == "kept\n"
+
+
+@pytest.mark.parametrize(
+    ("number", "is_kept"), [(errno.ETIMEDOUT, True), (errno.EREMOTEIO, True), (errno.EPIPE, False)]
+)
+def test_output_is_written_again_only_after_an_outage(monkeypatch, number, is_kept):
+    monkeypatch.setattr(log_copier, "RETRY_SECONDS", 0.0)
+    log = Mock(**{"write.side_effect": [OSError(number, os.strerror(number)), len(b"line\n")]})
+    with TemporaryFile() as spool:
+        copy = log_copier._Copy(spool.fileno(), log, after=None, pipe=None)
+        unwritten = copy._write_patiently(b"line\n")
+    assert (unwritten == 0) == is_kept
 
 
 def test_both_streams_are_complete_and_in_order_at_the_exit(tmp_path):

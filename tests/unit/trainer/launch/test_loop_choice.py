@@ -206,6 +206,13 @@ def test_an_io_error_does_not_decide_the_loop(machine, is_wrapped):
         machine.written()
 
 
+@pytest.mark.parametrize("number", [errno.ENOTCONN, errno.ESHUTDOWN, errno.EREMOTEIO])
+def test_an_outage_that_a_library_wraps_is_inconclusive(number):
+    wrapper = RuntimeError("no tokenizer")
+    wrapper.__cause__ = OSError(number, "the storage has failed")
+    assert isinstance(refusal_for(wrapper, "no tokenizer"), Inconclusive)
+
+
 def test_settings_that_need_hooks_do_not_move_a_job_without_any_to_eversteps_loop(machine):
     machine.why_no_hooks = "everstep has a bug"
     with pytest.raises(ModelRefused, match=r"cannot skip .* everstep has a bug"):
