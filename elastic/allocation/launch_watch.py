@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import threading
 import time
 from collections.abc import Callable, Sequence, Set
@@ -22,6 +21,7 @@ from typing import Any
 
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeInfo, has_majority
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS, StartFolder
+from everstep.elastic.linux.file_systems import refresh_names_or_raise
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import (
     AGENTS,
@@ -101,8 +101,7 @@ class LaunchWatch:
         """Return whether the storage answers, and the launch's end if it has one."""
         folder = self._folder
         try:
-            # NFS caches that a file is missing until its directory is opened.
-            os.close(os.open(folder.path, os.O_RDONLY))
+            refresh_names_or_raise(folder.path)
             has_end = (folder.path / "end.json").exists()
         except OSError:
             return False, None

@@ -11,10 +11,9 @@ then free once the job's etcd has lost the node too.
 from __future__ import annotations
 
 import os
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +29,8 @@ from everstep.elastic.allocation.node_rendezvous import (
     names_in,
     server_time,
 )
+from everstep.elastic.linux.file_systems import refresh_names_or_raise
+from everstep.elastic.linux.threads import Beats, heartbeat
 
 HEARTBEAT_SECONDS = 1.5
 
@@ -108,32 +109,27 @@ class NodeNumbers:
                 free.add(Claim(node, latest[node].turn + 1))
         return free
 
-    @contextmanager
-    def holding(self, claim: Claim, on_replaced: Callable[[], object]) -> Iterator[None]:
+    def holding(
+        self, claim: Claim, on_replaced: Callable[[], object]
+    ) -> AbstractContextManager[None]:
         """Keep a number during a `with` block. A thread reports if another node has taken it."""
-        is_over = threading.Event()
+        return heartbeat("node-number", self._touches(claim, on_replaced), HEARTBEAT_SECONDS)
 
-        def beat() -> None:
-            touched_at = in_doubt_until = time.monotonic()
-            while not is_over.wait(HEARTBEAT_SECONDS):
-                with suppress(OSError):
-                    os.utime(self._file(claim))
-                    if time.monotonic() - touched_at > STALE_SECONDS / 2:
-                        in_doubt_until = time.monotonic() + STALE_SECONDS
-                    touched_at = time.monotonic()
-                    if touched_at < in_doubt_until:
-                        # NFS caches that a file is missing until its directory is opened. That
-                        # costs the server, and only a node that was silent can have a successor.
-                        os.close(os.open(self._path, os.O_RDONLY))
-                    if self._file(Claim(claim.node, claim.turn + 1)).exists():
-                        on_replaced()
-
-        # This thread is never joined, because the file system may hang.
-        threading.Thread(target=beat, daemon=True).start()
-        try:
+    def _touches(self, claim: Claim, on_replaced: Callable[[], object]) -> Beats:
+        touched_at = time.monotonic()
+        in_doubt_until = touched_at
+        while True:
             yield
-        finally:
-            is_over.set()
+            with suppress(OSError):
+                os.utime(self._file(claim))
+                if time.monotonic() - touched_at > STALE_SECONDS / 2:
+                    in_doubt_until = time.monotonic() + STALE_SECONDS
+                touched_at = time.monotonic()
+                if touched_at < in_doubt_until:
+                    # This costs the server, and only a node that was silent can have a successor.
+                    refresh_names_or_raise(self._path)
+                if self._file(Claim(claim.node, claim.turn + 1)).exists():
+                    on_replaced()
 
     def _file(self, claim: Claim) -> Path:
         return self._path / f"{claim.node}.{claim.turn}"

@@ -20,10 +20,9 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -35,7 +34,12 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node_membership import SERVERS, End, NodeInfo, NodeMembership
-from everstep.elastic.linux.file_systems import raising_only_outages
+from everstep.elastic.linux.file_systems import (
+    raising_only_outages,
+    refresh_names,
+    refresh_names_or_raise,
+)
+from everstep.elastic.linux.threads import Beats, heartbeat
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.store.job_clock import HostClocks
 
@@ -64,8 +68,7 @@ class StartFolder:
     def read_or_raise(self, kind: type[Record]) -> Record | None:
         """Do what `read` does, but raise OSError during an outage of the storage."""
         with raising_only_outages(), suppress(msgspec.DecodeError):
-            # NFS caches that a file is missing until its directory is opened.
-            os.close(os.open(self.path, os.O_RDONLY))
+            refresh_names_or_raise(self.path)
             return msgspec.json.decode(self._file(kind).read_bytes(), type=kind)
         return None
 
@@ -134,8 +137,7 @@ class StartFolder:
 
     def successor(self) -> StartFolder | None:
         """Return the directory of the launch that has superseded this one, if there is one."""
-        with suppress(OSError):
-            os.close(os.open(self.path.parent, os.O_RDONLY))  # As in `read`.
+        refresh_names(self.path.parent)
         folder = self.following()
         while (membership := folder.read(NodeMembership)) is not None:
             if membership.end is None:
@@ -293,23 +295,15 @@ def _look_seconds(nodes: int) -> float:
     return min(STALE_SECONDS / 4, LOOK_SECONDS * min(nodes / 16, 1 + nodes / 200))
 
 
-@contextmanager
-def _touching(*paths: Path) -> Iterator[None]:
-    is_over = threading.Event()
-
-    def touch() -> None:
-        while not is_over.is_set():
+def _touching(*paths: Path) -> AbstractContextManager[None]:
+    def touches() -> Beats:
+        while True:
             for path in paths:
                 with suppress(OSError):
                     path.touch()
-            is_over.wait(STALE_SECONDS / 4)
+            yield
 
-    # This thread is never joined, because the file system may hang.
-    threading.Thread(target=touch, daemon=True).start()
-    try:
-        yield
-    finally:
-        is_over.set()
+    return heartbeat("launch-heartbeat", touches(), STALE_SECONDS / 4)
 
 
 def server_time(directory: Path) -> float:

@@ -13,17 +13,17 @@ from __future__ import annotations
 
 import os
 import re
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import uuid4
 
 from everstep.elastic.checkpoint.folder import join, open_location, read_file
 from everstep.elastic.linux.file_systems import raising_only_outages
+from everstep.elastic.linux.threads import Beats, heartbeat
 
 SUFFIX = ".owner"
 RENEW_SECONDS = 3.0
@@ -148,32 +148,26 @@ class Owner:
             "files. Give this job its own directory."
         )
 
-    @contextmanager
-    def renewed(self) -> Iterator[None]:
+    def renewed(self) -> AbstractContextManager[None]:
         """Periodically rewrite the owner file for the duration of the `with` block.
 
         A background thread does the writing, so slow storage never delays the caller.
         """
-        over = threading.Event()
+        # A late rewrite would bring back the file after its removal.
+        return heartbeat("owner", self._rewrites(), RENEW_SECONDS, join_seconds=RENEW_SECONDS)
 
-        def renew() -> None:
-            while not over.wait(RENEW_SECONDS):
-                self.write(HOLDS)
-                # Each open would cost the file server. A URL fails here, and is written above.
-                with suppress(OSError), Path(self.path).open("r+b", buffering=0) as file:
-                    address = self._address_line()
-                    while not over.wait(RENEW_SECONDS):
-                        _overwrite(file.fileno(), self._content(HOLDS, address))
-                        if not os.path.samestat(os.fstat(file.fileno()), Path(self.path).stat()):
-                            break
-
-        thread = threading.Thread(target=renew, name="owner", daemon=True)
-        thread.start()
-        try:
+    def _rewrites(self) -> Beats:
+        while True:
             yield
-        finally:
-            over.set()
-            thread.join(RENEW_SECONDS)
+            self.write(HOLDS)
+            # Each open would cost the file server. A URL fails here, and is written above.
+            with suppress(OSError), Path(self.path).open("r+b", buffering=0) as file:
+                address = self._address_line()
+                while True:
+                    yield
+                    _overwrite(file.fileno(), self._content(HOLDS, address))
+                    if not os.path.samestat(os.fstat(file.fileno()), Path(self.path).stat()):
+                        break
 
     def _is_held(self) -> bool:
         return any(

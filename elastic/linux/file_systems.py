@@ -1,4 +1,4 @@
-"""What kind of file system a directory is on, and which of its errors pass by themselves."""
+"""What kind of file system a directory is on, which of its errors pass, and what it caches."""
 
 from __future__ import annotations
 
@@ -41,12 +41,24 @@ def raising_only_outages() -> Iterator[None]:
             raise
 
 
+def refresh_names(folder: Path) -> None:
+    """Make this node see the names that other nodes have added to a directory, or removed."""
+    with suppress(OSError):
+        refresh_names_or_raise(folder)
+
+
+def refresh_names_or_raise(folder: Path) -> None:
+    """Do what `refresh_names` does, but raise OSError if the directory cannot be opened."""
+    # NFS caches which names exist until their directory is opened.
+    os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY))
+
+
 def check_answers(folder: Path) -> None:
     """Raise OSError if the storage of a directory, which need not exist, has an outage."""
     for path in (folder, *folder.parents):
         with raising_only_outages():
             # NFS would answer a stat from its cache.
-            os.close(os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+            refresh_names_or_raise(path)
             return
 
 

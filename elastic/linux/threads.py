@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Executor, Future, wait
+from contextlib import closing, contextmanager
 from typing import Any, TypeVar
 
 Result = TypeVar("Result")
+Beats = Generator[None, None, None]
+"""Keeps a heartbeat file fresh, and yields wherever it pauses."""
 
 
 class Threads(Executor):
@@ -38,6 +41,29 @@ class Threads(Executor):
 def in_thread(call: Callable[..., Result], *args: object) -> asyncio.Future[Result]:
     """Start a call that may hang, without blocking the event loop or its default executor."""
     return asyncio.get_running_loop().run_in_executor(Threads(), call, *args)
+
+
+@contextmanager
+def heartbeat(name: str, beats: Beats, seconds: float, join_seconds: float = 0.0) -> Iterator[None]:
+    """Run `beats` in a thread during a `with` block, and pause for `seconds` at each yield.
+
+    The file system may hang, so the block's end waits for the thread only up to `join_seconds`.
+    """
+    is_over = threading.Event()
+
+    def run() -> None:
+        with closing(beats):
+            for _ in beats:
+                if is_over.wait(seconds):
+                    break
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join(join_seconds)
 
 
 class OptionalCalls:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -17,6 +16,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
 from everstep.elastic.protocol.journal.failures import DeviceSpeedsEntry, ProbeEntry
@@ -85,10 +85,9 @@ class _Cached(msgspec.Struct, frozen=True):
 def read_brief_journal(run_dir: Path) -> BriefJournal:
     """Read a run's journal, which may be missing. Raises OSError."""
     path = run_dir / JOURNAL
-    # NFS caches a missing name until its directory is opened, and a size until its file is.
-    with suppress(OSError):
-        os.close(os.open(run_dir, os.O_RDONLY))
+    refresh_names(run_dir)
     try:
+        # NFS caches a size until its file is opened.
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
     except FileNotFoundError:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, tracked_iteration
+from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.state.repeated_saves import (
     Seals,
@@ -13,7 +14,7 @@ from everstep.trainer.megatron_loop.state.repeated_saves import (
     partial_files,
     unlink_files,
 )
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter, refresh_names
+from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
 from everstep.trainer.model.megatron_checkpoints import looks_whole
 
 

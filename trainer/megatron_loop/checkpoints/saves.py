@@ -18,6 +18,7 @@ from everstep.elastic.checkpoint.last_load import newest_non_persistent
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
+from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.output import say
@@ -39,7 +40,7 @@ from everstep.trainer.megatron_loop.state.kept_checkpoints import (
     remove_repeated_non_persistent,
 )
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter, refresh_names
+from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 

@@ -19,7 +19,8 @@ import torch.serialization
 from torch.distributed.checkpoint.filesystem import FileSystem
 
 from everstep.elastic.checkpoint.megatron_tracker import is_checkpoint_file
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter, refresh_names
+from everstep.elastic.linux.file_systems import refresh_names
+from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
 
 
 @contextmanager

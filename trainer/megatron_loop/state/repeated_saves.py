@@ -26,8 +26,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     latest_iteration,
     replace_tracker,
 )
+from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.state.save_writer import refresh_names
 from everstep.trainer.model.megatron_checkpoints import ZIP_START, stored_at, verify
 
 SEALS: Final = "everstep/repeated"

@@ -7,7 +7,6 @@ record lies beside the checkpoints. Plans get random names, as a new run counts 
 from __future__ import annotations
 
 import errno
-import os
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from typing import Final
 from uuid import uuid4
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, replace_tracker
+from everstep.elastic.linux.file_systems import refresh_names
 
 WRITERS: Final = "everstep/writers.txt"
 """The plans that have begun a save, with the present one last."""
@@ -65,9 +65,3 @@ class SaveWriter:
         with suppress(FileNotFoundError):
             return path.read_text(errors="replace").split()
         return []
-
-
-def refresh_names(folder: Path) -> None:
-    """Make this node's NFS client see the names that other nodes have added or removed."""
-    with suppress(OSError):
-        os.listdir(folder)  # noqa: PTH208
