@@ -219,19 +219,19 @@ image: $(STAMP) ## Build the image without a registry, and run the demo in it (D
 
 # These unit tests are left to `make test-all`. Most of them generate weeks of history or thousands of
 # inputs, or start an interpreter for each case.
+OWN_LOOP_UNITS := tests/own_loop/unit
 OTHER_UNIT_TESTS := $(addprefix tests/unit/, \
-	elastic/controller/own_loop trainer/weights trainer/data trainer/launch/test_resume.py \
-	elastic/run_files/test_age.py elastic/simulation ntp/layout trainer/process/test_profiler.py \
+	trainer/data elastic/run_files/test_age.py trainer/simulation ntp/layout trainer/process/test_profiler.py \
 	trainer/config/test_any_value.py trainer/config/test_input_limits.py \
 	trainer/launch/test_any_command.py trainer/launch/test_reading_effects.py test_requirements.py \
-	trainer/megatron_loop/test_script_runs.py trainer/numerics/test_spike.py)
+	trainer/megatron_loop/test_script_runs.py trainer/numerics/test_spike.py) \
+	$(addprefix $(OWN_LOOP_UNITS)/,controller data weights launch/test_resume.py)
 # The slow ones of the frozen loop are left to `make chaos`.
-FROZEN_UNIT_TESTS := $(addprefix tests/unit/, \
-	elastic/planning/own_loop ntp/uneven trainer/own_loop trainer/launch/test_new_stage.py \
-	trainer/model/test_metadata.py trainer/views/test_plan_stages.py trainer/views/test_plan_text.py)
+FROZEN_UNIT_TESTS := $(addprefix $(OWN_LOOP_UNITS)/, \
+	planning uneven checkpoint rerun step views launch/test_new_stage.py model/test_metadata.py)
 SIMULATION_SAMPLE := tests/simulated/jobs/test_in_place_simulation.py
 test-unit: $(STAMP)
-	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit \
+	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit $(OWN_LOOP_UNITS) \
 		$(addprefix --ignore ,$(OTHER_UNIT_TESTS) $(FROZEN_UNIT_TESTS))
 
 # Recoveries from another node's snapshot, and at reduced TP.
@@ -262,7 +262,7 @@ test-services: kube-install $(VENV)/packages/oldest-protobuf
 # and what the releases have stored.
 OWN_LOOP_TESTS := tests/own_loop tests/released
 test-own-loop: setup-all emulators-torch
-	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS)
+	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS) --ignore $(OWN_LOOP_UNITS)
 
 test-kubernetes: kube-test
 

@@ -29,13 +29,13 @@ from rich.table import Table
 from benchmarks.lib import megatron_losses
 from benchmarks.lib.common import run_main
 from benchmarks.lib.pipeline_events import played
-from everstep.elastic.planning.own_loop.forecast import Plans, plans_after
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import KV_GROUP, MLP_COLUMN, QUERY_HEAD
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.stages import stage_chunks
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.own_loop.planning.forecast import Plans, plans_after
 from everstep.trainer.selftest.commands import DEMO_CONFIG, progress, run_everstep, scratch_folder
 from everstep.trainer.views.random_failures import random_coordinates
 

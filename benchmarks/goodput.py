@@ -38,14 +38,14 @@ from typing import NamedTuple
 from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.stratified import Stratified
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.simulation.answers import margin
-from everstep.elastic.simulation.failures import DAY, HOUR, PRESETS, Poisson
-from everstep.elastic.simulation.scenario import Policy, Scenario
-from everstep.elastic.simulation.spares import Trials
 from everstep.trainer.config.file import load, merged, overridden
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.operations.simulation_scenario import scenario_of
 from everstep.trainer.selftest.commands import progress
+from everstep.trainer.simulation.answers import margin
+from everstep.trainer.simulation.failures import DAY, HOUR, PRESETS, Poisson
+from everstep.trainer.simulation.scenario import Policy, Scenario
+from everstep.trainer.simulation.spares import Trials
 
 CLUSTERS = {
     "owned": PRESETS["llama3"],

@@ -45,15 +45,15 @@ from benchmarks.lib.common import run_main
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.step import Step, plan_step
-from everstep.elastic.simulation.costs import FREE
-from everstep.elastic.simulation.damage import changes
-from everstep.elastic.simulation.engine import simulate
-from everstep.elastic.simulation.failures import DAY, Cause, Failure, Poisson, Scope
-from everstep.elastic.simulation.policies import layout_after
-from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.operations.simulation_scenario import scenario_of
 from everstep.trainer.selftest.commands import progress
+from everstep.trainer.simulation.costs import FREE
+from everstep.trainer.simulation.damage import changes
+from everstep.trainer.simulation.engine import simulate
+from everstep.trainer.simulation.failures import DAY, Cause, Failure, Poisson, Scope
+from everstep.trainer.simulation.policies import layout_after
+from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
 
 Rows = Iterator[tuple[str, ...]]
 

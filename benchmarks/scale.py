@@ -66,6 +66,7 @@ from everstep.elastic.run_files.steps import StepAssembler
 from everstep.health.classify import ProcessExited, classify
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import atom_elements_by_axis
+from everstep.trainer.own_loop.controller.job import OwnLoopFactory
 from everstep.trainer.selftest.commands import progress
 
 # A Llama-like model whose heads divide by 8 and 32.
@@ -219,7 +220,9 @@ def _start(grid: Grid) -> Job:
         rules=PlacementRules(tensor_across_nodes=grid.across),
     )
     devices = cluster_devices(grid.nodes, grid.tensor)
-    controller = Controller(shape, devices, HealthConfig(), time.monotonic())
+    controller = Controller(
+        shape, devices, HealthConfig(), time.monotonic(), create_job=OwnLoopFactory()
+    )
     job = Job(shape, devices, controller, dict.fromkeys(devices, 1))
     controller.begin(Journaled(), time.monotonic())
     for node in range(grid.nodes):

@@ -28,12 +28,12 @@ from rich.table import Table
 
 from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.replay import record, replay
-from everstep.elastic.simulation.engine import simulate
-from everstep.elastic.simulation.scenario import Scenario
-from everstep.elastic.simulation.verify import verify
 from everstep.trainer.config.file import load
 from everstep.trainer.operations.simulation_scenario import scenario_of
 from everstep.trainer.selftest.commands import progress, scratch_folder
+from everstep.trainer.simulation.engine import simulate
+from everstep.trainer.simulation.scenario import Scenario
+from everstep.trainer.simulation.verify import verify
 from everstep.trainer.views.simulate_text import verdict
 
 TARGETS = {100_000: "10 s", 1_000_000: "60 s, 2 GB"}

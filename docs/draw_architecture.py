@@ -25,6 +25,8 @@ ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"
 DETAIL = "trainer.megatron_loop"
 """The package whose folders get a panel of their own."""
+LEFT_OUT = ("everstep.__main__", "everstep.trainer.own_loop", "everstep.ntp.uneven")
+"""The picture shows the product alone, without the frozen loop."""
 
 
 class Box(NamedTuple):
@@ -44,39 +46,37 @@ BOXES: Mapping[str, Box] = {
     "trainer.views": Box(1.1, 4, "status, reports"),
     "trainer.inspection": Box(2.6, 2, "checks of a script"),
     "trainer.launch": Box(1.8, 3, "preparing a run"),
-    "trainer.own_loop": Box(2.5, 4, "everstep's loop, frozen"),
     "trainer.megatron_loop": Box(3, 6, "see the last panel"),
     "trainer.weights": Box(1.8, 5, "import and export"),
     "trainer.numerics": Box(1, 7, "spikes, culprits"),
+    "trainer.simulation": Box(0, 5, "goodput simulator"),
     "trainer.burn_in": Box(2.2, 7, "GPU tests"),
     "trainer.process": Box(3.4, 7, "GPU and errors"),
     "trainer.model": Box(1.6, 8, "providers, metadata"),
     "trainer.script": Box(1.6, 9, "user scripts"),
     "trainer.data": Box(1.6, 10, "corpus, samples"),
     "trainer.config": Box(2.5, 11, "a run's settings"),
-    "elastic.simulation": Box(1.6, 0, "goodput simulator"),
-    "elastic.allocation": Box(1.6, 1, "Slurm, torchrun"),
-    "elastic.launch": Box(1.6, 2, "a run's processes"),
-    "elastic.metrics": Box(1.6, 3, "Prometheus, W&B"),
-    "elastic.leader": Box(0.9, 4, "leader election"),
-    "elastic.agent": Box(2.3, 4, "a node's processes"),
-    "elastic.worker": Box(3.7, 4, "a worker's runtime"),
-    "elastic.run_files": Box(0.5, 5, "journal, steps"),
-    "elastic.controller": Box(0.5, 6, "phases, events"),
-    "elastic.planning": Box(0, 7, "the next plan"),
-    "elastic.store": Box(1.8, 7, "memory or etcd"),
-    "elastic.rendezvous": Box(2.9, 7, "group addresses"),
-    "elastic.faults": Box(4, 7, "injected failures"),
-    "elastic.snapshots": Box(3.7, 8, "state in host memory"),
-    "elastic.protocol": Box(0, 8, "messages, plans"),
-    "elastic.config": Box(1.5, 8, "cluster, deadlines"),
-    "elastic.checkpoint": Box(2.4, 9, "checkpoint files"),
-    "elastic.wire": Box(2.9, 10, "requests over TCP"),
-    "elastic.linux": Box(0.9, 10, "system calls"),
+    "elastic.allocation": Box(1.6, 0, "Slurm, torchrun"),
+    "elastic.launch": Box(1.6, 1, "a run's processes"),
+    "elastic.metrics": Box(1.6, 2, "Prometheus, W&B"),
+    "elastic.leader": Box(0.9, 3, "leader election"),
+    "elastic.agent": Box(2.3, 3, "a node's processes"),
+    "elastic.worker": Box(3.7, 3, "a worker's runtime"),
+    "elastic.run_files": Box(0.5, 4, "journal, steps"),
+    "elastic.controller": Box(0.5, 5, "phases, events"),
+    "elastic.planning": Box(0, 6, "the next plan"),
+    "elastic.store": Box(1.8, 6, "memory or etcd"),
+    "elastic.rendezvous": Box(2.9, 6, "group addresses"),
+    "elastic.faults": Box(4, 6, "injected failures"),
+    "elastic.snapshots": Box(3.7, 7, "state in host memory"),
+    "elastic.protocol": Box(0, 7, "messages, plans"),
+    "elastic.config": Box(1.5, 7, "cluster, deadlines"),
+    "elastic.checkpoint": Box(2.4, 8, "checkpoint files"),
+    "elastic.wire": Box(2.9, 9, "requests over TCP"),
+    "elastic.linux": Box(0.9, 9, "system calls"),
     "health.probes": Box(0, 0, "NVML, kernel log"),
     "health": Box(0, 1, "hangs, failures"),
-    "ntp.padded": Box(0.5, 0, "padding, send/recv splits"),
-    "ntp.uneven": Box(2.4, 0, "everstep's loop, frozen"),
+    "ntp.padded": Box(1.45, 0, "padding, send/recv splits"),
     "ntp.common": Box(0.9, 1, "torch and NCCL helpers"),
     "ntp.layout": Box(2, 1, "shard ownership"),
     f"{DETAIL}.worker": Box(2, 0, "starts and kills ranks"),
@@ -120,11 +120,11 @@ def _height(rows: float) -> float:
 _FULL = WIDTH - 2 * MARGIN
 _TOP = 84
 _MIDDLE = _TOP + _height(12) + GAP
-_BOTTOM = _MIDDLE + _height(11) + GAP
+_BOTTOM = _MIDDLE + _height(10) + GAP
 _HEALTH = BOX_WIDTH + 2 * PADDING
 PANELS = {
     "trainer": Panel(MARGIN, _TOP, _FULL, _height(12), 40),
-    "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(11), 40),
+    "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(10), 40),
     "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), 40),
     "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), 540),
     DETAIL: Panel(MARGIN, _BOTTOM + _height(2) + GAP, _FULL, _height(8), 40),
@@ -149,7 +149,8 @@ def drawing() -> str:
     """Return the picture as SVG. Raises ValueError if `BOXES` does not match the packages."""
     graph = grimp.build_graph("everstep", cache_dir=None)
     files = defaultdict(list)
-    for module in sorted(graph.modules - {"everstep.__main__"}):
+    shown = {it for it in graph.modules if not any(_is_within(it, each) for each in LEFT_OUT)}
+    for module in sorted(shown):
         if not (ROOT / "src" / module.replace(".", "/")).is_dir():
             files[_box(module)].append(module)
             if folder := _box_in_detail(module):

@@ -144,7 +144,7 @@ test-newest-versions: conda-setup
 	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
 	$(call conda-pytest) -m 'chaos or not chaos' -k 'megatron_lm or beside or regains or uneven_shards or fast_paths' \
 		tests/own_loop/scripts/test_megatron_lm.py tests/own_loop/gloo/test_models.py tests/own_loop/gloo/test_models_beside_megatron.py
-	$(call conda-pytest) $(addprefix tests/unit/,ntp/uneven/sync ntp/uneven/model/test_rotary.py trainer/own_loop/step/test_optim.py)
+	$(call conda-pytest) $(addprefix $(OWN_LOOP_UNITS)/,uneven/sync uneven/model/test_rotary.py step/test_optim.py)
 
 # A job whose two nodes talk through etcd, with the old packages of a vendor's container.
 TWO_NODE_TEST := tests/own_loop/jobs/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
@@ -157,7 +157,7 @@ test-vendor: $(STAMP)
 test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
 	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
 	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/common/test_without_triton.py
-	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
+	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) $(OWN_LOOP_UNITS)/config \
 		--ignore tests/unit/trainer/config/test_input_limits.py \
 		tests/megatron/recoveries/test_on_several_hosts.py
 	$(call vendor-pytest,triton) -m chaos -k rolls_back tests/own_loop/cuda/test_jobs_on_gpus.py

@@ -10,8 +10,10 @@ from hypothesis import HealthCheck, is_hypothesis_test, settings
 from hypothesis.internal.conjecture import providers
 
 SEARCH = int(os.environ.get("EVERSTEP_SEARCH") or 0)
-FROZEN_FOLDERS = {"own_loop", "uneven"}
+FROZEN = "tests/own_loop/"
 """The frozen loop seldom changes, so outside a search its tests draw a quarter of the examples."""
+USED_BY_TOOLS = tuple(f"{FROZEN}unit/{part}/" for part in ("config", "data", "model", "weights"))
+"""Its tests that draw all of them, because exports also rely on these parts."""
 
 
 def load_profile():
@@ -35,6 +37,6 @@ def scale_examples(items):
         own = test._hypothesis_internal_use_settings
         if SEARCH:
             own = settings(own, derandomize=False, max_examples=SEARCH * own.max_examples)
-        elif FROZEN_FOLDERS.intersection(path.split("/")):
+        elif path.startswith(FROZEN) and not path.startswith(USED_BY_TOOLS):
             own = settings(own, max_examples=ceil(own.max_examples / 4))
         test._hypothesis_internal_use_settings = own

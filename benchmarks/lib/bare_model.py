@@ -22,10 +22,10 @@ from everstep.ntp.uneven.model.slot import Slot
 from everstep.ntp.uneven.model.windows import square_norm
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import schedule_of
-from everstep.trainer.data.own_loop.samples import open_samples
-from everstep.trainer.model.own_loop.metadata import model_metadata
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.data.samples import open_samples
+from everstep.trainer.own_loop.model.metadata import model_metadata
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.layout_switch import model_numerics
 from everstep.trainer.own_loop.step.shard_state import ShardState

@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
-from everstep.elastic.simulation.engine import simulate
-from everstep.elastic.simulation.failures import DAY, Failure
-from everstep.elastic.simulation.scenario import Policy, Scenario
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.operations.simulation_costs import calibrate
 from everstep.trainer.selftest.commands import DEMO_CONFIG, read_lines, run_everstep
+from everstep.trainer.simulation.engine import simulate
+from everstep.trainer.simulation.failures import DAY, Failure
+from everstep.trainer.simulation.scenario import Policy, Scenario
 
 SETTINGS = (
     *("cluster.devices_per_node=2", "cluster.tensor_across_nodes=false", "parallel.tensor=2"),

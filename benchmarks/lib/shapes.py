@@ -8,8 +8,8 @@ from functools import cache
 from everstep.ntp.layout.atoms import AtomCounts, TensorSpec
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
-from everstep.trainer.model.own_loop.metadata import metadata_of
-from everstep.trainer.model.own_loop.request import Request
+from everstep.trainer.own_loop.model.metadata import metadata_of
+from everstep.trainer.own_loop.model.request import Request
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from statistics import NormalDist
 
 from numpy.random import Generator
 
-from everstep.elastic.simulation.failures import DAY, HOUR, Cause, Outage, Poisson
+from everstep.trainer.simulation.failures import DAY, HOUR, Cause, Outage, Poisson
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,11 +11,11 @@ from benchmarks.measured_goodput.batch_scripts import (
 from benchmarks.measured_goodput.records import Record, attempts
 from benchmarks.measured_goodput.schedules import LOST_NODE
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.simulation.costs import FREE
-from everstep.elastic.simulation.engine import simulate
-from everstep.elastic.simulation.failures import DAY, HOUR, Failure
-from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
+from everstep.trainer.simulation.costs import FREE
+from everstep.trainer.simulation.engine import simulate
+from everstep.trainer.simulation.failures import DAY, HOUR, Failure
+from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
 from tests.e2e.marathon.job import BATCH, NODES, SAVE_INTERVAL
 
 POLICIES = {

@@ -46,7 +46,7 @@ def preload(checkout: Path) -> None:
     from everstep.trainer.model.megatron_import import import_megatron
 
     import_megatron()
-    for name in ("cli.main", "inspection.own_loop.script", "inspection.megatron_script"):
+    for name in ("cli.main", "own_loop.inspection.script", "inspection.megatron_script"):
         import_module(f"everstep.trainer.{name}")
     from megatron.training import argument_utils, arguments
 

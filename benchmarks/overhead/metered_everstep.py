@@ -14,7 +14,7 @@ from benchmarks.overhead.jobs import RESULT_FILE, SCALE
 from benchmarks.overhead.metered import MeteredSteps
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
-from everstep.trainer.launch.own_loop import run_spec
+from everstep.trainer.own_loop.launch import run_spec
 from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 
@@ -25,9 +25,9 @@ def main() -> None:
 
 
 def _worker(folder: Path, connection: Connection, spec: WorkerSpec) -> None:
-    from everstep.elastic.worker.own_loop.runtime import Worker
     from everstep.ntp.uneven.comm import partial_sums
     from everstep.ntp.uneven.model import windows
+    from everstep.trainer.own_loop.worker.runtime import Worker
 
     metered, begin_step = MeteredSteps(), Worker.begin_step
 

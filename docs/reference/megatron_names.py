@@ -3,7 +3,7 @@
 from docs.reference.text import blocks, prose, table
 from everstep.trainer.config.aliases import ALIASES
 from everstep.trainer.config.other_names import OTHER_NAMES
-from everstep.trainer.script.own_loop.arguments import TABLE
+from everstep.trainer.own_loop.script.arguments import TABLE
 
 SETTINGS = """
 # Megatron-LM and torchtitan names

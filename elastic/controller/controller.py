@@ -41,12 +41,11 @@ from everstep.elastic.controller.events import (
 )
 from everstep.elastic.controller.failures import Incident
 from everstep.elastic.controller.job import Check, JobInputs, LoopReport
-from everstep.elastic.controller.loops import create_job
+from everstep.elastic.controller.loops import JobFactory, megatron_job
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
-from everstep.elastic.controller.updates import NO_STAGING, Staging
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
@@ -125,12 +124,12 @@ class Controller:
         recorded: JobSnapshot = EMPTY_SNAPSHOT,
         checkpoints: CheckpointConfig = NO_SAVES,
         reruns: RerunConfig = DEFAULT_RERUNS,
-        staging: Staging = NO_STAGING,
+        create_job: JobFactory = megatron_job,
     ) -> None:
         self._recorded = recorded
         progress = recorded.generation, recorded.plans, recorded.committed, recorded.record
         inputs = JobInputs(shape, devices, limits, checkpoints, reruns, *progress)
-        self._job = create_job(inputs, staging, now)
+        self._job = create_job(inputs, now)
         self._draining = Draining(self._job)
         self._burn_in = BurnInJudge(self._job, recorded.burn_in)
         self._profiles = Profiles(limits.progress_initial_seconds)

@@ -5,7 +5,7 @@ announces a new generation, the workers stop (quiesce), the controller makes a p
 switch to that plan. Each method returns actions for the leader (effects) and advances the job's
 phase. The table in `elastic.controller.controller` has the handler of each event.
 
-`megatron.job` and `own_loop.job` add what depends on the training loop, and `loops` chooses.
+`megatron.job` and `trainer.own_loop.controller.job` add what depends on the training loop.
 """
 
 from __future__ import annotations

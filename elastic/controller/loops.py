@@ -1,16 +1,22 @@
-"""The one place in the controller that chooses a training loop. This module is pure."""
+"""How the controller gets the `Job` of a training loop. This module is pure."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
 
 from everstep.elastic.controller.job import Job, JobInputs
 from everstep.elastic.controller.megatron.job import MegatronJob
 from everstep.elastic.controller.megatron.restarts import RestartsJob
-from everstep.elastic.controller.own_loop.job import OwnLoopJob
-from everstep.elastic.controller.updates import Staging
+
+JobFactory: TypeAlias = Callable[[JobInputs, float], Job]
+"""Creates the controller's state of a job, at the given time."""
 
 
-def create_job(inputs: JobInputs, staging: Staging, now: float) -> Job:
-    """Create the controller's state of a job, for the loop that it trains with."""
-    if (rules := inputs.shape.megatron) is not None:
-        return RestartsJob(inputs, now) if rules.only_restarts else MegatronJob(inputs, now)
-    return OwnLoopJob(inputs, staging, now)
+def megatron_job(inputs: JobInputs, now: float) -> Job:
+    """Create the controller's state of a job on Megatron's loop."""
+    rules = inputs.shape.megatron
+    assert rules is not None, "the frozen loop has its own factory"
+    if rules.only_restarts:
+        return RestartsJob(inputs, now)
+    return MegatronJob(inputs, now)

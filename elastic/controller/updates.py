@@ -11,15 +11,14 @@ Only one update is in progress at a time:
 
 So a trial lasts for exactly one plan, and a new leader finds its outcome in the plans.
 `elastic.controller.megatron.command_updates` has the specifics of Megatron's loop, and
-`elastic.controller.own_loop.stage_updates` has those of everstep's loop.
+`trainer.own_loop.controller.stage_updates` has those of everstep's loop.
 """
 
 from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Set
-from dataclasses import dataclass
+from collections.abc import Mapping, Set
 from typing import ClassVar
 
 from msgspec.structs import asdict, replace
@@ -40,28 +39,6 @@ from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.ntp.layout.ranges import Range
-
-
-def _refused(order: CheckUpdate, checked: Update) -> UpdateChecked:
-    return UpdateChecked(checked.id, problem="this job has no training stages")
-
-
-@dataclass(frozen=True, slots=True)
-class Staging:
-    """The trainer's hooks through which the controller applies an `everstep update`.
-
-    The update changes the schedule of settings such as the data blend or the batch size. The
-    controller does not interpret that schedule.
-    """
-
-    restaged: Callable[[CheckUpdate, Update], UpdateChecked] = _refused
-    """A pure, fast function that recomputes a validated `everstep update` for the step at which it
-    takes effect."""
-    first: Update | None = None
-    """The `everstep update` from before the job's restart that still applies, if any."""
-
-
-NO_STAGING = Staging()
 
 
 class Updates(ABC):

@@ -29,8 +29,8 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.controller import Controller
+from everstep.elastic.controller.loops import JobFactory, megatron_job
 from everstep.elastic.controller.takeover import JobSnapshot
-from everstep.elastic.controller.updates import NO_STAGING, Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
@@ -90,8 +90,7 @@ class RunSpec:
     """Whether network partitions may be injected later."""
     code: Code | None = None
     """The user's script or model provider with its modules, if the job has one."""
-    staging: Staging = NO_STAGING
-    """The configuration of `everstep update` for a job on everstep's loop."""
+    create_job: JobFactory = megatron_job
     has_snapshots: bool = False
     """Whether the agents keep snapshots of the training state in host memory."""
     save: str = ""
@@ -242,7 +241,7 @@ def make_candidate(
     def make_controller(recorded: JobSnapshot, now: float) -> Controller:
         devices = cluster_devices(len(run.all_nodes), run.cluster.devices_per_node)
         return Controller(
-            shape, devices, run.health, now, recorded, checkpoint, run.rerun, run.staging
+            shape, devices, run.health, now, recorded, checkpoint, run.rerun, run.create_job
         )
 
     errors = ErrorLog(run.logs)

@@ -2,7 +2,7 @@
 
 The workers of the new plan are compared with those of the previous plan, and only the replicas that
 changed are inspected. The plan's alternatives say why other changes were rejected
-(`elastic.planning.own_loop.plan_choice`).
+(`trainer.own_loop.planning.plan_choice`).
 """
 
 from __future__ import annotations

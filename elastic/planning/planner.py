@@ -1,6 +1,6 @@
 """The questions that the controller asks the planner of either training loop. Pure.
 
-`megatron.planner` and `own_loop.planner` implement `Planner`. Making a plan is not part of the
+`megatron.planner` and the frozen loop implement `Planner`. Making a plan is not part of the
 interface, because its inputs differ: one loop restarts from snapshots, and the other reshards.
 """
 

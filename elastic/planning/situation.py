@@ -1,6 +1,6 @@
 """The planner's input: the available workers, and the state that the survivors hold. Pure.
 
-A `PlannerInput` is the input of `elastic.planning.own_loop.planner`. Its `Answers` are the reports
+A `PlannerInput` is the input of `trainer.own_loop.planning.planner`. Its `Answers` are the reports
 that the survivors sent when they stopped. In a healthy job, the reports differ only in the worker's
 position, so they are grouped by content as they arrive. A query about all workers then inspects one
 answer per group, and takes no longer in a larger job.

@@ -6,7 +6,7 @@ samples. All replicas share the remaining samples, including the replicas that k
 that the step finishes early. Every sample of the global batch ends up in exactly one replica's
 gradient, once.
 
-`elastic.planning.own_loop.kept_gradients` determines which replicas can keep their gradients.
+`trainer.own_loop.planning.kept_gradients` determines which replicas can keep their gradients.
 Samples are identified by their indices in the step's global batch.
 """
 

@@ -138,7 +138,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The surviving workers that move to another position (replica, pipeline stage, TP rank), each
     listed with its old position. They send their old shards and receive new ones. If another worker
     fills the old position of a mover or donor, that position is listed with a replica number beyond
-    the job's real ones (`elastic.planning.own_loop.reshard_moves`)."""
+    the job's real ones (`trainer.own_loop.planning.reshard_moves`)."""
     newcomers: tuple[Member, ...]
     """The workers that start without training state, and discard any that they held. Empty if no
     worker's state is used."""

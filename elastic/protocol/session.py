@@ -19,11 +19,11 @@ ones until it has passed a barrier after the exchange. A rank that has passed th
 every rank has received everything. So if any survivor has switched to a layout, every worker in
 that layout holds it, as either its current or its pending state. A worker that is leaving also
 keeps its old shards until it has passed the barrier, in case the new layout is lost
-(`elastic.planning.own_loop.recoverable_state`).
+(`trainer.own_loop.planning.recoverable_state`).
 
 A rank *keeps* its gradients if it is stopped after its backward pass but before another replica's
 gradients were added to them. It reports the recovery generation in which it computed them.
-`elastic.planning.own_loop.kept_gradients` decides which of these gradients are used, and the rest
+`trainer.own_loop.planning.kept_gradients` decides which of these gradients are used, and the rest
 are discarded.
 """
 

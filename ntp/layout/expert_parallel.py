@@ -14,7 +14,7 @@ layout follows from the dense one, and is not stored in plans or checkpoints.
 *Mirrors.* With a single EP group there would be only one copy of each expert. The active slots then
 form a ring, in which each slot also holds the state of its predecessor. After a failure the ring
 closes, so every slot still keeps one mirror and little state moves. The order of the ring keeps
-neighbors on different nodes (`elastic.planning.own_loop.mirror_ring`).
+neighbors on different nodes (`trainer.own_loop.planning.mirror_ring`).
 """
 
 from __future__ import annotations

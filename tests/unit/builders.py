@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from benchmarks.lib.layouts import heal, vacate
 from benchmarks.lib.shapes import ModelShape, atom_counts
 from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.controller.loops import JobFactory, megatron_job
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.messages import Failed, Quiesced, StepDone, StepMetrics
@@ -35,6 +36,8 @@ from everstep.ntp.layout.geometry import (
     full_layout,
     with_active,
 )
+from everstep.trainer.own_loop.controller.job import OwnLoopFactory
+from everstep.trainer.own_loop.controller.stage_updates import NO_STAGING, Staging
 
 if TYPE_CHECKING:
     from everstep.ntp.uneven.model.local_shards import LocalShards
@@ -314,3 +317,8 @@ def owned_atoms(local: LocalShards) -> tuple:
     return tuple(
         (axis.axis, atoms) for axis in local._shards.axes for atoms in axis.owned[local.slot]
     )
+
+
+def factory_for(shape: JobShape, staging: Staging = NO_STAGING) -> JobFactory:
+    """What creates the controller's job, on the loop of `shape`."""
+    return megatron_job if shape.megatron else OwnLoopFactory(staging)

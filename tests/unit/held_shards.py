@@ -65,7 +65,7 @@ class Held:
 
 @dataclass(frozen=True)
 class Process:
-    """A worker process, as `worker.own_loop.runtime` and `own_loop.step.training` have it."""
+    """A worker process, as `own_loop.worker.runtime` and `own_loop.step.training` have it."""
 
     member: Member
     session: Session = field(default_factory=Session)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from everstep.elastic.protocol.messages import Adopt
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.worker.own_loop.events import Progress
-from everstep.elastic.worker.own_loop.machine import WorkerMachine
+from everstep.trainer.own_loop.worker.events import Progress
+from everstep.trainer.own_loop.worker.machine import WorkerMachine
 
 
 def adopt(machine: WorkerMachine, plan: Plan) -> None:

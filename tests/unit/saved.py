@@ -17,7 +17,7 @@ from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
 from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
 from everstep.trainer.own_loop.checkpoint.torch_metadata import finalize
 from everstep.trainer.own_loop.step.shard_state import ShardState
-from everstep.trainer.weights.own_loop.chunk_file import write_shard
+from everstep.trainer.own_loop.weights.chunk_file import write_shard
 
 CPU = torch.device("cpu")
 

@@ -10,7 +10,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from builders import LIMITS, answer, devices_of, failed, job_shape, member_on, stall, step_done
+from builders import (
+    LIMITS,
+    answer,
+    devices_of,
+    factory_for,
+    failed,
+    job_shape,
+    member_on,
+    stall,
+    step_done,
+)
 from msgspec.structs import replace
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
@@ -34,7 +44,6 @@ from everstep.elastic.controller.events import (
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, read_snapshot
-from everstep.elastic.controller.updates import NO_STAGING
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -68,6 +77,7 @@ from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import SlotRef
+from everstep.trainer.own_loop.controller.stage_updates import NO_STAGING
 
 
 class Stage:
@@ -109,7 +119,8 @@ class Stage:
 
     def _new_controller(self, recorded: JobSnapshot) -> Controller:
         settings = self.limits, self.now, recorded, self.checkpoints
-        return Controller(self.shape, self.devices, *settings, staging=self.staging)
+        create_job = factory_for(self.shape, self.staging)
+        return Controller(self.shape, self.devices, *settings, create_job=create_job)
 
     def member(self, node: int, index: int, incarnation: int = 1) -> Member:
         return member_on(node, index, incarnation)

@@ -21,7 +21,7 @@ MAY_DELETE = {
         elastic/linux/file_systems.py
         elastic/linux/readers.py
         elastic/store/private_etcd.py
-        trainer/data/own_loop/documents.py
+        trainer/own_loop/data/documents.py
         trainer/emulator/hardware.py
         trainer/inspection/private_files.py
         trainer/megatron_loop/adapter/bridge/export.py
@@ -30,8 +30,8 @@ MAY_DELETE = {
         trainer/own_loop/checkpoint/staging.py
         trainer/process/profiler.py
         trainer/selftest/gpu_check/launchers.py
-        trainer/selftest/gpu_check/own_loop/jobs.py
-        trainer/selftest/gpu_check/own_loop/profiles.py
+        trainer/own_loop/gpu_check/jobs.py
+        trainer/own_loop/gpu_check/profiles.py
     """,
     "files whose content they have recognized, or whose creation they have recorded": """
         elastic/checkpoint/owner.py

@@ -140,7 +140,7 @@ def test_only_the_frozen_loops_tests_import_test_files() -> None:
     importers = {
         name: imported
         for name, tree in modules("tests", "benchmarks").items()
-        if ".own_loop." not in name and ".ntp.uneven." not in name
+        if ".own_loop." not in name
         if (imported := imported_test_files(tree))
     }
     assert not importers, "Move what tests share into a module such as tests/megatron/support/*.py"

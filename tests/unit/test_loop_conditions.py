@@ -38,7 +38,7 @@ FILES_THAT_MAY_ASK = {
     "trainer/launch/script_command.py",
     "trainer/launch/written_job.py",
     # The simulator configures the same job for both loops.
-    "elastic/simulation/scenario.py",
+    "trainer/simulation/scenario.py",
     "trainer/operations/simulation_scenario.py",
     # Views of a job file, and of what a run has recorded.
     "elastic/launch/stored_status.py",

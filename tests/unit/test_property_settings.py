@@ -19,7 +19,9 @@ def examples(folder="health", **own_settings):
     def test(number):
         drawn.append(number)
 
-    properties.scale_examples([SimpleNamespace(function=test, nodeid=f"{folder}/a.py::test")] * 2)
+    properties.scale_examples(
+        [SimpleNamespace(function=test, nodeid=f"tests/{folder}/a.py::test")] * 2
+    )
     test()
     return drawn
 
@@ -43,4 +45,4 @@ def test_a_search_is_random_and_longer_despite_a_tests_own_settings(monkeypatch)
 @pytest.mark.parametrize(("search", "expected"), [(0, 5), (2, 40)])
 def test_the_frozen_loop_draws_fewer_examples_except_in_a_search(monkeypatch, search, expected):
     monkeypatch.setattr(properties, "SEARCH", search)
-    assert len(examples("trainer/own_loop", max_examples=20)) == expected
+    assert len(examples("own_loop/unit", max_examples=20)) == expected

@@ -255,9 +255,9 @@ def inspect(
     from everstep.trainer.data.builder.tokenizers import open_tokenizer
     from everstep.trainer.data.errors import DataError
     from everstep.trainer.data.marks import open_marks
-    from everstep.trainer.data.own_loop.samples import LOOKED_AT_BYTES
     from everstep.trainer.data.record import read_record
     from everstep.trainer.data.token_file import open_tokens
+    from everstep.trainer.own_loop.data.samples import LOOKED_AT_BYTES
 
     try:
         tokens = open_tokens(prefix)

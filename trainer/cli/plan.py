@@ -65,17 +65,17 @@ def plan(
     shards. With train.stages or `--gpu-memory`, it checks the memory of each training stage, and
     exits with 3 if one exceeds `--gpu-memory`.
     """
-    from everstep.elastic.planning.own_loop.forecast import Plans, failed_coordinates, forecast
     from everstep.elastic.protocol.plan import NoPlan
     from everstep.elastic.run_files.ownership import DRAWING, ForeignFile, check_output
     from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-    from everstep.trainer.model.own_loop.metadata import model_metadata
-    from everstep.trainer.views.own_loop.plan_ep_groups import ep_group_rows
-    from everstep.trainer.views.own_loop.plan_failure_costs import random_losses, what_would_help
-    from everstep.trainer.views.own_loop.plan_stages import stage_report
-    from everstep.trainer.views.own_loop.plan_svg import draw
-    from everstep.trainer.views.own_loop.plan_text import render
+    from everstep.trainer.own_loop.model.metadata import model_metadata
+    from everstep.trainer.own_loop.planning.forecast import Plans, failed_coordinates, forecast
+    from everstep.trainer.own_loop.views.plan_ep_groups import ep_group_rows
+    from everstep.trainer.own_loop.views.plan_failure_costs import random_losses, what_would_help
+    from everstep.trainer.own_loop.views.plan_stages import stage_report
+    from everstep.trainer.own_loop.views.plan_svg import draw
+    from everstep.trainer.own_loop.views.plan_text import render
     from everstep.trainer.views.plan_megatron import forecast_losses
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="--svg" if svg else ""))
@@ -146,11 +146,11 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     The exit code is 0 if the losses and gradients agree, 1 if they differ, and 2 if the command was
     refused.
     """
-    from everstep.trainer.launch.own_loop.script_job import tried
     from everstep.trainer.launch.written_job import Use
-    from everstep.trainer.model.own_loop.fit import validation_errors
-    from everstep.trainer.model.own_loop.metadata import inspect_model
-    from everstep.trainer.views.own_loop.model_check import tensors_by_axis, verdict
+    from everstep.trainer.own_loop.launch.script_job import tried
+    from everstep.trainer.own_loop.model.fit import validation_errors
+    from everstep.trainer.own_loop.model.metadata import inspect_model
+    from everstep.trainer.own_loop.views.model_check import tensors_by_axis, verdict
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="`model check`"))
     if loaded.on_megatron_loop:

@@ -68,7 +68,7 @@ def demo(
     saying what to install, or if you give `--config`, `--faults` or `--set`.
     """
     from everstep.trainer.launch.prepare import RunRefused
-    from everstep.trainer.operations.own_loop.demo import run_demo
+    from everstep.trainer.own_loop.demo import run_demo
     from everstep.trainer.selftest.commands import DEMO_CONFIG
     from everstep.trainer.selftest.demo.command import CannotShow, show_megatron
 

@@ -232,11 +232,11 @@ def simulate(
     import msgspec
     from rich.console import Console
 
-    from everstep.elastic.simulation import verify as verification
-    from everstep.elastic.simulation.answers import answer
-    from everstep.elastic.simulation.scenario import Batch
     from everstep.trainer.operations import simulation_costs
     from everstep.trainer.operations.simulation_scenario import failures_of, scenario_of
+    from everstep.trainer.simulation import verify as verification
+    from everstep.trainer.simulation.answers import answer
+    from everstep.trainer.simulation.scenario import Batch
     from everstep.trainer.views.simulate_text import assumptions, draw, render, verdict
 
     if plot and (plot.suffix not in (".svg", ".png", ".pdf") or not plot.parent.is_dir()):

@@ -176,7 +176,7 @@ def _split_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[st
     mlp = [("ffn_hidden_size", model.ffn_size, "an MLP column cannot be split")]
     if model.num_moe_experts is not None:
         why = "an expert cannot be split without parallel.expert_atoms"
-        # If experts are split, `trainer.model.own_loop.fit` counts their atoms.
+        # If experts are split, `trainer.own_loop.model.fit` counts their atoms.
         is_cut = parallel.expert_atoms or parallel.shares_experts
         mlp = [] if is_cut else [("num_moe_experts", model.num_moe_experts, why)]
     sizes = (

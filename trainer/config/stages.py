@@ -2,7 +2,7 @@
 
 The stage is a function of the step, so entering a stage needs no restart and no message, and a
 rollback to an earlier stage has nothing to undo. These are not pipeline stages.
-`trainer.config.schedule` resolves their learning rates, and `trainer.data.own_loop.samples` their
+`trainer.config.schedule` resolves their learning rates, and `trainer.own_loop.data.samples` their
 data. All functions are pure.
 """
 

@@ -1,6 +1,6 @@
 """Applies an `everstep update` to a job's settings, and lists what may change on Megatron's loop.
 
-`trainer.config.own_loop.restaging` lists what may change on everstep's loop.
+`trainer.own_loop.config.restaging` lists what may change on everstep's loop.
 """
 
 from __future__ import annotations

@@ -21,13 +21,13 @@ from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.inspection.copies import in_forked_children
-from everstep.trainer.inspection.own_loop.check import check
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.megatron_import import import_megatron
-from everstep.trainer.model.own_loop.metadata import Answer, file_digest
-from everstep.trainer.model.own_loop.provider import definition_of, settings_of
-from everstep.trainer.model.own_loop.request import Request
 from everstep.trainer.model.reader import READING
+from everstep.trainer.own_loop.inspection.check import check
+from everstep.trainer.own_loop.model.metadata import Answer, file_digest
+from everstep.trainer.own_loop.model.provider import definition_of, settings_of
+from everstep.trainer.own_loop.model.request import Request
 from everstep.trainer.script import code_archive
 
 

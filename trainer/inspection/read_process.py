@@ -31,7 +31,7 @@ MAY_CREATE_FILES: Final = "_EVERSTEP_READ_CREATES_FILES"
 """The variable that lets a read leave new files behind."""
 _POLL_SECONDS: Final = 0.5
 _TRACKER_SECONDS: Final = 5.0
-_OWN_LOOPS_READ: Final = "everstep.trainer.inspection.own_loop.script:read"
+_OWN_LOOPS_READ: Final = "everstep.trainer.own_loop.inspection.script:read"
 
 
 class Died(NamedTuple):

@@ -1,6 +1,6 @@
 """The interface through which the launcher and the commands use a job's training loop.
 
-The folders `megatron` and `own_loop` implement it, and `loops.loop_of` chooses between them.
+`megatron` and `trainer.own_loop.launch` implement it, and `loops.loop_of` chooses between them.
 """
 
 from __future__ import annotations

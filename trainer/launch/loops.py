@@ -54,6 +54,6 @@ def loop_named(name: str) -> type[Loop[Any]]:
         from everstep.trainer.launch.megatron.loop import MegatronLoop
 
         return MegatronLoop
-    from everstep.trainer.launch.own_loop.loop import OwnLoop
+    from everstep.trainer.own_loop.launch.loop import OwnLoop
 
     return OwnLoop

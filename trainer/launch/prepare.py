@@ -47,7 +47,7 @@ from everstep.trainer.launch.resume import (
     own_run_dir,
 )
 from everstep.trainer.model.in_subprocess import run_in_subprocess
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.process.accelerators import absent_gpus
 from everstep.trainer.weights.hf_files import download_initial
 
@@ -147,7 +147,7 @@ def _check_initial(config: RunConfig, run: RunSpec) -> None:
     if list_checkpoints(run.checkpoint.location):
         return
     question = msgspec.json.encode((config.model_dump_json(), model_metadata(config).tensors))
-    function = "everstep.trainer.weights.own_loop.initial:inspect_weights"
+    function = "everstep.trainer.own_loop.weights.initial:inspect_weights"
     download_initial(config)
     for note in run_in_subprocess(
         function, question, list[str], f"checking {config.checkpoint.initial}"

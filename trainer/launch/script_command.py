@@ -40,10 +40,10 @@ from everstep.trainer.launch.megatron.flags import (
     without_hooks,
 )
 from everstep.trainer.launch.megatron.hints import hint_for_command
-from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.reader import discard_early
+from everstep.trainer.own_loop.launch.script_job import job_of, read_script
 
 
 @dataclass(frozen=True)

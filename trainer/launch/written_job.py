@@ -28,8 +28,8 @@ from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.flags import check_against_flags, read_flags, try_own_loop
 from everstep.trainer.launch.megatron.hints import hint_for_file
-from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.script_command import read_short_job
+from everstep.trainer.own_loop.launch.script_job import job_of, read_script
 
 _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
     "script": {"loop": "megatron"},

@@ -12,7 +12,6 @@ from everstep.elastic.planning.job_shape import (
     SplitBatchBy,
 )
 from everstep.elastic.planning.job_shape import cluster_devices as devices_of
-from everstep.elastic.planning.own_loop.mirror_ring import with_best_mirror_ring
 from everstep.elastic.planning.pace import paces
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
@@ -25,9 +24,10 @@ from everstep.trainer.config.replica_range import why_fixed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import largest_batch
 from everstep.trainer.model.megatron_shape import shape_from_flags
-from everstep.trainer.model.own_loop.fit import validated_metadata
-from everstep.trainer.model.own_loop.metadata import sharded
-from everstep.trainer.model.own_loop.revisions import has_fixed_microbatches
+from everstep.trainer.own_loop.model.fit import validated_metadata
+from everstep.trainer.own_loop.model.metadata import sharded
+from everstep.trainer.own_loop.model.revisions import has_fixed_microbatches
+from everstep.trainer.own_loop.planning.mirror_ring import with_best_mirror_ring
 
 
 def job_shape(config: RunConfig) -> JobShape:

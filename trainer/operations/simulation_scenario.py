@@ -13,14 +13,14 @@ from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.memory import FRAGMENTATION, whole_memory_problem
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
-from everstep.elastic.simulation.failures import DAY, PRESETS, Poisson, Trace
-from everstep.elastic.simulation.policies import why_not
-from everstep.elastic.simulation.scenario import Policy, Scenario
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.operations.failure_traces.reader import decode_trace, read_trace
+from everstep.trainer.simulation.failures import DAY, PRESETS, Poisson, Trace
+from everstep.trainer.simulation.policies import why_not
+from everstep.trainer.simulation.scenario import Policy, Scenario
 
 STATE_BYTES_PER_GIB = 750 * 10**6
 """What the training state may take of a GPU where activations are not counted: 60 GB of 80 GiB."""

@@ -4,8 +4,8 @@
 completion proves to a rank that all ranks have their reduced gradients.
 
 After a failure, the surviving workers stop and abort the communicators that lost a member
-(`elastic.worker.own_loop.machine`). The planner decides each replica's TP degree
-(`elastic.planning.own_loop.planner`), and the workers rebuild their groups and fetch the missing
+(`trainer.own_loop.worker.machine`). The planner decides each replica's TP degree
+(`trainer.own_loop.planning.planner`), and the workers rebuild their groups and fetch the missing
 shards (`step.resharding`). They then apply the interrupted step if any rank completed its vote, and
 otherwise repeat it. Recovery has these limits:
 

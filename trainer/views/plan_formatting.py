@@ -14,13 +14,13 @@ from everstep.elastic.planning.megatron.forecast import (
     single_losses,
 )
 from everstep.elastic.planning.megatron_model import GuestSize
-from everstep.elastic.planning.own_loop.forecast import Forecast, ReplicasAlike
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, with_period
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.senders import atom_name
+from everstep.trainer.own_loop.planning.forecast import Forecast, ReplicasAlike
 
 UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 

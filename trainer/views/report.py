@@ -17,7 +17,6 @@ from typing import Any
 import yaml
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.own_loop.forecast import Forecast, failed_coordinates, forecast
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
@@ -55,8 +54,9 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.scopes import used_by_megatron
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.own_loop.planning.forecast import Forecast, failed_coordinates, forecast
+from everstep.trainer.own_loop.views.plan_svg import draw
 from everstep.trainer.views.charts import Band, Mark, Series, slot_chart, step_chart
-from everstep.trainer.views.own_loop.plan_svg import draw
 from everstep.trainer.views.progress_text import (
     delays_of,
     guest_of,

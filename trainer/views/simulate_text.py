@@ -13,14 +13,14 @@ from rich.text import Text
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.simulation.answers import Answer, Comparison, Summary
-from everstep.elastic.simulation.costs import LOW_OVERHEAD, SOURCES, UNITLESS
-from everstep.elastic.simulation.engine import LOSSES
-from everstep.elastic.simulation.failures import Scope, Trace
-from everstep.elastic.simulation.layouts import Layout
-from everstep.elastic.simulation.scenario import TOLERANCE, Batch, Policy, Scenario
-from everstep.elastic.simulation.verify import Check, agree
 from everstep.health.formatting import counted, duration
+from everstep.trainer.simulation.answers import Answer, Comparison, Summary
+from everstep.trainer.simulation.costs import LOW_OVERHEAD, SOURCES, UNITLESS
+from everstep.trainer.simulation.engine import LOSSES
+from everstep.trainer.simulation.failures import Scope, Trace
+from everstep.trainer.simulation.layouts import Layout
+from everstep.trainer.simulation.scenario import TOLERANCE, Batch, Policy, Scenario
+from everstep.trainer.simulation.verify import Check, agree
 from everstep.trainer.views.row_table import row_table
 
 NAMES = {

@@ -25,7 +25,7 @@ from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.hf import model_of
 from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer, open_tokenizer
 from everstep.trainer.model.megatron_import import import_megatron
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.weights.adapters import Adapters
 from everstep.trainer.weights.bridge import saved_by_bridge, write_bridges_checkpoint
 from everstep.trainer.weights.find_checkpoint import FoundCheckpoint, find_checkpoint, hf_model
@@ -156,7 +156,7 @@ def sample(
             "tokenizer of the training data with --tokenizer."
         )
     import_megatron()
-    from everstep.trainer.model.own_loop.provider import definition_of
+    from everstep.trainer.own_loop.model.provider import definition_of
     from everstep.trainer.weights.sample import continued, whole_model
 
     model = whole_model(definition_of(request_of(config)), weights.specs, source, source.dtype)

@@ -14,7 +14,7 @@ from everstep.elastic.config.yaml_file import shown
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.hf import is_known, text_model
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.weights.hf_files import read_config
 from everstep.trainer.weights.megatron_tokenizer import of_hf_tokenizer
 from everstep.trainer.weights.sources import HuggingFace

@@ -18,10 +18,10 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.hf import text_model
 from everstep.trainer.config.model import ModelConfig
-from everstep.trainer.model.own_loop.resume_invariants import UNPADDED
+from everstep.trainer.own_loop.model.resume_invariants import UNPADDED
+from everstep.trainer.own_loop.weights.chunk_file import read_chunk, read_index
 from everstep.trainer.weights import hf_files
 from everstep.trainer.weights.hf_names import Cut, hf_cuts
-from everstep.trainer.weights.own_loop.chunk_file import read_chunk, read_index
 
 _DTYPES: Final = {"BF16": "bfloat16", "F16": "float16", "F32": "float32", "F64": "float64"}
 

@@ -24,8 +24,8 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.model.definition import OWN_OPTIONS
 from everstep.trainer.config.hf import positions_of
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.model.torch_records import read_records
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.megatron_flags import WITHOUT_FLAG, Flags, flags_of
 from everstep.trainer.weights.sources import Saved, WeightSource

@@ -22,13 +22,13 @@ from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import model_of, positions_of
 from everstep.trainer.config.model import SIZES, ModelConfig
-from everstep.trainer.config.own_loop.changes import with_staged
 from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
 from everstep.trainer.config.script import ScriptConfig
-from everstep.trainer.model.own_loop.metadata import model_metadata
-from everstep.trainer.model.own_loop.resume_invariants import MEGATRON, VOCABULARY, softmax_rows
-from everstep.trainer.model.own_loop.revisions import revised
-from everstep.trainer.model.own_loop.stage_record import of_checkpoint, stage_of
+from everstep.trainer.own_loop.config.changes import with_staged
+from everstep.trainer.own_loop.model.metadata import model_metadata
+from everstep.trainer.own_loop.model.resume_invariants import MEGATRON, VOCABULARY, softmax_rows
+from everstep.trainer.own_loop.model.revisions import revised
+from everstep.trainer.own_loop.model.stage_record import of_checkpoint, stage_of
 from everstep.trainer.weights.bridge import bridged_config
 from everstep.trainer.weights.find_checkpoint import CONFIG, FoundCheckpoint
 from everstep.trainer.weights.hf_config import hf_config

@@ -22,9 +22,9 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.hub import optional_file
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.marks import open_marks
-from everstep.trainer.data.own_loop.samples import data_sets
 from everstep.trainer.data.record import SetRecord, read_record
 from everstep.trainer.data.token_file import open_tokens
+from everstep.trainer.own_loop.data.samples import data_sets
 from everstep.trainer.weights import megatron_tokenizer
 from everstep.trainer.weights.hf_files import hf_initial
 from everstep.trainer.weights.hf_tokenizer import HfTokenizer, read_object, read_tokenizer

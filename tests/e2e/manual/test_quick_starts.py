@@ -19,7 +19,7 @@ from everstep.elastic.allocation.torchrun import of_torchrun
 from everstep.elastic.allocation.torchrun_parser import parse
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from tests.support.launcher import EVERSTEP
 
 ROOT = Path(__file__).parents[3]

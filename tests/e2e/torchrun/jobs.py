@@ -9,7 +9,7 @@ import yaml
 
 from everstep.elastic.run_files.lines import read_lines
 from everstep.trainer.config.file import load
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from tests.own_loop.jobs.checks import check_comparison
 from tests.support.launcher import ONE_PIECE, SMALL_JOB, run_job
 

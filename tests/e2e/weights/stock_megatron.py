@@ -18,8 +18,8 @@ from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 
 from everstep.ntp.uneven.model.latent import whole_linear
 from everstep.trainer.config.file import load
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 
 job, source, target = sys.argv[1:]
 Path(target).mkdir()

@@ -10,8 +10,8 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import load
 from everstep.trainer.data.builder.data_set import build_set
 from everstep.trainer.data.builder.part import Rules
+from everstep.trainer.own_loop.weights.initial import check_tokenizer
 from everstep.trainer.weights import commands
-from everstep.trainer.weights.own_loop.initial import check_tokenizer
 from tests import chat
 
 pytestmark = pytest.mark.chaos

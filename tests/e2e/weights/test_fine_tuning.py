@@ -5,7 +5,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
-from everstep.trainer.weights.own_loop.chunk_file import read_index
+from everstep.trainer.own_loop.weights.chunk_file import read_index
 from tests.e2e.scripts.command import kill, run_script
 from tests.e2e.weights.in_float64 import AllInFloat64
 from tests.e2e.weights.small_models import SIZES

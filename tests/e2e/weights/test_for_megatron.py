@@ -12,9 +12,9 @@ import torch
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.file import load_settings
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.model.torch_records import read_records
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.weights.torch_dist import FLAGS, write_torch_dist
 
 SIZES = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4}

@@ -16,8 +16,8 @@ from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.families import table
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import model_of
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 from everstep.trainer.weights.hf_config import hf_config
 from everstep.trainer.weights.hf_export import write_hf

@@ -10,9 +10,9 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import settings_of
-from everstep.trainer.model.own_loop.metadata import inspect_model
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.metadata import inspect_model
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace
 from tests.e2e.weights.small_models import small_config

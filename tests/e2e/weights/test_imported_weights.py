@@ -14,10 +14,10 @@ from everstep.ntp.uneven.model.measure import EXACT, measure, whole_slot
 from everstep.trainer.config.file import load
 from everstep.trainer.data.builder.data_set import build_set
 from everstep.trainer.data.builder.part import Rules
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
+from everstep.trainer.own_loop.weights.initial import check_tokenizer, open_initial
 from everstep.trainer.weights import commands
-from everstep.trainer.weights.own_loop.initial import check_tokenizer, open_initial
 from everstep.trainer.weights.sample import whole_model
 from tests import chat
 from tests.support.forked import run_everstep

@@ -11,10 +11,10 @@ from everstep.ntp.layout.ranges import Range
 from everstep.ntp.uneven.model.measure import measure
 from everstep.ntp.uneven.model.pipeline import ForwardBackward
 from everstep.trainer.config.file import load
-from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch
-from everstep.trainer.data.own_loop.sample import Packed
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch
+from everstep.trainer.own_loop.data.sample import Packed
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace
 from tests.e2e.weights.in_float64 import AllInFloat64, transformers

@@ -9,9 +9,9 @@ import torch
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import load
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
+from everstep.trainer.own_loop.weights.initial import open_initial
 from everstep.trainer.weights import commands
-from everstep.trainer.weights.own_loop.initial import open_initial
 from tests.released.checks import everstep, steps_of
 from tests.support.forked import run_everstep
 

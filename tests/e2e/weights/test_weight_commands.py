@@ -19,14 +19,14 @@ from typer.testing import CliRunner
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
+from everstep.trainer.own_loop.weights.initial import check_tokenizer, open_initial
 from everstep.trainer.weights import commands, hf_export
 from everstep.trainer.weights.find_checkpoint import (
     FoundCheckpoint,
     find_checkpoint,
     newest_checkpoint,
 )
-from everstep.trainer.weights.own_loop.initial import check_tokenizer, open_initial
 
 JOB = """
 model: {num_layers: 2, hidden_size: 16, num_attention_heads: 4, num_query_groups: 2}

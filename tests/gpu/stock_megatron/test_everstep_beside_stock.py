@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.trainer.config.file import load
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.selftest.commands import DEMO_CONFIG
 from tests.e2e.scripts.command import run_script
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.trainer.model.own_loop import provider
-from everstep.trainer.model.own_loop.request import Request
-from everstep.trainer.script.own_loop.arguments import NONE, REFUSED, fate_of
+from everstep.trainer.own_loop.model import provider
+from everstep.trainer.own_loop.model.request import Request
+from everstep.trainer.own_loop.script.arguments import NONE, REFUSED, fate_of
 from tests.e2e.scripts.command import kill, run_script
 from tests.emulator.environment import emulated_gpus
 from tests.gpu.stock_megatron.cases import (

@@ -11,8 +11,8 @@ import torch
 
 from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.file import load_settings
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.torch_dist import FLAGS, Megatron, write_torch_dist
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS

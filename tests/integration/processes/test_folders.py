@@ -18,7 +18,7 @@ from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.file import load
-from everstep.trainer.launch.own_loop.run_spec import run_spec
+from everstep.trainer.own_loop.launch.run_spec import run_spec
 from everstep.trainer.selftest.commands import DEMO_CONFIG
 
 

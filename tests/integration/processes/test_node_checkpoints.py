@@ -37,7 +37,7 @@ from everstep.elastic.checkpoint.served_files import FileServer, open_served, se
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.boxes import Box
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.weights.own_loop.chunk_file import StateChunk, read_chunks
+from everstep.trainer.own_loop.weights.chunk_file import StateChunk, read_chunks
 
 SHAPE = model_shape(layers=1)
 LAYOUT = full_layout(atom_counts(SHAPE), 2, 2)

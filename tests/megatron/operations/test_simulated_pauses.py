@@ -9,12 +9,12 @@ from itertools import pairwise
 
 import pytest
 
-from everstep.elastic.simulation.engine import simulate
-from everstep.elastic.simulation.failures import DAY, HOUR, Failure
-from everstep.elastic.simulation.scenario import Policy
 from everstep.trainer.config.file import load
 from everstep.trainer.emulator import start_costs
 from everstep.trainer.operations.simulation_scenario import scenario_of
+from everstep.trainer.simulation.engine import simulate
+from everstep.trainer.simulation.failures import DAY, HOUR, Failure
+from everstep.trainer.simulation.scenario import Policy
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.flags import EXPERTS
 from tests.megatron.support.guests import FLAGS, SETTINGS, degrees

@@ -8,9 +8,9 @@ from everstep.ntp.uneven.model.layers import build_chunk
 from everstep.ntp.uneven.model.measure import FakeGroup
 from everstep.ntp.uneven.model.slot import Slot
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import model_metadata
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.metadata import model_metadata
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.layout_switch import model_numerics
 from everstep.trainer.own_loop.step.shard_state import ShardState

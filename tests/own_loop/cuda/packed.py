@@ -8,8 +8,8 @@ import torch
 from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.uneven.model.pipeline import ForwardBackward
-from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch
-from everstep.trainer.data.own_loop.sample import Packed
+from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch
+from everstep.trainer.own_loop.data.sample import Packed
 from tests.emulator.trace import SYNCHRONIZE, traced
 from tests.own_loop.cuda.one_rank import first_rank
 

@@ -26,9 +26,6 @@ from harness import SETTINGS, TIMEOUT_SECONDS, GpuCluster, Mismatch, Rank, RankF
 
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.wire.client import MessageConnection
-from everstep.elastic.worker.own_loop.events import Order
-from everstep.elastic.worker.own_loop.runtime import Worker
-from everstep.elastic.worker.own_loop.stack_snapshot import FlightRecorder, stack_snapshot
 from everstep.health.events import DeviceId
 from everstep.ntp.common.send_recv import Message
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
@@ -39,6 +36,9 @@ from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection
 from everstep.ntp.uneven.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.uneven.comm.stable_group import StableGroup
 from everstep.trainer.emulator.nccl.links import Links
+from everstep.trainer.own_loop.worker.events import Order
+from everstep.trainer.own_loop.worker.runtime import Worker
+from everstep.trainer.own_loop.worker.stack_snapshot import FlightRecorder, stack_snapshot
 from tests.support.launcher import wait_until_gone
 
 pytestmark = pytest.mark.chaos

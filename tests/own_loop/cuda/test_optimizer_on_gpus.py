@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from tests.emulator.forking import call
-from tests.unit.trainer.own_loop.step.test_optim import check_like_adamw, check_places_and_cuts
+from tests.own_loop.unit.step.test_optim import check_like_adamw, check_places_and_cuts
 
 pytestmark = pytest.mark.chaos
 

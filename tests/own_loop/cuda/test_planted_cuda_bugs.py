@@ -5,9 +5,9 @@ from functools import partial
 import pytest
 import torch
 
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.uneven.sync import grad_sync
 from everstep.trainer.emulator.environment import EmulatorReported
+from everstep.trainer.own_loop.worker.runtime import Worker
 from tests.own_loop.cuda.jobs import run_on_gpus
 from tests.support.launcher import shape
 

@@ -5,10 +5,10 @@ import torch
 
 from everstep.ntp.uneven.model.measure import FakeGroup
 from everstep.ntp.uneven.model.pipeline import MicroBatch
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
-from everstep.trainer.script.own_loop.passes import ScriptPasses
-from everstep.trainer.script.own_loop.samples import Sample
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
+from everstep.trainer.own_loop.script.passes import ScriptPasses
+from everstep.trainer.own_loop.script.samples import Sample
 from tests.emulator.environment import emulated_gpus
 from tests.emulator.forking import call
 from tests.emulator.trace import SYNCHRONIZE, traced

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from everstep.trainer.own_loop.gpu_check import precisions
 from everstep.trainer.selftest.commands import RunError
-from everstep.trainer.selftest.gpu_check.own_loop import precisions
 from everstep.trainer.selftest.gpu_check.session import RowVerdict
 from everstep.trainer.selftest.ranks import run_forked
 from tests.emulator.environment import emulated_gpus

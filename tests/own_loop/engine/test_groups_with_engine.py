@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from everstep.elastic.worker.own_loop.events import Order
-from everstep.elastic.worker.own_loop.runtime import Worker
+from everstep.trainer.own_loop.worker.events import Order
+from everstep.trainer.own_loop.worker.runtime import Worker
 from tests.emulator.forking import call
 from tests.own_loop.cuda.jobs import kill, run_on_gpus, run_on_one_cpu
 from tests.own_loop.cuda.one_rank import first_rank, job_with_metadata, losses_of
@@ -78,7 +78,7 @@ def test_gradient_accumulation_fusion_needs_no_apex():
 
 
 def check_amax_group(job):
-    from everstep.trainer.script.own_loop.whole_model import alone
+    from everstep.trainer.own_loop.script.whole_model import alone
 
     model = first_rank(*job)
     group = model.slot.group

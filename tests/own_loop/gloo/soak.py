@@ -17,9 +17,9 @@ import torch
 from harness import Cluster, Rank
 from story import Chapter, Line, Turn, story_of, story_rank
 
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.layout.groups import Coordinate, GroupAxis
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.own_loop.worker.runtime import Worker
 
 FAILURES = 50
 """Each causes two generations: one without the lost worker, and one after its return."""

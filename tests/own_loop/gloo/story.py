@@ -23,7 +23,6 @@ from torch import Tensor
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.in_worker import FaultHook
-from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import KeptGradients
 from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced, StepDone
@@ -31,15 +30,16 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.heartbeat import HeartbeatSender
-from everstep.elastic.worker.own_loop.runtime import StepAborted, Worker
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.comm.process_groups import is_connection_error
 from everstep.ntp.uneven.model.pipeline import ForwardBackward
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.own_loop.planning.planner import plan_generation
 from everstep.trainer.own_loop.step.garbage import manual_collection
 from everstep.trainer.own_loop.step.loop import StepLoop
+from everstep.trainer.own_loop.worker.runtime import StepAborted, Worker
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import sharded
+from everstep.trainer.own_loop.model.metadata import sharded
 
 pytestmark = pytest.mark.chaos
 

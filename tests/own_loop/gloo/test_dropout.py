@@ -18,9 +18,9 @@ from everstep.ntp.uneven.model.layers import build_chunk
 from everstep.ntp.uneven.model.measure import EXACT, whole_slot
 from everstep.ntp.uneven.model.sequences import Sequences
 from everstep.ntp.uneven.model.slot import Slot
-from everstep.trainer.data.own_loop.permutation import key_of
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.data.permutation import key_of
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 
 pytestmark = pytest.mark.chaos
 

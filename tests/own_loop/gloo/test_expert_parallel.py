@@ -19,7 +19,7 @@ from test_training_equivalence import check_like, configuration, run_story
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.comm.communicator import CPU
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import sharded
+from everstep.trainer.own_loop.model.metadata import sharded
 from everstep.trainer.own_loop.rerun.corruption import Corruption
 from everstep.trainer.own_loop.rerun.state_check import StateCheck
 from everstep.trainer.own_loop.rerun.state_digest import Compared

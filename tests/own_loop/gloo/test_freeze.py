@@ -9,14 +9,14 @@ from story import Turn, members_of, story, story_of, story_rank
 from test_models import job
 from test_training_equivalence import STEPS, configuration, run_story
 
-from everstep.elastic.planning.own_loop.forecast import slot_bytes
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import ModelRefused, is_named
 from everstep.ntp.uneven.sync.bucket_sync import BucketSync
 from everstep.ntp.uneven.sync.ddp import DdpBucket
 from everstep.trainer.model.job_shape import element_bytes, job_shape
-from everstep.trainer.model.own_loop.fit import validated_metadata
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.fit import validated_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
+from everstep.trainer.own_loop.planning.forecast import slot_bytes
 from everstep.trainer.own_loop.step.training import Training
 
 pytestmark = pytest.mark.chaos

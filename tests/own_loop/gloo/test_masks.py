@@ -21,7 +21,7 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.model import attention, layers
 from everstep.ntp.uneven.model.pipeline import ForwardBackward, MicroBatch
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import sharded
+from everstep.trainer.own_loop.model.metadata import sharded
 
 pytestmark = pytest.mark.chaos
 

@@ -20,10 +20,10 @@ from everstep.ntp.uneven.model import measure
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.inspection import model as examination
-from everstep.trainer.inspection.own_loop import check
-from everstep.trainer.model.own_loop.metadata import inspect_model
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.inspection import check
+from everstep.trainer.own_loop.model.metadata import inspect_model
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.own_loop.step.initial_weights import own_values
 from tests.own_loop.jobs.checks import check_like_calm
 from tests.support.launcher import ONE_PIECE, run_job

@@ -21,8 +21,8 @@ from everstep.ntp.uneven.model.definition import GPT_OPTIONS, slot_config
 from everstep.ntp.uneven.model.layers import build_chunk
 from everstep.ntp.uneven.model.measure import EXACT, measure, whole_slot
 from everstep.ntp.uneven.model.router import follow_counts
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 
 pytestmark = pytest.mark.chaos
 

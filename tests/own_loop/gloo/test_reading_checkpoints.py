@@ -26,20 +26,20 @@ from everstep.elastic.checkpoint.manifest import MANIFEST, StateKind, encode
 from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.worker.own_loop.trainable import CheckpointUnusable
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.comm.process_groups import is_connection_error
 from everstep.ntp.uneven.model.binding import tensors_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.own_loop.planning.planner import plan_generation
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.training import Training
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
+from everstep.trainer.own_loop.worker.trainable import CheckpointUnusable
 
 pytestmark = pytest.mark.chaos
 

@@ -40,7 +40,7 @@ from everstep.trainer.own_loop.checkpoint.staging import new_memory
 from everstep.trainer.own_loop.checkpoint.writer import Writer
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
-from everstep.trainer.weights.own_loop.chunk_file import held_chunks, read_chunks
+from everstep.trainer.own_loop.weights.chunk_file import held_chunks, read_chunks
 
 pytestmark = pytest.mark.chaos
 

@@ -37,7 +37,7 @@ from everstep.ntp.uneven.model.definition import ModelNumerics
 from everstep.ntp.uneven.model.layers import build_chunk
 from everstep.ntp.uneven.model.pipeline import ForwardBackward, MicroBatch
 from everstep.ntp.uneven.model.slot import Slot
-from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.own_loop.model.provider import definition_of
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 pytestmark = pytest.mark.chaos

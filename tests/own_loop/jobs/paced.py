@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.trainer.cli import main as commands
-from everstep.trainer.launch.own_loop import run_spec
+from everstep.trainer.own_loop.launch import run_spec
 from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 DEVICE_SECONDS = 0.2

@@ -2,8 +2,8 @@
 
 import threading
 
-from everstep.elastic.worker.own_loop.machine import WorkerMachine
 from everstep.trainer.own_loop.step.loop import StepLoop
+from everstep.trainer.own_loop.worker.machine import WorkerMachine
 
 WAIT_SECONDS = 60
 

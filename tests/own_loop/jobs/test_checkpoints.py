@@ -18,7 +18,7 @@ from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 from tests.own_loop.jobs.checks import check_survived

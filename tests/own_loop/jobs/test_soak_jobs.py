@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from soak import FAILURES, JOBS, WARM_UP_FAILURES, check_flat, descriptors_and_threads, usage
 
-from everstep.elastic.worker.own_loop.runtime import Worker
+from everstep.trainer.own_loop.worker.runtime import Worker
 from tests.own_loop.jobs.replacements import wait_for_replacements
 from tests.support.launcher import SHORT_QUARANTINE, run_job, shape
 

@@ -15,10 +15,10 @@ from dense import named
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.ntp.uneven.model.megatron_cpu import prepare
+from everstep.trainer.own_loop.script.container import start_calculator
+from everstep.trainer.own_loop.script.running import _stand_in_for_a_gpu
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
-from everstep.trainer.script.own_loop.container import start_calculator
-from everstep.trainer.script.own_loop.running import _stand_in_for_a_gpu
 
 LOCAL = "--transformer-impl local --no-rope-fusion --no-persist-layer-norm --no-one-logger"
 LOCAL += " --no-gradient-accumulation-fusion --no-masked-softmax-fusion --no-bias-dropout-fusion"

@@ -9,7 +9,7 @@ import yaml
 
 from everstep.trainer.config.file import load
 from everstep.trainer.model.in_subprocess import run_in_subprocess
-from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.weights.commands import export
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 from everstep.trainer.weights.sources import Saved

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from builders import factory_for
 from clock import Clock
 from msgspec import structs
 from sim_clocks import SimClocks
@@ -184,7 +185,9 @@ class _Observed(Controller):
     def __init__(self, host: SimCandidate, recorded: JobSnapshot, now: float) -> None:
         world = host.world
         settings = world.limits, now, recorded, world.checkpoints, world.reruns
-        super().__init__(host.shape, world.devices, *settings, staging=world.staging)
+        super().__init__(
+            host.shape, world.devices, *settings, factory_for(host.shape, world.staging)
+        )
         self._host = host
         self._process = host.process
 

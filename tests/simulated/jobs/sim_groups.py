@@ -9,8 +9,8 @@ from links import Broken, Comm
 from sim_process import Wait
 
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.worker.own_loop.events import BuildGroups
 from everstep.ntp.layout.groups import GroupAxis, GroupKey
+from everstep.trainer.own_loop.worker.events import BuildGroups
 
 BUILD_SECONDS = 3.0
 """How long a worker waits for the others of a group."""

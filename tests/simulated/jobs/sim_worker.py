@@ -1,6 +1,6 @@
 """A simulated worker process around the real worker machine.
 
-The machine (`elastic.worker.own_loop.machine`) decides; this file is the world that its effects
+The machine (`trainer.own_loop.worker.machine`) decides; this file is the world that its effects
 meet: communicators, shards, a step that takes virtual time, and a process that may be stopped or
 killed anywhere. The training thread is a generator that yields what it blocks on. `receive` is the
 link's thread: it runs whenever a message arrives, also while the training thread is blocked.
@@ -38,12 +38,12 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.worker.own_loop import events
-from everstep.elastic.worker.own_loop.events import Effect, Event, Order, Progress
-from everstep.elastic.worker.own_loop.machine import WorkerMachine
-from everstep.elastic.worker.own_loop.trainable import StepOutcome
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate, GroupAxis
+from everstep.trainer.own_loop.worker import events
+from everstep.trainer.own_loop.worker.events import Effect, Event, Order, Progress
+from everstep.trainer.own_loop.worker.machine import WorkerMachine
+from everstep.trainer.own_loop.worker.trainable import StepOutcome
 
 if TYPE_CHECKING:
     from world import World

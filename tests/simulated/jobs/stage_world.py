@@ -18,9 +18,9 @@ from sim_worker import SimWorker
 from store_port import JOB
 from world import World
 
-from everstep.elastic.controller.updates import Staging
 from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
+from everstep.trainer.own_loop.controller.stage_updates import Staging
 
 
 def stages_in(update):

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from everstep.elastic.controller.own_loop import job
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.trainer.own_loop.controller import job
+from everstep.trainer.own_loop.planning.planner import plan_generation
 from tests.simulated.jobs.world import World
 
 SEEDS = 50

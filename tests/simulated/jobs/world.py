@@ -39,7 +39,6 @@ from everstep.elastic.controller.controller import DEFAULT_RERUNS
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
-from everstep.elastic.controller.updates import NO_STAGING
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
 from everstep.elastic.protocol.keys import job_prefix
@@ -50,6 +49,7 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import EXPERT, AtomCounts
 from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import GroupKey
+from everstep.trainer.own_loop.controller.stage_updates import NO_STAGING
 
 STUCK_SECONDS = 120.0
 """Virtual time after the last fault, or its end, in which a job must be completed or halted."""

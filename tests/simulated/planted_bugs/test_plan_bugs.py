@@ -11,19 +11,19 @@ from violations import first_violation
 
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.planning import placement
-from everstep.elastic.planning.own_loop import (
-    kept_gradients,
-    plan_choice,
-    planner,
-    recoverable_state,
-    reshard_moves,
-)
 from everstep.elastic.protocol.session import Resume, StepProgress, decide_resume
 from everstep.elastic.protocol.shard_moves import Holding, Recut
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, ReshardPlanner
 from everstep.ntp.layout.senders import Living
+from everstep.trainer.own_loop.planning import (
+    kept_gradients,
+    plan_choice,
+    planner,
+    recoverable_state,
+    reshard_moves,
+)
 
 pytestmark = pytest.mark.chaos
 

@@ -7,9 +7,9 @@ from random_faults import Kind, SimFault
 from violations import first_violation, first_violation_with
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.own_loop import planner
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.trainer.own_loop.planning import planner
 
 pytestmark = pytest.mark.chaos
 

@@ -17,11 +17,11 @@ from violations import first_violation
 from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.session import Session
-from everstep.elastic.worker.own_loop import events, machine
-from everstep.elastic.worker.own_loop.events import Effect, Event, Order, Progress
-from everstep.elastic.worker.own_loop.machine import WorkerMachine
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.own_loop.worker import events, machine
+from everstep.trainer.own_loop.worker.events import Effect, Event, Order, Progress
+from everstep.trainer.own_loop.worker.machine import WorkerMachine
 
 pytestmark = pytest.mark.chaos
 

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.planning.job_shape import SplitBatchBy
-from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner
 from everstep.health.events import DeviceId
 from everstep.health.signals import Reading
 from everstep.health.stragglers import Stragglers
 from everstep.health.throttle_reasons import ThrottleReasons
+from everstep.trainer.own_loop.planning.planner import OwnLoopPlanner
 
 DEVICES = [DeviceId(node, index) for node in range(2) for index in range(4)]
 ONE = DEVICES[5]

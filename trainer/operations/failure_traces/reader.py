@@ -6,10 +6,10 @@ import codecs
 import re
 from math import inf
 
-from everstep.elastic.simulation.failures import DAY, Outage, Trace
 from everstep.trainer.operations.failure_traces.csv_rows import from_csv
 from everstep.trainer.operations.failure_traces.json_events import from_json, is_json
 from everstep.trainer.operations.failure_traces.records import LineError
+from everstep.trainer.simulation.failures import DAY, Outage, Trace
 
 _YEAR_2000 = 36526
 """The number that spreadsheets store for 1 January 2000."""

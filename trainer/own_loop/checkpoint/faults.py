@@ -9,8 +9,8 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import Fault, FaultPhase, SaveMoment
 from everstep.elastic.store.job_clock import JobClock
-from everstep.elastic.worker.own_loop.damage import damage, find
-from everstep.elastic.worker.own_loop.machine import WorkerMachine
+from everstep.trainer.own_loop.worker.damage import damage, find
+from everstep.trainer.own_loop.worker.machine import WorkerMachine
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,10 +28,10 @@ from everstep.ntp.layout.stages import copied_names, stage_chunks
 from everstep.ntp.uneven.layout.checkpoint_shards import checkpoint_shard
 from everstep.ntp.uneven.model.local_shards import LocalShards, StateBlock
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.own_loop.metadata import model_metadata, sharded
-from everstep.trainer.model.own_loop.resume_invariants import settings_digest, stored_settings
 from everstep.trainer.own_loop.checkpoint.staging import CheckpointShard
-from everstep.trainer.weights.own_loop.chunk_file import StateChunk, as_saved, of_each_kind
+from everstep.trainer.own_loop.model.metadata import model_metadata, sharded
+from everstep.trainer.own_loop.model.resume_invariants import settings_digest, stored_settings
+from everstep.trainer.own_loop.weights.chunk_file import StateChunk, as_saved, of_each_kind
 
 PLAIN_SCALE_FIELDS = 3
 """The number of fields in a saved loss scale before checkpoint format 4."""

@@ -22,7 +22,7 @@ from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.boxes import Box
-from everstep.trainer.weights.own_loop.chunk_file import StateChunk
+from everstep.trainer.own_loop.weights.chunk_file import StateChunk
 
 HEADER_BYTES = mmap.PAGESIZE
 COPY_BYTES = 8 << 20

@@ -40,7 +40,7 @@ from everstep.health.formatting import duration
 from everstep.trainer.own_loop.checkpoint.chunk_digest import box_digest
 from everstep.trainer.own_loop.checkpoint.staging import COPY_BYTES, CheckpointShard, is_dropped
 from everstep.trainer.own_loop.checkpoint.torch_metadata import finalize
-from everstep.trainer.weights.own_loop.chunk_file import StateChunk, write_shard
+from everstep.trainer.own_loop.weights.chunk_file import StateChunk, write_shard
 
 NICENESS = 10
 """The checkpoint writer's niceness relative to the worker. The kernel derives the I/O priority from

@@ -8,10 +8,10 @@ from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import JobClock
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.rerun.machine import Finding
 from everstep.trainer.own_loop.step.train_state import TrainState
+from everstep.trainer.own_loop.worker.runtime import Worker
 
 
 class AnomalyReports:

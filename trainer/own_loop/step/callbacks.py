@@ -15,14 +15,14 @@ from typing import Any
 from msgspec.structs import asdict
 
 from everstep.elastic.protocol.messages import Anomaly, StepMetrics
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.health.heartbeat import Activity
-from everstep.trainer.data.own_loop.read_ahead import DataThread
+from everstep.trainer.own_loop.data.read_ahead import DataThread
 from everstep.trainer.own_loop.rerun.user_errors import callback_warning, judge_callback
+from everstep.trainer.own_loop.script.callback import call
 from everstep.trainer.own_loop.step.anomaly_reports import AnomalyReports
 from everstep.trainer.own_loop.step.train_state import TrainState
 from everstep.trainer.own_loop.step.user_code import UserCode, describe
-from everstep.trainer.script.own_loop.callback import call
+from everstep.trainer.own_loop.worker.runtime import Worker
 from everstep.trainer.script.tracebacks import UserError
 
 REMEDY = "Fix the callback or catch the exception in it, and then resume the job."

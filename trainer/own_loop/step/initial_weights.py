@@ -32,8 +32,8 @@ from everstep.ntp.uneven.model.measure import filled, usual_value, whole_slot
 from everstep.ntp.uneven.model.windows import window_on
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.step.shard_state import ShardState
-from everstep.trainer.weights.own_loop.chunk_file import as_saved
-from everstep.trainer.weights.own_loop.initial import open_initial
+from everstep.trainer.own_loop.weights.chunk_file import as_saved
+from everstep.trainer.own_loop.weights.initial import open_initial
 
 RESIDUAL_PROJECTIONS = (
     *("linear_proj.weight", "linear_fc2.weight", "experts.weight2"),

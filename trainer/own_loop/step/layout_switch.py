@@ -46,13 +46,14 @@ from everstep.ntp.uneven.reshard.layout_change import free
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stage_at
 from everstep.trainer.config.updated import train_under
-from everstep.trainer.model.own_loop.metadata import expert_blocks, model_metadata, sharded
-from everstep.trainer.model.own_loop.provider import definition_of
-from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.numerics.spike import SpikeDetector
+from everstep.trainer.own_loop.model.metadata import expert_blocks, model_metadata, sharded
+from everstep.trainer.own_loop.model.provider import definition_of
+from everstep.trainer.own_loop.model.request import request_of
 from everstep.trainer.own_loop.rerun.runtime import Reruns
 from everstep.trainer.own_loop.rerun.state_check import StateCheck
 from everstep.trainer.own_loop.rerun.state_digest import Compared
+from everstep.trainer.own_loop.script.task import Task
 from everstep.trainer.own_loop.step.data_parallel import connect
 from everstep.trainer.own_loop.step.ep_group_links import link_to_ep_group
 from everstep.trainer.own_loop.step.initial_weights import initialize, own_values, read_initial
@@ -62,7 +63,6 @@ from everstep.trainer.own_loop.step.resharding import Resharding, StageStates
 from everstep.trainer.own_loop.step.restoring import Restoring
 from everstep.trainer.own_loop.step.shard_state import ShardState, state_dtype
 from everstep.trainer.own_loop.step.train_state import NextState, Totals, TrainState
-from everstep.trainer.script.own_loop.task import Task
 
 DTYPES = {
     "float64": torch.float64,

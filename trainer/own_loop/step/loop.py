@@ -14,18 +14,18 @@ from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.protocol.kept_gradients import LocalBatch, count, dealt
 from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.health.heartbeat import Activity
 from everstep.trainer.config.ramp import deferred_samples, samples_before
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.own_loop.read_ahead import DataThread
-from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch
-from everstep.trainer.data.own_loop.step_samples import StepSamples
 from everstep.trainer.own_loop.checkpoint.saver import Saver
+from everstep.trainer.own_loop.data.read_ahead import DataThread
+from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch
+from everstep.trainer.own_loop.data.step_samples import StepSamples
 from everstep.trainer.own_loop.rerun import user_errors
 from everstep.trainer.own_loop.rerun.machine import Next, Ruling
 from everstep.trainer.own_loop.rerun.results import StepResult
 from everstep.trainer.own_loop.rerun.user_errors import BatchGroup
+from everstep.trainer.own_loop.script.task import task_of
 from everstep.trainer.own_loop.step.anomaly_reports import AnomalyReports
 from everstep.trainer.own_loop.step.callbacks import Callbacks
 from everstep.trainer.own_loop.step.step_data import StepData
@@ -35,8 +35,8 @@ from everstep.trainer.own_loop.step.user_code import UserCode, UserCodeFailed
 from everstep.trainer.own_loop.step.validation import Validation
 from everstep.trainer.own_loop.step.vote import Vote
 from everstep.trainer.own_loop.step.voting import Voting, local_batch_results
+from everstep.trainer.own_loop.worker.runtime import Worker
 from everstep.trainer.process.profiler import Profiler
-from everstep.trainer.script.own_loop.task import task_of
 
 
 class StepLoop:
@@ -170,7 +170,7 @@ class StepLoop:
         # Take the local result before the gradients of other replicas are added.
         numbers = self._voting.numbers() if again else None
         # The boundary is the one point at which all ranks of a healthy replica can stop (see
-        # elastic.worker.own_loop.machine).
+        # trainer.own_loop.worker.machine).
         worker.reach_boundary(current.sync.unmixed and not self._user_code.has_failed)
         with worker.groups.launching():
             current.sync.finish(between=partial(self._faults.fire, FaultPhase.GRAD_SYNC))

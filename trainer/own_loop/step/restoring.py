@@ -42,13 +42,13 @@ from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.checkpoint.served_files import served_checkpoint
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.worker.own_loop.trainable import CheckpointUnusable
 from everstep.health.formatting import duration
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
-from everstep.trainer.weights.own_loop.chunk_file import held_chunks, read_chunks
+from everstep.trainer.own_loop.weights.chunk_file import held_chunks, read_chunks
+from everstep.trainer.own_loop.worker.trainable import CheckpointUnusable
 
 ROUND_SECONDS = 1.0
 """The longest wait between the all-reduces that check whether a checkpoint has been read."""

@@ -13,13 +13,13 @@ from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import TrainingStage, data_order, stage_at
 from everstep.trainer.config.updated import sources_of
-from everstep.trainer.data.own_loop.read_ahead import DataThread, ReadAhead
-from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch, indices_of
-from everstep.trainer.data.own_loop.samples import Samples, copies_of
-from everstep.trainer.data.own_loop.step_samples import StepSamples
+from everstep.trainer.own_loop.data.read_ahead import DataThread, ReadAhead
+from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch, indices_of
+from everstep.trainer.own_loop.data.samples import Samples, copies_of
+from everstep.trainer.own_loop.data.step_samples import StepSamples
+from everstep.trainer.own_loop.script.task import Task
 from everstep.trainer.own_loop.step.train_state import TrainState
 from everstep.trainer.own_loop.step.user_code import UserCode
-from everstep.trainer.script.own_loop.task import Task
 from everstep.trainer.script.tracebacks import USER_ERRORS, UserError
 
 READ_AHEAD_STEPS = 2

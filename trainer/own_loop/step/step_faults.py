@@ -12,10 +12,10 @@ from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import RECOVERY_PHASES, Fault, FaultInjection, FaultPhase
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.store.job_clock import JobClock
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.uneven.model.slot import Slot
 from everstep.trainer.own_loop.step.numerical_faults import NumericalFaults
 from everstep.trainer.own_loop.step.train_state import TrainState
+from everstep.trainer.own_loop.worker.runtime import Worker
 
 
 class StepFaults:

@@ -17,20 +17,20 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.data_order import data_step
 from everstep.elastic.protocol.messages import Finalize, StepMetrics
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.worker.own_loop.trainable import StepOutcome
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.trainer.config.ramp import batch_size, deferred_samples
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import rates_of, schedule_at
 from everstep.trainer.config.stages import stage_at
-from everstep.trainer.data.own_loop.sampling import format_digest
 from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
 from everstep.trainer.own_loop.checkpoint.saver import Saver
+from everstep.trainer.own_loop.data.sampling import format_digest
+from everstep.trainer.own_loop.script.task import Task
 from everstep.trainer.own_loop.step.layout_switch import LayoutSwitch
 from everstep.trainer.own_loop.step.vote import Vote
+from everstep.trainer.own_loop.worker.trainable import StepOutcome
 from everstep.trainer.process.gpu_metrics import gpus_of, peak_flops, peak_memory
-from everstep.trainer.script.own_loop.task import Task
 
 MAX_UNFINALIZED = 16
 """The most checkpoints that may be waiting for their manifests. There are rarely more than two."""
@@ -39,7 +39,7 @@ MAX_UNFINALIZED = 16
 class Training(LayoutSwitch):
     """A worker's megatron-core GPT model and optimizer, with methods to update and save them.
 
-    This implements `elastic.worker.own_loop.trainable.Trainable`. `saver` is None if checkpoints
+    This implements `trainer.own_loop.worker.trainable.Trainable`. `saver` is None if checkpoints
     are off. `token` is the job's authentication token, and `data_seconds` returns how long the step
     waited for data. `on_step` is called after each optimizer step, and returns the text that the
     script's callback printed.

@@ -20,7 +20,7 @@ from everstep.health.formatting import duration
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.script import code_archive
 
-CHECK: Final = "everstep.trainer.inspection.own_loop.stage_update"
+CHECK: Final = "everstep.trainer.own_loop.inspection.stage_update"
 
 
 def begin_check(

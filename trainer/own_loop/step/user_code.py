@@ -17,7 +17,7 @@ from torch import Tensor
 
 from everstep.elastic.planning.explain import few
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
-from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch
+from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch
 from everstep.trainer.own_loop.rerun.user_errors import Attempt, batch_groups
 from everstep.trainer.own_loop.step.train_state import TrainState
 from everstep.trainer.script.tracebacks import UserError, users_traceback

@@ -7,7 +7,6 @@ from functools import partial
 
 from everstep.elastic.protocol.kept_gradients import dealt
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.layout.ranges import EvenParts, Range
 from everstep.trainer.config.run import TrainConfig
 from everstep.trainer.own_loop.rerun.user_errors import BatchGroup
@@ -15,6 +14,7 @@ from everstep.trainer.own_loop.step.step_data import VALIDATION_REMEDY, StepData
 from everstep.trainer.own_loop.step.train_state import Totals
 from everstep.trainer.own_loop.step.training import Training
 from everstep.trainer.own_loop.step.user_code import UserCode
+from everstep.trainer.own_loop.worker.runtime import Worker
 
 
 @dataclass(slots=True)

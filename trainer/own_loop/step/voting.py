@@ -19,16 +19,16 @@ import torch.distributed as dist
 from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.uneven.model.windows import square_norm
-from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch
-from everstep.trainer.data.own_loop.sampling import combine
+from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch
+from everstep.trainer.own_loop.data.sampling import combine
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult
 from everstep.trainer.own_loop.step.callbacks import Callbacks
 from everstep.trainer.own_loop.step.training import Training
 from everstep.trainer.own_loop.step.user_code import UserCode
 from everstep.trainer.own_loop.step.validation import Validation
 from everstep.trainer.own_loop.step.vote import Vote
+from everstep.trainer.own_loop.worker.runtime import Worker
 
 
 @dataclass(slots=True)

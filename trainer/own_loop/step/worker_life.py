@@ -17,7 +17,6 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink
-from everstep.elastic.worker.own_loop.runtime import StepAborted, Worker
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.comm.communicator import GroupSettings
 from everstep.ntp.uneven.comm.nccl import failed_allocation
@@ -25,17 +24,18 @@ from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.model.megatron_import import import_megatron
-from everstep.trainer.model.own_loop.metadata import model_digest, model_metadata
 from everstep.trainer.own_loop.checkpoint.faults import SaveFaults
 from everstep.trainer.own_loop.checkpoint.saved_job import SavedJob
 from everstep.trainer.own_loop.checkpoint.saver import Saver
 from everstep.trainer.own_loop.checkpoint.staging import new_memory
 from everstep.trainer.own_loop.checkpoint.writer import Writer
+from everstep.trainer.own_loop.model.metadata import model_digest, model_metadata
 from everstep.trainer.own_loop.step.device import take_device
 from everstep.trainer.own_loop.step.garbage import manual_collection
 from everstep.trainer.own_loop.step.layout_switch import DTYPES
 from everstep.trainer.own_loop.step.loop import StepLoop
 from everstep.trainer.own_loop.step.update_check import begin_check
+from everstep.trainer.own_loop.worker.runtime import StepAborted, Worker
 from everstep.trainer.process.profiler import Profiler
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
+from everstep.trainer.own_loop.gpu_check import aborts, hybrids, jobs, precisions, profiles
 from everstep.trainer.selftest.gpu_check import (
     demo,
     hangs,
@@ -14,7 +15,6 @@ from everstep.trainer.selftest.gpu_check import (
     nvlink,
     snapshot_buffers,
 )
-from everstep.trainer.selftest.gpu_check.own_loop import aborts, hybrids, jobs, precisions, profiles
 from everstep.trainer.selftest.gpu_check.session import Check, CheckRefused
 
 ALIASES = {

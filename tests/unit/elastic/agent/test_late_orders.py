@@ -21,9 +21,9 @@ from everstep.elastic.protocol.plan_history import PlanHistory, publication
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
-from everstep.elastic.worker.own_loop.machine import WorkerMachine
 from everstep.elastic.worker.restarts import KillRank, RankEnded, Restarts
 from everstep.health.events import FaultKind
+from everstep.trainer.own_loop.worker.machine import WorkerMachine
 
 HEALTH = HealthConfig()
 PLAN = replace(start(job_shape(), per_node=2).plan, megatron=MegatronPlan(servers={}, buddies={}))

@@ -19,7 +19,7 @@ from everstep.elastic.checkpoint.folder import Checkpoint, list_checkpoints
 from everstep.elastic.checkpoint.manifest import MANIFEST, DamagedCheckpoint, StateKind
 from everstep.elastic.checkpoint.verify import Damage, compare, verify
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.weights.own_loop.chunk_file import (
+from everstep.trainer.own_loop.weights.chunk_file import (
     held_chunks,
     read_chunks,
     read_index,

@@ -9,13 +9,13 @@ from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.planning.job_shape import PlacementRules, ReplicaRange
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
-from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner
 from everstep.elastic.planning.sizes import size_problem
 from everstep.elastic.protocol.messages import ScaleRequested
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.own_loop.planning.planner import OwnLoopPlanner
 
 
 @pytest.fixture(params=[False, True], ids=["one leader", "new leaders"])

@@ -12,8 +12,8 @@ from benchmarks.lib.shapes import atom_counts
 from everstep.elastic.checkpoint.manifest import MANIFEST
 from everstep.elastic.checkpoint.verify import verify
 from everstep.elastic.faults.schema import FaultInjection
-from everstep.elastic.worker.own_loop.damage import damage, find
 from everstep.ntp.layout.geometry import full_layout
+from everstep.trainer.own_loop.worker.damage import damage, find
 
 SHAPE = model_shape(layers=1, hidden=2, heads=2, kv_groups=2, kv_channels=2, ffn=2, vocab=4)
 

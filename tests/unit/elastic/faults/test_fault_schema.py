@@ -33,7 +33,7 @@ from everstep.elastic.faults.schema import (
     SlotTarget,
 )
 from everstep.trainer.launch.megatron import faults as megatron_faults
-from everstep.trainer.launch.own_loop import faults as own_faults
+from everstep.trainer.own_loop.launch import faults as own_faults
 
 GOOD = {"at_step": 3, "kind": "sigkill", "target": {"replica": 1, "slot": 2}}
 SLOW, EXIT = GOOD | {"kind": "slow"}, GOOD | {"kind": "exit"}

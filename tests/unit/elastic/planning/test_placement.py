@@ -10,13 +10,13 @@ from clusters import Cluster, start
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
-from everstep.elastic.planning.own_loop import plan_choice
-from everstep.elastic.planning.own_loop.planner import OwnLoopPlanner
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.own_loop.planning import plan_choice
+from everstep.trainer.own_loop.planning.planner import OwnLoopPlanner
 
 AT_HOME = PlacementRules(tensor_across_nodes=False)
 

@@ -20,7 +20,7 @@ from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
-from everstep.trainer.model.own_loop.stage_record import StageRecord
+from everstep.trainer.own_loop.model.stage_record import StageRecord
 from everstep.trainer.script.code_archive import CodeSnapshot
 
 PINNED = Path(__file__).with_name("encodings.txt")

@@ -16,7 +16,6 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from everstep.elastic.planning.job_shape import SplitBatchBy
-from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.keys import COMPRESS_BYTES, decode, encode, key_of
 from everstep.elastic.protocol.messages import Adopt, StoreMessage, WholePlan
@@ -31,6 +30,7 @@ from everstep.elastic.protocol.plan_history import (
 )
 from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
+from everstep.trainer.own_loop.planning.planner import plan_generation
 
 PROTOCOL = Path(__file__).parents[4] / "elastic" / "protocol"
 GRIDS = ((2, 1, 2), (3, 1, 3), (4, 1, 2), (2, 2, 3), (1, 2, 3))

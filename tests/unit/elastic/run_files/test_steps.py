@@ -7,11 +7,11 @@ from builders import STEP_METRICS, committed, devices_of, job_shape, step_done
 from msgspec.structs import replace
 from stage import Stage, running
 
-from everstep.elastic.planning.own_loop.forecast import plans_after
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.steps import DIGEST_MODULUS, CommittedStep, StepAssembler
+from everstep.trainer.own_loop.planning.forecast import plans_after
 
 
 @pytest.fixture

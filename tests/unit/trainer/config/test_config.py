@@ -20,7 +20,7 @@ from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, schema_at
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.model.own_loop.fit import validated_metadata
+from everstep.trainer.own_loop.model.fit import validated_metadata
 
 LEAST: dict[str, Any] = {
     "model": {"num_layers": 1, "hidden_size": 16, "num_attention_heads": 4},

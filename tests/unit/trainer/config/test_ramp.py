@@ -10,8 +10,8 @@ from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load
 from everstep.trainer.config.ramp import samples_before, thinned
-from everstep.trainer.data.own_loop.replica_batch import indices_of
-from everstep.trainer.model.own_loop.resume_invariants import changes, resume_invariants
+from everstep.trainer.own_loop.data.replica_batch import indices_of
+from everstep.trainer.own_loop.model.resume_invariants import changes, resume_invariants
 
 RAMP = "train.batch_ramp=[{samples: 1, steps: 2}, {samples: 7, steps: 1}, {samples: 19, steps: 2}]"
 CONFIG = load(DEMO, ["train.global_batch_size=24", RAMP])

@@ -14,8 +14,8 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.data import checksums
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.own_loop.samples import copies_of, open_samples
 from everstep.trainer.data.token_file import HEADER, open_tokens
+from everstep.trainer.own_loop.data.samples import copies_of, open_samples
 
 
 @pytest.fixture

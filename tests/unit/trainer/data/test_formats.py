@@ -21,9 +21,9 @@ from everstep.trainer.data.builder.part import Rules, Texts, build_part, plan_pa
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import DECOMPRESSORS
-from everstep.trainer.data.own_loop.corpus import ByteCorpus, load_corpus
-from everstep.trainer.data.own_loop.samples import open_samples
-from everstep.trainer.launch.own_loop.stored_text import as_trained
+from everstep.trainer.own_loop.data.corpus import ByteCorpus, load_corpus
+from everstep.trainer.own_loop.data.samples import open_samples
+from everstep.trainer.own_loop.launch.stored_text import as_trained
 
 TEXTS = ['né, "so"', "two\nlines"]
 RECORDS = [{"id": 1, "text": text} for text in TEXTS]

@@ -12,11 +12,11 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.launch import loop_choice, script_command, written_job
 from everstep.trainer.launch.megatron.flags import Flags, without_hooks
-from everstep.trainer.launch.own_loop.script_job import Read
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
+from everstep.trainer.own_loop.launch.script_job import Read
 from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
 

@@ -11,7 +11,7 @@ from everstep.elastic.run_files.run_dir import held
 from everstep.trainer.cli.main import app
 from everstep.trainer.config import versions
 from everstep.trainer.launch.prepare import RunRefused
-from everstep.trainer.operations.own_loop import demo as frozen
+from everstep.trainer.own_loop import demo as frozen
 from everstep.trainer.selftest import requirements
 from everstep.trainer.selftest.commands import DEMO_CONFIG, EverstepRun
 from everstep.trainer.selftest.demo import command, jobs

@@ -19,7 +19,7 @@ def test_ranks_and_launchers_print_only_through_say():
     prints = [
         f"{file.name}: {ast.unparse(node)}"
         for file in files
-        if "own_loop" not in file.parts and "print(" in file.read_text()
+        if "print(" in file.read_text()
         for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "print"
     ]

@@ -1,0 +1,265 @@
+"""What each simulated policy does about given failures, and how many spares it gets."""
+
+from dataclasses import replace
+
+import pytest
+
+from everstep.elastic.planning.job_shape import GuestRules
+from everstep.trainer.config.megatron_defaults import HEALTH
+from everstep.trainer.simulation.costs import FREE, HOST_SECONDS
+from everstep.trainer.simulation.engine import simulate
+from everstep.trainer.simulation.failures import DAY, Failure
+from everstep.trainer.simulation.policies import layout_after
+from everstep.trainer.simulation.scenario import Policy, Scenario, megatron_twin
+from everstep.trainer.simulation.spares import Trials
+from tests.unit.trainer.simulation.dense_job import job
+
+JOB = Scenario(job(512), days=1, costs=FREE)
+NODE_OUT = Failure(1000, 0, 8, 5000)
+ONE_KILLED = Failure(1000, 0, 1, 0)
+ALL_KILLED = Failure(1000, 0, 0, 0)
+
+
+def play(policy, *failures, spares=0, interval=None, **costs):
+    scenario = replace(JOB, costs=FREE | costs, spares=spares, interval=interval)
+    return simulate(scenario, failures, [policy], timeline=True)[policy]
+
+
+def test_repair_takes_the_node_offline_by_default():
+    month = Scenario(job(4096))
+    assert {failure.gpus for failure in month.draw(0)} == {0, 8}
+    assert {failure.drains for failure in month.draw(0) if failure.gpus} == {True, False}
+    assert {failure.gpus for failure in replace(month, live_repairs=True).draw(0)} == {0, 1, 8}
+
+
+def test_hangs_take_as_long_as_with_the_default_settings():
+    assert Scenario(job(8)).all_costs.hang == HEALTH["progress_floor_seconds"]
+
+
+def test_tolerance_saves_a_microbatch_in_most_steps():
+    """Five steps that lack 16 of 1,024 samples alternate with four that have 20 more."""
+    assert layout_after(JOB, Policy.MEGATRON, range(8)).throughput == pytest.approx(16 / 17)
+    assert layout_after(JOB, Policy.TOLERANT, range(8)).throughput == pytest.approx(
+        16 / (16 + 4 / 9)
+    )
+
+
+@pytest.mark.parametrize(("spares", "waiting"), [(0, 5000), (8, 0)])
+def test_nvrx_waits_for_a_node_unless_it_has_a_spare(spares, waiting):
+    seconds = play(Policy.NVRX, NODE_OUT, spares=spares, local_restart=70, restart=500).seconds
+    assert (seconds["waiting"], seconds["restart"]) == (waiting, 70)
+
+
+@pytest.mark.parametrize(("write", "redone"), [(99, 100), (101, 400)])
+def test_checkpoint_counts_only_once_it_is_written(write, redone):
+    assert play(Policy.RESTART, NODE_OUT, interval=300, write=write).seconds["redone"] == redone
+
+
+@pytest.mark.parametrize(
+    ("policy", "stalls"), [(Policy.DROP, (64, 100)), (Policy.IDEAL_DROP, (14, 4))]
+)
+def test_stalls_of_dropping_a_replica(policy, stalls):
+    seconds = play(policy, NODE_OUT, detect=10, peer_timeout=60, regroup=4, drop_rejoin=100).seconds
+    assert (seconds["recovery"], seconds["rejoin"]) == stalls
+
+
+def test_dropping_stalls_for_the_published_three_minutes_on_98k_gpus():
+    result = simulate(Scenario(job(98_304), days=1), [NODE_OUT], [Policy.DROP])[Policy.DROP]
+    assert result.seconds["recovery"] == pytest.approx(180)
+
+
+@pytest.mark.parametrize(("pause", "rejoins_at"), [(9500, 20_000), (10_500, 50_000)])
+def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause, rejoins_at):
+    """A failure is expected every 356,000 s, in which one more replica gains 9,900 s."""
+    failures = Failure(1000, 0, 8, 19_000), Failure(50_000, 0, 0, 0)
+    at, layout = play(Policy.TOLERANT, *failures, in_place=pause).timeline[-1]
+    assert (at, layout.throughput) == (rejoins_at, 1)
+
+
+PAUSES = FREE | {"in_place": 70, "communicator": 10, "cold_rank": 150, "rank_restart": 300}
+
+
+def pauses(*failures, costs=PAUSES, **fields):
+    scenario = replace(JOB, costs=costs, **fields)
+    return simulate(scenario, failures, [Policy.MEGATRON])[Policy.MEGATRON].seconds
+
+
+@pytest.mark.parametrize(
+    ("failure", "fields", "seconds"),
+    [
+        pytest.param(NODE_OUT, {"spares": 8, "warm_spares": True}, 70, id="a warm spare"),
+        pytest.param(NODE_OUT, {"spares": 8}, 70 + 150, id="a spare that has only imported"),
+        pytest.param(NODE_OUT, {}, 70 - 0.9 * 20, id="replicas keep two groups unless they hung"),
+        pytest.param(ONE_KILLED, {}, 70 + 150, id="a killed rank gets a cold process"),
+        pytest.param(ALL_KILLED, {"spares": 8}, 300, id="every rank dies"),
+    ],
+)
+def test_pause_of_a_recovery_in_place(failure, fields, seconds):
+    assert pauses(failure, **fields)["recovery"] == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("failure", "seconds"), [(ONE_KILLED, 220), (ALL_KILLED, 300)])
+def test_killed_ranks_wait_for_one_gpu_test_and_their_imports(failure, seconds):
+    costs = PAUSES | {"burn_in": 12, "imports": 20}
+    assert pauses(failure, costs=costs)["recovery"] == 12 + 20 + seconds
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+@pytest.mark.parametrize(("gpus", "stages"), [(16, 1), (512, 8), (131_072, 8)])
+def test_one_killed_rank_costs_no_more_than_all(gpus, stages, in_place):
+    fields = {"shape": job(gpus, stages), "costs": {"fallback": 0, "stuck_rank": 0}}
+    one, every = (pauses(it, in_place=in_place, **fields) for it in (ONE_KILLED, ALL_KILLED))
+    assert one["recovery"] <= every["recovery"]
+
+
+@pytest.mark.parametrize(("replicas_together", "each"), [(1, 2), (8, 25)])
+def test_every_restart_waits_for_the_stages_to_compile_in_turn(replicas_together, each):
+    flat, deep = (
+        Scenario(megatron_twin(job(512, n)).with_megatron(replicas_together=replicas_together))
+        for n in (1, 8)
+    )
+    for name in "restart", "local_restart", "rank_restart":
+        assert getattr(deep.all_costs, name) - getattr(flat.all_costs, name) == 7 * each
+
+
+def test_given_restart_includes_the_stages_and_scales_the_read_ahead():
+    usual = Scenario(job(512, stages=8)).all_costs
+    double = Scenario(job(512, stages=8), costs={"restart": 2 * usual.restart}).all_costs
+    assert (double.restart, double.later_stages) == (2 * (287 + 14), 2 * 14)
+    assert double.read_ahead == 2 * usual.read_ahead == usual.restart - usual.local_restart
+
+
+@pytest.mark.parametrize(
+    ("failure", "fields", "seconds"),
+    [
+        pytest.param(ONE_KILLED, {}, 300 - 100, id="one cold rank compiles alone"),
+        pytest.param(ALL_KILLED, {}, 300, id="all ranks compile in turn"),
+        pytest.param(ALL_KILLED, {"warm_spares": True}, 300, id="only a start warms them up"),
+    ],
+)
+def test_pause_with_stages_that_compile_slowly(failure, fields, seconds):
+    costs = PAUSES | {"later_stages": 100, "script_rerun": 20}
+    assert pauses(failure, costs=costs, **fields)["recovery"] == seconds
+
+
+def test_stages_of_a_guest_compile_in_turn():
+    def pause(later_stages):
+        costs = PAUSES | {"later_stages": later_stages}
+        return pauses(Failure(1000, 0, 1, DAY), costs=costs, shape=job(32, stages=2))["recovery"]
+
+    assert pause(100) - pause(0) == pytest.approx(100)
+
+
+@pytest.mark.parametrize("policy", [Policy.NVRX, Policy.IDEAL_DROP])
+@pytest.mark.parametrize(("restart", "shared_save"), [(10**5, 1), (432, 0.5), (0, 0)])
+def test_local_checkpoints_also_need_saves_to_shared_storage(policy, restart, shared_save):
+    """One that replaces a local save slows the day's restart with a probability of 100 / 86,400."""
+    costs = FREE | {"save": 1, "restart": restart, "local_restart": 0}
+    scenario = replace(JOB, costs=costs, interval=100, megatron_interval=1000)
+    saves = simulate(scenario, [ALL_KILLED], [policy])[policy].seconds["saves"]
+    assert saves == pytest.approx(DAY / 101 + shared_save * DAY / 1010, abs=3)
+
+
+def test_nvrx_saves_as_often_as_everstep_even_without_failures():
+    scenario = replace(JOB, days=365, costs=FREE | {"save": 1})
+    ours, theirs = simulate(scenario, [], [Policy.MEGATRON, Policy.NVRX]).values()
+    assert theirs.seconds["saves"] == ours.seconds["saves"] > 0
+
+
+@pytest.mark.parametrize("planner", [True, False])
+@pytest.mark.parametrize(("spares", "count"), [(0, 2), (8, 1)])
+def test_drain_pauses_the_job_again_unless_it_left_the_node_for_free(spares, count, planner):
+    fields = {"shape": job(32), "spares": spares, "planner": planner}
+    seconds = pauses(NODE_OUT._replace(drains=True), costs=FREE | {"in_place": 70}, **fields)
+    assert seconds["recovery"] == 70 * count
+    assert seconds["degraded"] == pytest.approx(0 if spares else (5000 - 140) * (1 - 16 / 22))
+
+
+def test_attempts_that_fall_back_lengthen_the_mean_pause():
+    """An attempt takes 45 s on average, and 0.9 % of the recoveries make none."""
+    costs = FREE | {"in_place": 30, "rank_restart": 200, "fallback": 0.05, "failed_attempt": 130}
+    assert pauses(NODE_OUT, spares=8, costs=costs)["recovery"] == pytest.approx(46.4, abs=0.2)
+
+
+@pytest.mark.parametrize(("warm_spares", "seconds"), [(False, 220), (True, 70)])
+def test_repaired_node_is_as_warm_as_a_spare(warm_spares, seconds):
+    assert pauses(NODE_OUT, warm_spares=warm_spares)["rejoin"] == seconds
+
+
+def test_idle_node_of_a_dropped_replica_stays_warm_until_all_ranks_restart():
+    shape = megatron_twin(job(512, stages=2)).with_megatron(guests=GuestRules(()))
+    first, bug, second = Failure(1000, 0, 8, DAY), Failure(3000, 0, 0, 0), Failure(5000, 16, 8, DAY)
+
+    def pause_after(*earlier):
+        both = pauses(*earlier, second, shape=shape)["recovery"]
+        return both - pauses(*earlier, shape=shape)["recovery"]
+
+    assert (pause_after(first), pause_after(first, bug)) == (70, 220)
+
+
+@pytest.mark.parametrize(("limit", "every"), [(None, 1), ("auto", 10), (0.001, 20)])
+def test_rarer_snapshots_slow_steps_less_but_a_failure_repeats_more(limit, every):
+    costs = FREE | {"step": 10, "megatron_ratio": 1.02}
+    seconds = pauses(NODE_OUT, costs=costs, spares=8, snapshot_limit=limit)
+    snapshot = 0.2 - HOST_SECONDS
+    added = 10 * seconds["overhead"] / seconds["training"]
+    assert added == pytest.approx(HOST_SECONDS + snapshot / every)
+    assert seconds["recovery"] == pytest.approx(5 * (every + 1) + snapshot * (20 - 20 / every))
+
+
+@pytest.mark.parametrize(("spares", "speed"), [(8, 1), (0, 16 / 17 / 1.25)])
+def test_job_lacks_its_cuda_graphs_only_while_it_is_shrunken(spares, speed):
+    other = JOB.on_megatron.with_megatron(cuda_graphs="local")
+    seconds = pauses(NODE_OUT, costs=FREE | {"eager_ratio": 1.25}, spares=spares, other=other)
+    assert seconds["degraded"] == pytest.approx(5000 * (1 - speed))
+
+
+def test_torchrun_is_requeued_at_full_size_from_the_scripts_last_checkpoint():
+    failure, costs = Failure(4000, 0, 8, 5000), {"restart": 300, "requeue": 100}
+    seconds = play(
+        Policy.TORCHRUN, failure, spares=8, interval=1800, torchrun_timeout=600, **costs
+    ).seconds
+    assert (seconds["restart"], seconds["redone"]) == (60 + 400, 4000 - 2 * 1800)
+    assert play(Policy.TORCHRUN, failure, **costs).seconds["waiting"] == 5000
+
+
+def test_job_that_rules_out_a_recovery_in_place_restarts_all_ranks():
+    scenario = replace(JOB, in_place=False, spares=8, costs=FREE | {"rank_restart": 200})
+    result = simulate(scenario, [NODE_OUT], [Policy.MEGATRON])[Policy.MEGATRON]
+    assert result.seconds["recovery"] == 200
+
+
+def test_refused_node_rejoins_together_with_the_next_one():
+    failures = Failure(1000, 0, 8, 39_000), Failure(1000, 8, 8, 49_000)
+    result = play(Policy.TOLERANT, *failures, in_place=20_000)
+    assert [at for at, _ in result.timeline] == [0, 1000, 50_000]
+
+
+@pytest.mark.parametrize("planner", [True, False])
+@pytest.mark.parametrize("policy", [Policy.MEGATRON, Policy.NVRX])
+def test_ranks_that_need_one_rack_can_use_only_its_own_idle_hosts(policy, planner):
+    shape = megatron_twin(job(256)).with_megatron(replicas_together=8, neighbors=64)
+    racks = Scenario(shape, domain=72, hosts=18, node=4, planner=planner)
+    assert racks.gpus == 4 * 72
+    assert layout_after(racks, policy, [*range(8), *range(72, 80)]).throughput == 1
+    assert layout_after(racks, policy, range(12)).throughput < 1
+
+
+@pytest.mark.parametrize("planner", [True, False])
+def test_neighbors_that_exceed_a_domain_can_use_any_spare_node(planner):
+    shape = megatron_twin(job(256)).with_megatron(replicas_together=8, neighbors=64)
+    nodes = Scenario(shape, spares=8, planner=planner)
+    assert layout_after(nodes, Policy.MEGATRON, range(8)).throughput == 1
+
+
+def test_no_other_number_of_spares_is_clearly_better_than_the_best():
+    scenario = Scenario(job(2048, stages=4), planner=False)
+    trials = Trials(scenario, range(4), "", lambda _, seeds: seeds)
+    for policy in Policy:
+        trained = [
+            sum(run.seconds["training"] for run in trials.runs(policy, n)) for n in range(20)
+        ]
+        paid = [
+            100 * seconds / (4 * 30 * DAY) * 256 / (256 + n) for n, seconds in enumerate(trained)
+        ]
+        assert paid[trials.best_spares(policy)] > max(paid) - 0.1

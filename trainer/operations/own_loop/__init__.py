@@ -1,1 +1,0 @@
-"""The commands that only everstep's own loop has."""

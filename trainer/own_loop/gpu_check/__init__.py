@@ -1,0 +1,1 @@
+"""The checks of `everstep gpu-check` that run everstep's own loop."""

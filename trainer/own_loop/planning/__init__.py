@@ -1,0 +1,1 @@
+"""The planner of everstep's own loop. This package is pure."""

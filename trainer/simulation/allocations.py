@@ -1,0 +1,89 @@
+"""The Slurm allocations of a simulated job, which no repaired node can join. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from math import ceil, inf
+
+from everstep.elastic.allocation import requeues
+from everstep.trainer.simulation.damage import Change
+from everstep.trainer.simulation.scenario import Scenario
+
+
+class Allocations:
+    """The end of the present allocation, and the repaired GPUs that are idle outside it.
+
+    Without a time limit, there is no scheduler, and the job gets every GPU back at once.
+    """
+
+    def __init__(self, scenario: Scenario, start_seconds: float, *, is_job_array: bool) -> None:
+        self._scenario = scenario
+        self.is_closed = scenario.time_limit is not None and not is_job_array
+        """Whether a node can join only with a requeue."""
+        self._start_seconds = start_seconds
+        self._record = requeues.RequeueRecord()
+        self._began_at = 0.0
+        self.ends_at = inf
+        self.returns: dict[int, Change] = {}
+        """By block, the change with which the next allocation would get its idle GPUs."""
+
+    def can_begin(self, gpus_out: int) -> bool:
+        """Return whether Slurm would start the job while this many GPUs are in repair."""
+        is_short = gpus_out > self._scenario.spares + self._scenario.stranded
+        return not (is_short and self.is_closed and self._scenario.fixed_nodes)
+
+    def begin(self, at: float, gpus_out: int) -> None:
+        """Begin an allocation of all healthy nodes."""
+        if self._scenario.time_limit:
+            self._began_at = at
+            self.ends_at = at + self._scenario.time_limit
+            self._record = self._record.in_allocation("simulated", self._nodes(gpus_out), at)
+
+    def release(self) -> Iterable[Change]:
+        """End the allocation, and return the repairs that have waited for that."""
+        returns = self.returns
+        self.returns = {}
+        return returns.values()
+
+    def seen_by_job(self, changes: Iterable[Change]) -> Iterator[Change]:
+        """Yield the changes inside the allocation, and keep the others for the next one."""
+        for change in changes:
+            if not (self.is_closed and change.mask):
+                yield change
+                continue
+            waiting = self.returns.pop(change.block, None)
+            was_idle = idle = waiting.mask if waiting else 0
+            if change.failure is None:
+                idle |= change.mask
+            elif change.failure.seconds:
+                idle &= ~change.mask
+            held = change.after - idle.bit_count()
+            if idle:
+                self.returns[change.block] = change._replace(before=held, failure=None, mask=idle)
+            if change.failure and change.mask & ~was_idle:
+                yield change._replace(before=change.before - was_idle.bit_count(), after=held)
+
+    def should_grow(
+        self, now: float, throughput: float, gpus_out: int, forecast: Callable[[bool], float]
+    ) -> bool:
+        """Return whether a real job would requeue now to get the idle nodes.
+
+        `forecast` gives the throughput with or without them.
+        """
+        scenario = self._scenario
+        gpus = sum(change.after - change.before for change in self.returns.values())
+        # Naming thousands of nodes would be slow, so the job's own are left out of every count.
+        idle = frozenset(map(str, range(ceil(gpus / scenario.host))))
+        fewest = self._record.fewest_nodes - self._nodes(gpus_out)
+        age = now - self._began_at
+        horizon = requeues.horizon(self.ends_at - now, inf, scenario.shape.workers, age)
+        reason = requeues.reason_to_grow(
+            requeues.Training(frozenset(), throughput, self._start_seconds, horizon),
+            requeues.Partition(up=idle, idle=idle, held=frozenset()),
+            requeues.RequeueRecord(fewest_nodes=fewest),
+            lambda nodes: forecast(nodes > 0),
+        )
+        return bool(reason)
+
+    def _nodes(self, gpus_out: int) -> int:
+        return (self._scenario.gpus - gpus_out) // self._scenario.host

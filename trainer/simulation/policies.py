@@ -1,0 +1,439 @@
+"""The recovery policies, with the layouts that they run and the costs of a change. Pure."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+from functools import cache
+from math import inf
+from statistics import median_low
+
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.memory import whole_memory_problem
+from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
+from everstep.elastic.planning.megatron.planner import is_better
+from everstep.elastic.planning.megatron.step import plan_step
+from everstep.elastic.planning.memory import full_ep_group_problem, memory_fit, whole_problem
+from everstep.elastic.planning.shard_holders import shard_count
+from everstep.elastic.snapshots.pace import WINDOW_STEPS
+from everstep.trainer.simulation.costs import FREE
+from everstep.trainer.simulation.damage import changes
+from everstep.trainer.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of
+from everstep.trainer.simulation.failures import Failure
+from everstep.trainer.simulation.layouts import (
+    Layout,
+    PlannedLayouts,
+    megatron_cluster,
+    own_loop_cluster,
+)
+from everstep.trainer.simulation.pauses import Pauses
+from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
+
+
+class Strategy(ABC):
+    """The reaction of a recovery policy to simulated failures and repairs. Times are seconds."""
+
+    block: int
+    """The number of GPUs in each of the blocks for which the policy counts healthy GPUs."""
+    note: Callable[[int, int, int], None]
+    """The callback that gets a block of GPUs, and its number of healthy GPUs before and after a
+    change."""
+    detect: float
+    """The mean time until a failure is detected."""
+    restart: float
+    """The time to start the job again from a checkpoint."""
+    shared_restart: float
+    """The same from shared storage, as in a new allocation."""
+    own_start = 0.0
+    """The time that the policy adds to a start for which a node's launcher must start too."""
+    write: float
+    """The time after a save until the checkpoint can be loaded."""
+    interval: float | None = None
+    """The time between checkpoints, or None for the one that loses the least time."""
+    shared_interval = inf
+    """The time between saves to shared storage, if the other checkpoints are node-local."""
+    recovery: float
+    """The time for which training pauses after a failure is detected."""
+    rejoin: float
+    """The time for which training pauses to take repaired GPUs back."""
+    second_stall = 0.0
+    """The additional pause in training that the latest `layout` needs after the recovery."""
+    replica_restart = 0.0
+    """The time for which a failed replica is missing, even if there is a spare."""
+    has_snapshots = False
+    """Whether the state survives a failure that ends every rank."""
+    repeated = 0.0
+    """The time for the finished steps that a recovery runs again."""
+    requeues_after_loss = False
+    """Whether a loss of hardware ends the job's allocation, even if it has a spare."""
+    is_job_array = False
+    """Whether each node is a Slurm job of its own, and so can join the others as they run."""
+    can_requeue_to_grow = True
+    """Whether the policy follows `Scenario.requeue_to_grow`."""
+    step_ratio = 1.0
+    """The step time relative to stock Megatron."""
+
+    def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
+        """Return the pause after these failures are detected."""
+        return self.recovery
+
+    def pause_to_grow(self, present: Layout, possible: Layout) -> float:
+        """Begin the switch to a better layout after a repair, and return its pause."""
+        return self.rejoin
+
+    def adopt(self, layout: Layout) -> float:
+        """Switch to `layout`, and return its real throughput, which a forecast may overestimate."""
+        return layout.throughput
+
+    @abstractmethod
+    def layout(self, replicas: int) -> Layout:
+        """Return the best layout for the GPUs that are currently healthy.
+
+        While a failed replica restarts (`replica_restart`), at most `replicas` replicas run.
+        """
+
+    @abstractmethod
+    def grows(self, present: Layout, possible: Layout) -> bool:
+        """Return whether to pause the job and switch to a better layout after a repair."""
+
+    @abstractmethod
+    def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
+        """Return whether these failures within one recovery destroy every copy of some shard."""
+
+
+class EverstepLoop(Strategy):
+    """The policy of everstep's loop: surviving ranks continue in place at a reduced TP degree."""
+
+    can_requeue_to_grow = False
+
+    def __init__(self, scenario: Scenario, shape: JobShape) -> None:
+        costs = scenario.all_costs
+        self._shape = shape
+        source = (
+            PlannedLayouts(own_loop_cluster(scenario, shape))
+            if scenario.asks_planner
+            else EverstepEstimate(scenario, shape)
+        )
+        self.block = source.block
+        self.note = source.note
+        self._layouts = source.layouts
+        self.detect = costs.detection(costs.hang)
+        self.restart = self.shared_restart = costs.restart
+        self.write = costs.write
+        self.recovery = self.rejoin = costs.nccl + costs.warm_up + costs.reshard
+        self.step_ratio = costs.everstep_ratio
+        self._gain = 0.0
+        # As in `own_loop.controller.job`, a second plan must pay off before the next failure.
+        self._least_gain = (self.rejoin + costs.step) * scenario.failures_per_second
+
+    def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
+        # This loop stays on a node with a failed GPU until that is drained.
+        if any(hit.drains for hit in hits):
+            return self.recovery + self.rejoin
+        return self.recovery
+
+    def layout(self, replicas: int) -> Layout:
+        first, final = self._layouts()
+        gain = max(0.0, final.throughput - first.throughput)
+        if gain < self._least_gain:
+            final = first
+            gain = 0.0
+        # Failures that were consolidated earlier stay consolidated, and cost no further stall.
+        self.second_stall = self.rejoin if gain > self._gain else 0.0
+        self._gain = gain
+        return final
+
+    def grows(self, present: Layout, possible: Layout) -> bool:
+        return possible.degrees != present.degrees
+
+    def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
+        shape = self._shape
+        ep_groups = self._shape.ep_groups
+        running = sum(count for _, count in present.degrees)
+        copies = running
+        shards = 1
+        if count := shard_count(running, shape.optimizer_copies):
+            copies = shape.optimizer_copies
+            shards = count
+        elif ep_groups and ep_groups.atoms:
+            copies = -(-running // ep_groups.size) + ep_groups.mirrors
+            shards = max(1, ep_groups.size // (1 + ep_groups.mirrors))
+        if len(failures) < copies and all(failure.gpus <= shape.tensor for failure in failures):
+            return False
+        ranks = (rank_of(shape, gpu) for gpu in _gpus(failures))
+        lost = Counter((replica % shards, stage, rank) for replica, stage, rank in ranks)
+        return max(lost.values()) >= copies
+
+
+class MegatronLoop(Strategy):
+    """The policy of Megatron's loop: the ranks resume from a snapshot in host memory.
+
+    Healthy ranks keep their processes, and replicas that lost GPUs may continue as guests.
+    """
+
+    def __init__(self, scenario: Scenario, shape: JobShape) -> None:
+        costs = scenario.all_costs
+        self._scenario = scenario
+        self._shape = shape
+        source = (
+            PlannedLayouts(megatron_cluster(scenario, shape))
+            if scenario.asks_planner
+            else MegatronEstimate(scenario, shape)
+        )
+        self.block = source.block
+        self.note = self._note
+        self._layouts = source.layouts
+        self.is_job_array = scenario.job_array
+        self._source = source
+        self._healthy: dict[int, int] = {}
+        self.detect = costs.detection(costs.hang)
+        sooner = costs.read_ahead + scenario.warm_up_gain
+        self.restart = self.shared_restart = max(0.0, costs.restart - sooner)
+        self.write = costs.write
+        self._nodes = scenario.nodes
+        self.has_snapshots = scenario.snapshots
+        self.interval = scenario.megatron_interval
+        self._pauses = Pauses(scenario)
+        self.rejoin = costs.save + self.restart
+        self._recent = deque[float](maxlen=RECENT_PAUSES)
+        every = scenario.snapshot_interval
+        saved = scenario.snapshot_cost * (1 - 1 / every)
+        if self.has_snapshots:
+            self.step_ratio = costs.megatron_ratio - saved
+        # A snapshot is complete a step late, and a failure comes anywhere between two of them.
+        self.repeated = (1 + (every - 1) / 2) * costs.step
+        # The first steps of each plan all get a snapshot.
+        self._first_snapshots = WINDOW_STEPS * saved * costs.step
+        self.own_start = costs.launch + costs.burn_in
+        if self.has_snapshots:
+            self.own_start += self._first_snapshots
+
+    def _note(self, block: int, before: int, after: int) -> None:
+        self._healthy[block] = after
+        self._source.note(block, before, after)
+
+    def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
+        """Return the pause, and a second one if ranks stay on a node until it is drained."""
+        after = self._layouts().final
+        failed = [hit._replace(gpus=1) if hit.drains else hit for hit in hits]
+        drained = [gpu for gpu in _gpus(hits) - _gpus(failed) if gpu < self._scenario.gpus]
+        staying = self._layout_with(drained) if after.gpus < self._shape.workers else after
+        if is_better(staying, after):
+            pauses = [
+                self._pauses.after_failures(failed, present, staying),
+                self._pauses.to_drain(len(drained), staying, after),
+            ]
+        else:
+            pauses = [self._pauses.after_failures(hits, present, after)]
+        self._recent.extend(pauses)
+        return sum(pauses) + len(pauses) * self._first_snapshots
+
+    def _layout_with(self, drained: Iterable[int]) -> Layout:
+        """Return the layout that the job could have if it kept these GPUs."""
+        blocks = Counter(gpu // self.block for gpu in drained)
+        for block, gpus in blocks.items():
+            self._note(block, self._healthy[block], self._healthy[block] + gpus)
+        layout = self._layouts().final
+        for block, gpus in blocks.items():
+            self._note(block, self._healthy[block], self._healthy[block] - gpus)
+        return layout
+
+    def pause_to_grow(self, present: Layout, possible: Layout) -> float:
+        if not self.has_snapshots:
+            return self.rejoin
+        self._recent.append(pause := self._pauses.to_grow(present, possible))
+        return pause + self._first_snapshots
+
+    def adopt(self, layout: Layout) -> float:
+        self._pauses.adopt(layout)
+        return layout.throughput
+
+    def layout(self, replicas: int) -> Layout:
+        return self._layouts().final
+
+    def grows(self, present: Layout, possible: Layout) -> bool:
+        """Return whether a better layout gains enough to pause all ranks.
+
+        The rules are the controller's. GPUs that it refuses join with the next recovery.
+        """
+        shape = self._shape
+        gain = possible.throughput - present.throughput
+        if rules_of(shape).keeps_every_guest:
+            return possible.gpus > present.gpus
+        if possible.guests and gain <= shape.rules.least_gain / shape.replicas:
+            return False
+        # It knows only how long its last pauses took, and at first how long a start takes.
+        pause = median_low(self._recent or [self.rejoin])
+        return pays(present.throughput, possible.throughput, pause, self._scenario.between_failures)
+
+    def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
+        """Return whether both a node and the buddy node that backs up its snapshots have failed.
+
+        The buddy is assumed to be half the cluster away. Without snapshots, every failure loses the
+        training state.
+        """
+        node = self._scenario.node
+        nodes = self._nodes
+        lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
+        is_lost = any((number + nodes // 2) % nodes in lost for number in lost)
+        return is_lost or not self.has_snapshots
+
+
+class WholeReplicas(Strategy):
+    """The base of everstep's peers, which run only full replicas on healthy nodes.
+
+    They have no overhead per step, and regroup the healthy nodes of broken replicas for free. They
+    leave a node as soon as one of its GPUs fails, so its drain pauses nothing.
+    """
+
+    def __init__(self, scenario: Scenario, policy: Policy) -> None:
+        self._shape = scenario.shape_for(policy).with_megatron(eager_ratio=1.0)
+        self._batch = scenario.batch
+        self.shared_restart = scenario.all_costs.restart
+        self._together = rules_of(self._shape).replicas_together
+        self._layout = cache(self._layout_with)
+        self._between_failures = scenario.between_failures
+        self.block = scenario.node
+        self.note = self._note
+        self._gpus = scenario.gpus
+        self._linked = scenario.linked
+        self._domain = domain = max(scenario.domain, scenario.node)
+        self._healthy = [min(domain, self._gpus - first) for first in range(0, self._gpus, domain)]
+        self._groups = sum(gpus // self._linked for gpus in self._healthy)
+
+    def _save_locally(self, scenario: Scenario) -> None:
+        """Restart from node-local checkpoints. The job still needs some that outlast its nodes."""
+        costs = scenario.all_costs
+        self.restart = costs.local_restart
+        self.write = costs.local_write
+        self.shared_interval = scenario.torchrun_interval or scenario.megatron_interval
+
+    def _note(self, block: int, before: int, after: int) -> None:
+        first = block * self.block
+        size = min(self.block, self._gpus - first)
+        domain = first // self._domain
+        self._groups -= self._healthy[domain] // self._linked
+        self._healthy[domain] += size * ((after == size) - (before == size))
+        self._groups += self._healthy[domain] // self._linked
+
+    def layout(self, replicas: int) -> Layout:
+        usable = self._groups * self._linked
+        replicas = min(replicas, usable // (self._shape.tensor * self._shape.stages))
+        return self._layout(replicas - replicas % self._together)
+
+    def _layout_with(self, replicas: int) -> Layout:
+        shape = self._shape
+        throughput = replicas / self._shape.replicas
+        if replicas and self._batch is Batch.KEEP:
+            throughput = plan_step(shape, replicas).throughput
+        return Layout.of(shape, Counter({shape.tensor: replicas}), throughput)
+
+    def grows(self, present: Layout, possible: Layout) -> bool:
+        return pays(present.throughput, possible.throughput, self.rejoin, self._between_failures)
+
+
+class Restarts(WholeReplicas):
+    """The job restarts from shared storage, on whichever nodes are healthy."""
+
+    def __init__(self, scenario: Scenario, policy: Policy) -> None:
+        super().__init__(scenario, policy)
+        costs = scenario.all_costs
+        self.detect = costs.detection(costs.peer_timeout)
+        self.rejoin = costs.save + costs.restart
+        self.restart = costs.restart
+        self.write = costs.write
+
+    def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
+        return True
+
+
+class FullSizeRestarts(Restarts):
+    """The job restarts only with all its replicas, so it waits for nodes when spares run out.
+
+    Under torchrun, it loads the script's last checkpoint, after a requeue if it has lost a node.
+    nvidia-resiliency-ext restarts it inside its allocation, from node-local checkpoints.
+    """
+
+    def __init__(self, scenario: Scenario, policy: Policy) -> None:
+        super().__init__(scenario, policy)
+        costs = scenario.all_costs
+        if policy is Policy.NVRX:
+            self.is_job_array = True
+            self._save_locally(scenario)
+        else:
+            self.detect = costs.detection(costs.torchrun_timeout)
+            self.interval = scenario.torchrun_interval
+            self.requeues_after_loss = True
+
+    def _layout_with(self, replicas: int) -> Layout:
+        return super()._layout_with(replicas) if replicas == self._shape.replicas else Layout()
+
+
+class Dropping(WholeReplicas):
+    """The other replicas continue while the failed one restarts, as in torchft and FT-HSDP.
+
+    With published stalls, they notice every failure by a timeout. With ideal ones, they are told,
+    pause only to change their communicators and send state, and have node-local checkpoints.
+    """
+
+    def __init__(self, scenario: Scenario, policy: Policy) -> None:
+        super().__init__(scenario, policy)
+        costs = scenario.all_costs
+        of_replica = scenario.resized(self._together).all_costs
+        self.recovery = costs.regroup
+        self.rejoin = costs.regroup + costs.reshard
+        if policy is Policy.IDEAL_DROP:
+            self.detect = costs.detection(costs.ideal_timeout)
+            self._save_locally(scenario)
+            self.replica_restart = of_replica.local_restart
+        else:
+            self.detect = max(costs.detect, costs.peer_timeout)
+            self.recovery = max(self.recovery, costs.drop_stall - self.detect - costs.redo)
+            self.rejoin = max(self.rejoin, costs.drop_rejoin)
+            self.restart = costs.restart
+            self.write = costs.write
+            self.replica_restart = of_replica.restart
+
+    def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
+        size = self._shape.tensor * self._shape.stages * self._together
+        return len({failure.gpu // size for failure in failures}) >= present.gpus / size
+
+
+def _gpus(failures: Iterable[Failure]) -> set[int]:
+    return {gpu for failure in failures for gpu in range(failure.gpu, failure.gpu + failure.gpus)}
+
+
+def strategy(scenario: Scenario, policy: Policy) -> Strategy:
+    """Create the object that simulates a recovery policy, starting from a healthy cluster."""
+    if policy is Policy.EVERSTEP and (shape := scenario.on_everstep):
+        return EverstepLoop(scenario, shape)
+    if policy in (Policy.MEGATRON, Policy.TOLERANT):
+        return MegatronLoop(scenario, scenario.shape_for(policy))
+    if policy in (Policy.DROP, Policy.IDEAL_DROP):
+        return Dropping(scenario, policy)
+    return (Restarts if policy is Policy.RESTART else FullSizeRestarts)(scenario, policy)
+
+
+def why_not(scenario: Scenario, policy: Policy) -> str:
+    """Explain why a recovery policy cannot run the job even with all GPUs, or return ""."""
+    if policy is Policy.TOLERANT and (why := rules_of(scenario.on_megatron).why_exact_batch):
+        return why
+    if policy is not Policy.EVERSTEP:
+        return whole_memory_problem(scenario.on_megatron, scenario.shape.replicas)
+    if (shape := scenario.on_everstep) is None:
+        return "the job file does not describe a model for everstep's loop"
+    if not (memory := memory_fit(shape)).fits(shape.tensor):
+        return full_ep_group_problem(shape) or memory.problem(shape.tensor)
+    return whole_problem(shape, shape.replicas) or ""
+
+
+def layout_after(scenario: Scenario, policy: Policy, lost: Iterable[int]) -> Layout:
+    """Return the layout that `policy` chooses without the `lost` GPUs, ignoring recovery costs."""
+    job = strategy(replace(scenario, costs=FREE), policy)
+    failures = [Failure(0, gpu, 1, inf) for gpu in lost]
+    for _, block, before, after, *_ in changes(scenario, failures, job.block):
+        job.note(block, before, after)
+    return job.layout(scenario.shape.replicas)
