@@ -3,11 +3,13 @@
 import inspect
 from collections import defaultdict
 from collections.abc import Iterator
+from enum import StrEnum
 from typing import get_args
 
 from docs.reference.text import blocks, prose, table
 from everstep.elastic.controller.controller import TABLE
 from everstep.elastic.controller.events import Event
+from everstep.elastic.controller.megatron import ending_table
 from everstep.elastic.controller.phases import NEXT, OVER, Phase, Transition
 from everstep.elastic.controller.takeover import TakeOver
 
@@ -43,6 +45,21 @@ A new leader starts in the phase `quiescing` with the event `TakeOver`, and adva
 that the store shows the workers to be in. A completed or halted job ignores every event. Any other
 event or move that is not in these tables raises a `ProtocolError`.
 """
+ENDING = """
+## The end of a job
+
+A Megatron job that is stopped or halted first saves its committed steps, unless it has had no plan
+yet. Its state follows from what the ranks are doing, so a new leader can take over in any of them.
+"""
+ENDING_ROWS = """
+At each tick and each report of progress, the first row of the state that applies decides. The time
+is up at the job's deadline, if it has one. While a snapshot is the only copy of committed steps,
+the job gets `checkpoint.timeout_seconds` more, except after plain `everstep stop`.
+"""
+ENDING_ACTIONS = """
+Ranks that have saved end the job with their script. If they have stopped instead, the agents write
+the snapshot to disk, or a new plan leads to `converting`, or both.
+"""
 
 
 def page() -> str:
@@ -52,19 +69,32 @@ def page() -> str:
     )
     return blocks(
         INTRODUCTION,
-        table(["Phase", "Meaning"], _phases()),
+        table(["Phase", "Meaning"], _meanings(Phase)),
         MOVES,
         table(["Phase", *Transition], moves),
         EVENTS,
         table(["Event", "Phases", "What the controller does"], _events()),
+        ENDING,
+        table(["State", "Meaning"], _meanings(ending_table.State)),
+        ENDING_ROWS,
+        table(["State", "Condition", "Action"], _ending_rows()),
+        table(["Action", "Meaning"], _meanings(ending_table.Action)),
+        ENDING_ACTIONS,
     )
 
 
-def _phases() -> Iterator[tuple[str, str]]:
-    """A row for each line ``NAME: meaning`` of the docstring of `Phase`."""
-    for line in str(inspect.getdoc(Phase)).partition("\n\n")[2].splitlines():
+def _meanings(names: type[StrEnum]) -> Iterator[tuple[str, str]]:
+    """A row for each line ``NAME: meaning`` of the docstring of `names`."""
+    for line in str(inspect.getdoc(names)).partition("\n\n")[2].splitlines():
         name, meaning = line.split(": ", 1)
-        yield Phase[name], prose(meaning)
+        yield names[name], prose(meaning)
+
+
+def _ending_rows() -> Iterator[tuple[str, str, str]]:
+    """A row for each condition of each state of a job that is ending."""
+    for state, rows in ending_table.TABLE.items():
+        for condition, action in rows.items():
+            yield state, prose(str(inspect.getdoc(condition)).partition("\n")[0]), action
 
 
 def _events() -> Iterator[tuple[str, str, str]]:

@@ -11,19 +11,28 @@ While the snapshot is the only copy of committed steps, no deadline ends the job
 snapshot, and tries to write it for checkpoint.timeout_seconds. Plain `everstep stop` is the
 exception. It pauses the ranks, has the snapshot written, and ends the job even if that fails.
 
-A new leader learns from the stored `SaveRequested` that the job is ending.
+`ending_table` has the states and their transitions. A new leader learns from the stored
+`SaveRequested` that the job is ending.
 """
 
 from __future__ import annotations
 
 import math
+from typing import assert_never
 
 from msgspec.structs import replace
 
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
+from everstep.elastic.controller.ending import FINAL_OUTCOMES, Ending, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.ending_table import (
+    PAUSE_SECONDS,
+    WRITING_FRACTION,
+    Action,
+    Facts,
+    decide,
+)
 from everstep.elastic.controller.megatron.policy.plain_command import (
     attempt_without_hooks,
     reason_to_halt,
@@ -38,14 +47,8 @@ from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
+from everstep.elastic.protocol.plan import Plan
 from everstep.health.formatting import counted, duration
-
-WRITING_FRACTION = 0.25
-"""The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
-snapshot to disk. If no checkpoint is saved by then, the ranks are stopped and the agents write the
-snapshot."""
-PAUSE_SECONDS = 30.0
-"""How long plain `everstep stop` waits for the ranks to commit their running step."""
 
 
 class MegatronEnding:
@@ -156,84 +159,88 @@ class MegatronEnding:
     def advance(self, now: float) -> list[Effect]:
         """End the job if its script has ended, or make progress on a requested shutdown."""
         job = self._job
-        if self.wanted_relaunch is not None:
-            return self.relaunch(self.wanted_relaunch)
-        if self._ended is not None:
-            ended, awaited_until = self._ended
-            is_known = not self._saves.is_on or self._saves.holds(ended.step - 1)
-            if job.ending is None and now < awaited_until and job.storage.held_among(job.placed):
-                self._ended = ended, now + job.limits.quiesce_timeout_seconds
-            if not is_known and now < awaited_until:
-                return []
-            if ends := self._with_script(ended):
-                return ends
-        ending = job.ending
-        plan = job.plan
-        if ending is None:
+        if self.wanted_relaunch is None and self._awaits_first_rank(now):
             return []
-        if plan is None or plan.megatron is None:
+        if ends := self.if_script_ended():
+            return ends
+        if job.ending is None:
+            return []
+        if job.plan is None:
             return self.finish(None)
-        if not self._saves.is_on:
-            # There is nothing to save, but the order to stop brings SIGTERM to a script's handler.
-            if ending.is_urgent and job.ran == job.generation:
-                return self.store(now) + job.stop_ranks(ending.reason, now, urgent=True)
-            is_handling = job.announced is not None and job.announced.after_sigterm
-            return [] if is_handling and now < ending.deadline else self.finish(None)
-        is_exposed = self._states.takes_snapshots and (
-            self._states.writes.is_under_way or not self._states.is_saved(None)
-        )
-        holds_on = is_exposed and not job.phases.is_plain_stop
-        extra_seconds = self._checkpoints.timeout_seconds if holds_on else 0.0
-        if now >= ending.deadline + extra_seconds:
-            return self.finish(None, "saving took too long")
-        is_urgent = ending.is_urgent and not plan.megatron.saves_first
-        is_late = self._is_short_of_time(now)
-        if is_urgent and not (is_late or self._cannot_save):
-            if request := self._requests.hurry(ending.reason, now):
-                return request + self.advance(now)
-            # New ranks would start the script again, which may overwrite its files.
-            is_training = job.ran == job.generation and not job.is_announced
-            if is_training and ending.outcome not in FINAL_OUTCOMES:
-                return self.store(now, job.generation)
-            if self._states.takes_snapshots and self._requests.awaits_step(now):
-                return self.store(now)
-        hurries = self._cannot_save or (is_exposed and (is_urgent or is_late))
-        if hurries and not job.stops_at_once:
-            return self.store(now) + job.stop_ranks(ending.reason, now, urgent=True)
-        is_saving = ending.asked_in == job.generation or plan.megatron.saves_first
-        if job.phases.is_plain_stop and self._states.takes_snapshots and not is_saving:
-            return self._stop_ranks(now)
-        if job.is_announced:
-            return self.store(now)
-        if plan.megatron.saves_first:
-            seconds = job.limits.progress_initial_seconds + self._checkpoints.timeout_seconds
-            is_late = now >= job.planned_at + seconds
-            return self.halt(f"saving took more than {duration(seconds)}", now) if is_late else []
-        # Ranks that are starting may not get to save before the deadline.
-        is_recovering = job.ran != job.generation and bool(plan.megatron.holders)
-        if ending.outcome in FINAL_OUTCOMES or is_recovering:
-            return self.store(now) + job.stop_ranks(ending.reason, now, urgent=True)
-        if job.ran == job.generation:
-            return self.store(now, job.generation)
-        if self._states.committed < plan.resume_step:
-            # The ranks are still loading from disk, so there is nothing new to save.
-            return self.finish(None)
-        return self.store(now)
+        action = decide(self._facts(job.ending, job.plan, now))
+        return self._perform(action, job.ending.reason, now)
 
-    def _stop_ranks(self, now: float) -> list[Effect]:
-        """Stop the ranks after their step, or at once if they are starting or take too long."""
+    def _awaits_first_rank(self, now: float) -> bool:
+        """Return whether the script has ended, but its last checkpoint may yet be reported."""
         job = self._job
-        assert job.ending is not None
-        stored = self.store(now)
-        if job.is_announced and not job.quiescence.awaited:
-            return stored
-        at_once = job.ran != max(job.plans) or now >= job.ending.asked_at + PAUSE_SECONDS
-        is_ordered = job.stops_at_once if at_once else job.is_announced
-        return (
-            stored
-            if is_ordered
-            else stored + job.stop_ranks(job.ending.reason, now, urgent=at_once)
+        if self._ended is None:
+            return False
+        ended, awaited_until = self._ended
+        if now >= awaited_until:
+            return False
+        if job.ending is None and job.storage.held_among(job.placed):
+            self._ended = ended, now + job.limits.quiesce_timeout_seconds
+        return self._saves.is_on and not self._saves.holds(ended.step - 1)
+
+    def _facts(self, ending: Ending, plan: Plan, now: float) -> Facts:
+        job = self._job
+        states = self._states
+        assert plan.megatron is not None
+        is_unwritten = states.writes.is_under_way or not states.is_saved(None)
+        return Facts(
+            is_terminated=ending.is_urgent,
+            is_halted=ending.outcome in FINAL_OUTCOMES,
+            is_plain_stop=job.phases.is_plain_stop,
+            has_save=self._saves.is_on,
+            takes_snapshots=states.takes_snapshots,
+            is_exposed=states.takes_snapshots and is_unwritten,
+            cannot_save=bool(self._cannot_save),
+            only_save=plan.megatron.saves_first,
+            load_from_memory=bool(plan.megatron.holders),
+            have_started=job.ran == plan.generation,
+            have_committed=states.committed >= plan.resume_step,
+            were_asked=ending.asked_in == job.generation,
+            may_hurry=self._requests.may_hurry,
+            are_in_last_step=self._requests.awaits_step(now),
+            is_announced=job.is_announced,
+            stops_at_once=job.stops_at_once,
+            passes_on_sigterm=job.announced is not None and job.announced.after_sigterm,
+            awaits_ranks=bool(job.quiescence.awaited),
+            is_short_of_time=self._is_short_of_time(now),
+            is_past_deadline=now >= ending.deadline,
+            is_past_timeout=now >= ending.deadline + self._checkpoints.timeout_seconds,
+            pause_is_late=now >= ending.asked_at + PAUSE_SECONDS,
+            conversion_is_late=now >= job.planned_at + self._conversion_seconds,
         )
+
+    def _perform(self, action: Action, reason: str, now: float) -> list[Effect]:
+        job = self._job
+        match action:
+            case Action.WAIT:
+                return []
+            case Action.RECORD:
+                return self.store(now)
+            case Action.HURRY:
+                return self._requests.hurry(reason, now) + self.advance(now)
+            case Action.SAVE:
+                return self.store(now, job.generation)
+            case Action.PAUSE:
+                return self.store(now) + job.stop_ranks(reason, now, urgent=False)
+            case Action.STOP:
+                return self.store(now) + job.stop_ranks(reason, now, urgent=True)
+            case Action.ABANDON:
+                return self.halt(f"saving took more than {duration(self._conversion_seconds)}", now)
+            case Action.FINISH:
+                return self.finish(None)
+            case Action.TIME_OUT:
+                return self.finish(None, "saving took too long")
+            case _:
+                assert_never(action)
+
+    @property
+    def _conversion_seconds(self) -> float:
+        """The time that new ranks get to start and to save."""
+        return self._job.limits.progress_initial_seconds + self._checkpoints.timeout_seconds
 
     def _is_short_of_time(self, now: float) -> bool:
         """Return whether the shutdown deadline leaves only enough time to write the snapshot."""

@@ -65,10 +65,17 @@ class SnapshotRequests:
         reasons += [f"node{node} drains" for node in sorted({it.node for it in drained & used})]
         return self._ask(", ".join(few(reasons))) if reasons else []
 
+    @property
+    def may_hurry(self) -> bool:
+        """Whether the ranks train, and have not yet been told to hurry."""
+        job = self._job
+        is_training = job.ran == max(job.plans) and not job.stops_at_once
+        return is_training and self._hurried_at == math.inf
+
     def hurry(self, reason: str, now: float) -> list[Effect]:
         """Tell the agents and the training ranks, once, that they may be killed at any moment."""
         job = self._job
-        if job.stops_at_once or job.ran != max(job.plans) or self._hurried_at < math.inf:
+        if not self.may_hurry:
             return []
         seconds = min(job.limits.drain_timeout_seconds, job.checkpoint_settings.grace_seconds)
         since = min((agent.drains_since or now for agent in job.members.draining), default=now)
