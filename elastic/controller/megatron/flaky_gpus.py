@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect, Send
@@ -141,15 +142,17 @@ class FlakyGpus:
         is_faulty = found.is_proved and len(found.gpus) == 1 and found.errors >= self._enough
         if is_faulty and plan and worker and part:
             return [Send(Fence(worker, FaultKind.SDC, evidence))]
+        # Other suspects may be on a node that has yet to join the job.
+        is_on_trial = len(part or suspects) < len(found.gpus)
         ban = Ban(
             subject=Subject.GPUS,
             source=Source.WRONG_RESULTS,
             reason=evidence,
-            # Other suspects may be on a node that has yet to join the job.
-            remedy=ON_TRIAL if len(part or suspects) < len(found.gpus) else FIND_IT,
+            remedy=ON_TRIAL if is_on_trial else FIND_IT,
             devices=tuple(map(str, part or suspects)),
             until=errors[-1].seen_at + self._seconds,
             generation=plan.generation if plan else max(1, self._job.generation),
+            is_on_trial=is_on_trial or UNSET,
         )
         self._policy.ban(ban)
         return []

@@ -16,7 +16,7 @@ from everstep.elastic.controller.anomalies import anomaly_entry
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
-from everstep.elastic.controller.megatron.flaky_gpus import ON_TRIAL, FlakyGpus, groups_of
+from everstep.elastic.controller.megatron.flaky_gpus import FlakyGpus, groups_of
 from everstep.elastic.controller.megatron.policy.evidence import MAX_SUSPECTS
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus, can_spare
@@ -268,7 +268,7 @@ class WrongResults:
 
     @property
     def _trials(self) -> list[Ban]:
-        return [ban for ban in self._policy.record.bans if ban.remedy == ON_TRIAL]
+        return [ban for ban in self._policy.record.bans if ban.is_on_trial]
 
     def bans_in(self, situation: PlannerInput) -> tuple[Ban, ...]:
         """Return the job's bans, except of GPUs on trial that must stand in for other suspects."""

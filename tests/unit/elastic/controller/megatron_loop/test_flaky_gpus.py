@@ -4,10 +4,13 @@ from collections import Counter
 
 import pytest
 from megatron_stage import MegatronStage, shape_of
+from msgspec import UNSET, msgpack
 
+from everstep.elastic.controller.megatron import flaky_gpus
 from everstep.elastic.controller.megatron.error_counts import blame
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.bans import Ban
 from everstep.elastic.protocol.journal.training import ErrorCountedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.health.events import DeviceId
@@ -145,6 +148,30 @@ def test_replicas_take_turns_if_nothing_names_one():
         if FAULTY in job.training:
             job.fail_once(step)
     assert job.banned == ["node1/0", "node1/1"]
+
+
+@pytest.mark.parametrize("has_norms", [False, True])
+def test_a_ban_is_on_trial_only_while_other_suspects_train(has_norms, monkeypatch):
+    monkeypatch.setattr(flaky_gpus, "ON_TRIAL", "a reworded remedy")
+    job = Job(has_norms=has_norms)
+    for step in range(20, 220, 20):
+        job.fail_once(step)
+        if job.banned:
+            break
+    (ban,) = job.sent(FailureRecord)[-1].bans
+    assert bool(ban.is_on_trial) is not has_norms
+
+
+@pytest.mark.parametrize(
+    ("remedy", "is_on_trial"),
+    [
+        ("other suspects still train, so if the errors stop, have these GPUs checked", True),
+        ("find the faulty GPU with `everstep health check`, and add spares meanwhile", UNSET),
+    ],
+)
+def test_a_ban_stored_by_0_8_is_on_trial_if_its_remedy_says_so(remedy, is_on_trial):
+    stored = {"subject": "gpus", "source": "wrong_results", "reason": "", "remedy": remedy}
+    assert msgpack.decode(msgpack.encode(stored), type=Ban).is_on_trial is is_on_trial
 
 
 @pytest.mark.parametrize("successors", [False, True])
