@@ -159,10 +159,11 @@ runpy.run_path("{FOCAL}", run_name="__main__")
 
 
 def save_and_exit_after_iteration_6():
-    from everstep.trainer.megatron_loop.rank.steps import EXIT, StepCoordinator
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.megatron_loop.votes.step_end import EXIT
 
     def count_vote(self, plain=StepCoordinator._count_vote):
-        return plain(self) | {EXIT} if self._done == 5 else plain(self)
+        return plain(self) | {EXIT} if self.done == 5 else plain(self)
 
     StepCoordinator._count_vote = count_vote
 

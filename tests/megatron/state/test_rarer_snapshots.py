@@ -199,7 +199,8 @@ def test_a_job_frees_its_rollback_copies_before_it_gives_up_snapshots(tmp_path):
 
 def run_out_of_memory_at_pause():
     """A patch: the check that adds buffers finds no memory, just as the ranks agree to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import PAUSE, StepCoordinator
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.megatron_loop.votes.step_end import PAUSE
 
     def count(steps, plain=StepCoordinator._count_vote):
         if PAUSE in (agreed := plain(steps)):

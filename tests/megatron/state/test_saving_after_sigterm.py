@@ -41,11 +41,11 @@ def terminate_the_launcher(step, late_rank=None):
         if number == step:
             if steps._assignment.rank == 0:
                 psutil.Process().parent().parent().terminate()
-            until(lambda: steps._save_request)
+            until(lambda: steps._saves.request)
             if steps._assignment.rank == late_rank:
-                held.extend([*steps._schedule._requests, steps._save_request])
+                held.extend([*steps._schedule._requests, steps._saves.request])
                 steps._schedule._requests.clear()
-                steps._save_request = None
+                steps._saves.request = None
         plain(steps, number)
 
     StepCoordinator.step_begins = begin

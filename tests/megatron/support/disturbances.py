@@ -83,7 +83,7 @@ def signal_the_job(step, number):
                     with suppress(psutil.NoSuchProcess):
                         process.send_signal(number)
             with received:
-                received.wait_for(lambda: steps._save_request, WAIT_SECONDS)
+                received.wait_for(lambda: steps._saves.request, WAIT_SECONDS)
         begin(steps, now)
 
     StepCoordinator.step_begins, StepCoordinator.receive = beginning, notifying

@@ -1,8 +1,9 @@
 """Simulated workers and ranks of Megatron's loop, with the real `Restarts`, `Pace` and `Commits`.
 
 `SimSupervisor` does what `trainer.megatron_loop.worker.supervisor` does, and `SimRank` what
-`trainer.megatron_loop.rank.steps` does, in virtual time. As with NCCL, a collective has no timeout:
-who waits for a dead rank gets an error in some jobs, and waits for ever in the others.
+`trainer.megatron_loop.rank.steps` does, in virtual time. The real `decide_step_end` says what
+follows each step. As with NCCL, a collective has no timeout: who waits for a dead rank gets an
+error in some jobs, and waits for ever in the others.
 """
 
 from __future__ import annotations
@@ -57,19 +58,20 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.snapshots.commits import MAX_SLOTS, Commits
 from everstep.elastic.snapshots.held_shards import Refused, SlotId
-from everstep.elastic.snapshots.pace import Pace, commits_at_once, is_urgent_for_some
+from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker import restarts
 from everstep.health.error_causes import cause_in
 from everstep.health.hangs import StackSnapshot
 from everstep.health.hangs import Wait as Operation
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.megatron_loop.votes import step_end
+from everstep.trainer.megatron_loop.votes.step_end import EXIT, PAUSE, SAVE, Facts, StepEnd, Then
 
 if TYPE_CHECKING:
     from megatron_world import MegatronWorld
 
 POLL_SECONDS = 0.2
 STEP_METRICS = StepMetrics(1.0, 1.0, 1, "")
-SAVE, EXIT, PAUSE = "save", "exit", "pause"
 DETECTED_AFTER = 2
 """Corrupt state shows so many steps later, or in the last step."""
 
@@ -428,28 +430,20 @@ class SimRank:
             is_due = step == last or (every is not None and (step + 1) % every == 0)
             if is_due and world.checkpoints.is_on:
                 yield from self._save()
-            agreed = yield from self._count_vote()
-            if EXIT in agreed and is_urgent_for_some(agreed) and step != last:
-                agreed -= {SAVE, PAUSE, EXIT}
-            if agreed & {SAVE, EXIT} and self._attempted < step and world.checkpoints.is_on:
+            end = self._decide((yield from self._count_vote()))
+            if end.saves:
                 yield from self._save()
-            if step == last or (is_early := EXIT in agreed):
+            if end.then in (Then.EXIT, Then.FINISH):
+                is_early = end.then is Then.EXIT
                 break
             if self._saved == step:
                 yield from self._finalize()
-            if PAUSE in agreed:
-                yield from self._commit_what_was_taken()
-                self._take_snapshot()
-                if self.size == world.shape.workers:
-                    yield from self._await_copies()
-                else:
-                    yield from self._commit_what_was_taken()
-                yield from self._leave(pauses=True)
-                self._worker.rank_paused()
+            if end.then is Then.PAUSE:
+                yield from self._pause(end)
                 return
             self._report_trained(step - 1)
             is_early = yield from self._vote_and_take_snapshot(step)
-            if is_early and self._attempted < step and world.checkpoints.is_on:
+            if is_early and self._decide({EXIT}).saves:
                 yield from self._await_snapshot_on_disk(step)
                 yield from self._save()
             world.reached(self._worker, "voted")
@@ -464,6 +458,30 @@ class SimRank:
         if self._speaks_for_all:
             ended = ScriptEnded(self.plan.generation, self.member, self.state.step, is_early)
             self._worker.hear(ended)
+
+    def _decide(self, agreed: Iterable[Any]) -> StepEnd:
+        """Its snapshots are always on, and its script has no files of its own."""
+        world, step = self._world, self.state.step
+        facts = Facts(
+            agreed=frozenset(agreed),
+            is_last=step == world.shape.steps - 1,
+            can_save=world.checkpoints.is_on,
+            has_begun_save=self._attempted >= step,
+            takes_snapshots=True,
+            doubts_snapshots=False,
+            may_repeat_step=self.size == world.shape.workers,
+        )
+        return step_end.decide_step_end(facts)
+
+    def _pause(self, end: StepEnd) -> Body:
+        yield from self._commit_what_was_taken()
+        self._take_snapshot()
+        if end.commits_snapshot:
+            yield from self._commit_what_was_taken()
+        else:
+            yield from self._await_copies()
+        yield from self._leave(pauses=True)
+        self._worker.rank_paused()
 
     def _leave(self, *, pauses: bool) -> Body:
         yield from self._meet("leave" if pauses else "end")

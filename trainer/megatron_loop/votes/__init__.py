@@ -1,1 +1,1 @@
-"""Lets the ranks agree, through the TCPStore, that a step is sound and committed."""
+"""Lets the ranks agree, through the TCPStore, that a step is sound, and on what follows it."""

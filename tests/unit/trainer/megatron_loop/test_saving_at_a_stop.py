@@ -13,7 +13,9 @@ from everstep.elastic.protocol.messages import Quiesce, SaveRequested, SnapshotR
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
-from everstep.trainer.megatron_loop.rank.steps import SAVE, StepCoordinator
+from everstep.trainer.megatron_loop.checkpoints.save_schedule import SaveSchedule
+from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+from everstep.trainer.megatron_loop.votes.step_end import SAVE
 
 REQUESTS = {
     "a stop": (SaveRequested(1, 5, "", last=True), True),
@@ -45,11 +47,15 @@ def rank(*votes_of_others):
         return Namespace(result=lambda: Namespace(flags={*flags, *votes_of_others}))
 
     steps = object.__new__(StepCoordinator)
-    for name in "_files", "_saves", "_loop", "_vetoes", "_schedule", "_assignment":
+    for name in "_files", "_saver", "_loop", "_gate", "_schedule", "_assignment":
         setattr(steps, name, MagicMock())
-    vars(steps).update(_save_request=None, _is_node_leaving=False, _done=6)
+    steps._assignment.save_request = None
+    steps.done = 6
     steps.votes = Namespace(cast=cast)
     steps._files.allows_extra_save.return_value = False
+    steps._saves = SaveSchedule(
+        steps._assignment, MagicMock(), steps._loop, steps._saver, steps._files, MagicMock(), steps
+    )
     return steps
 
 
@@ -60,15 +66,15 @@ def test_the_ranks_save_whenever_megatrons_handler_would(name, has_handler):
     arguments.switch_off(Namespace(exit_signal_handler=has_handler))
     steps = rank()
     steps.receive(request)
-    steps._save_extra()
+    steps._saves._save_extra()
     assert steps._loop.save.called == (is_stop and has_handler)
     assert steps._files.warn_of_missing_files.called == steps._loop.save.called
-    assert not steps._saves.take_back.called
+    assert not steps._saver.take_back.called
 
 
 def test_a_rank_saves_if_only_another_has_heard_of_the_stop():
     steps = rank(SAVE)
-    steps._save_extra()
+    steps._saves._save_extra()
     assert steps._loop.save.called
 
 
@@ -87,7 +93,7 @@ def test_a_rank_stops_the_job_on_its_exit_signal_and_no_other(chosen):
         signal.raise_signal(chosen)
     steps = rank()
     steps._heed_exit_signal()
-    assert steps._must_save() == bool(chosen)
+    assert steps._saves._must_save() == bool(chosen)
 
 
 @pytest.mark.parametrize("name", ["a needed node leaves", "this node leaves", "a halt"])

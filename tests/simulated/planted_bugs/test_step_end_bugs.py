@@ -1,0 +1,30 @@
+"""Planted bugs in `decide_step_end`: each is found, by the invariant that it breaks."""
+
+import pytest
+from megatron_world import MegatronWorld
+from violations import first_violation
+
+from everstep.trainer.megatron_loop.votes import step_end
+from everstep.trainer.megatron_loop.votes.step_end import Then
+
+UNFINISHED = "completed, but the script ended with"
+UNASKED = "Megatron exited after iteration"
+# The right decision, the wrong one, and the violation.
+BUGS = {
+    "an exit passes for the last step": (Then.EXIT, Then.FINISH, UNFINISHED),
+    "a pause passes for the last step": (Then.PAUSE, Then.FINISH, UNFINISHED),
+    "a pause exits": (Then.PAUSE, Then.EXIT, UNASKED),
+    "the last step passes for an early exit": (Then.FINISH, Then.EXIT, UNASKED),
+}
+
+
+@pytest.mark.parametrize(("right", "wrong", "expected"), BUGS.values(), ids=BUGS)
+def test_a_wrong_end_of_a_step_is_found(monkeypatch, right, wrong, expected):
+    decide = step_end.decide_step_end
+
+    def decide_wrongly(facts):
+        end = decide(facts)
+        return end._replace(then=wrong) if end.then is right else end
+
+    monkeypatch.setattr(step_end, "decide_step_end", decide_wrongly)
+    assert expected in first_violation(seeds=200, world=MegatronWorld)[0]
