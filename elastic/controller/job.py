@@ -530,7 +530,7 @@ class Job(ABC):
             return self.limits.lease_seconds
         return self.limits.spawn_timeout_seconds
 
-    def _may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
+    def may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
         """Return whether a job with too few workers should wait for more and resume from disk.
 
         Right after a worker fails, its node may not yet have reported whether it is starting a

@@ -19,6 +19,7 @@ from __future__ import annotations
 import sys
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -265,6 +266,17 @@ class MegatronStates:
         older = (it for it in self.loadable() if it.step <= state.step)
         fallback = fallback_for(state, older, committed)
         return Restart(state, committed, job.members.agents, redone, is_ending, fallback)
+
+    def annotate_plan(self, plan: Plan, now: float) -> Plan:
+        """Add the failure rate that spaces out snapshots, and say what their spacing has cost."""
+        assert plan.megatron is not None
+        between_failures = round(self._saves.between_failures(now), 1)
+        megatron_plan = replace(plan.megatron, between_failures=between_failures)
+        reason = plan.reason
+        trained = self._job.commits.trained
+        if trained >= plan.resume_step:
+            reason += f"; training had got past iteration {trained + 1}"
+        return replace(plan, megatron=megatron_plan, reason=reason)
 
     def is_saved(self, state: RestorePoint | None) -> bool:
         """Return whether the --save directory has a state at least as recent as `state`.

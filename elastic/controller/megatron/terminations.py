@@ -15,6 +15,8 @@ import dataclasses
 import math
 from collections.abc import Collection
 
+from msgspec.structs import replace
+
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
@@ -27,13 +29,14 @@ from everstep.elastic.planning.megatron.planner import (
     plan_restart,
 )
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.protocol.messages import LeaderAlive
+from everstep.elastic.protocol.messages import LeaderAlive, Quiesce
 from everstep.elastic.protocol.plan import NoPlan, Plan
 
 ALIVE_SECONDS = 1.0
 """The time between two `LeaderAlive` messages."""
 USABLE_FRACTION = 0.9
 """The part of health.drain_timeout_seconds within which a job must have ended."""
+HURRY = "the snapshot may have to be written at once"
 
 
 def without_nodes(situation: PlannerInput, nodes: Collection[int]) -> PlannerInput:
@@ -56,7 +59,7 @@ class Terminations:
         self._is_critical = False
         self._stopped_plan = 0
         self._alive_at = -math.inf
-        self.announced: int | None = None
+        self._announced: int | None = None
         """The generation of the latest order that stopped the ranks because of these nodes."""
 
     @property
@@ -87,6 +90,23 @@ class Terminations:
         """Return the planner's input without the workers of the draining nodes."""
         return without_nodes(situation, self.nodes)
 
+    def add_to_order(self, quiesce: Quiesce) -> Quiesce:
+        """Say in an order to stop at once whether it follows from SIGTERM."""
+        ending = self._job.ending
+        is_terminated = ending is not None and ending.is_urgent
+        if quiesce.urgent and (is_terminated or quiesce.generation == self._announced):
+            return replace(quiesce, after_sigterm=True)
+        return quiesce
+
+    def kill_leaving_ranks(self, now: float) -> list[Effect]:
+        """Stop waiting for aborts that may be stuck, if the snapshot must be written soon."""
+        job = self._job
+        order = job.announced
+        is_late = job.ending or self.nodes
+        if is_late and order and order.urgent and order.in_place and job.quiescence.awaited:
+            return job.stop_ranks(HURRY, now, urgent=True)
+        return []
+
     def check(self, now: float) -> list[Effect]:
         """Stop the ranks if the state must be saved now, and show the agents that a leader acts."""
         job = self._job
@@ -105,7 +125,7 @@ class Terminations:
             self._stopped_plan = plan.generation
             # Ranks without snapshots save a checkpoint when they pause.
             if not (job.stops_at_once if states.takes_snapshots else job.is_announced):
-                self.announced = job.generation + 1
+                self._announced = job.generation + 1
                 return job.stop_ranks(self.reason, now, urgent=states.takes_snapshots)
         return self._reassure_agents(plan, now)
 

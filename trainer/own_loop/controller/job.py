@@ -408,7 +408,7 @@ class OwnLoopJob(Job):
             self.begin_after(max((self.saves.newest_generation, *on_disks)))
         plan = plan_generation(self.shape, self.situation(now))
         if isinstance(plan, NoPlan):
-            if self._may_get_workers(now, self.limits.corroboration_seconds):
+            if self.may_get_workers(now, self.limits.corroboration_seconds):
                 return []
             if self.saves.is_listed:
                 return self.halt(plan.reason, now)
@@ -431,7 +431,7 @@ class OwnLoopJob(Job):
         alive = self.members.alive()
         if self.involved() & alive:
             return False
-        return self._may_get_workers(now, 0.0 if alive else self.limits.corroboration_seconds)
+        return self.may_get_workers(now, 0.0 if alive else self.limits.corroboration_seconds)
 
     def _await_disks(self, resume_step: int, now: float) -> list[Effect] | None:
         """Wait for a lost node to return, if its local disk has part of a newer checkpoint.
