@@ -8,7 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.overhead.jobs import JOB_FILE, SCALE, Job
-from everstep.trainer.config.run import TrainConfig
+from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.selftest.commands import EVERSTEP, everstep_command
 
 

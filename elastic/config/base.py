@@ -16,6 +16,7 @@ from pydantic_core import PydanticCustomError
 SHORTEST_SECONDS = 0.001
 LONGEST_SECONDS = 10_000_000.0
 LONGEST_TEXT = 4000
+MAX_STEPS = 10**9
 
 Seconds = Annotated[
     float, Field(ge=SHORTEST_SECONDS, le=LONGEST_SECONDS, json_schema_extra={"unit": "s"})

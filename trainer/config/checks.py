@@ -13,8 +13,8 @@ from everstep.elastic.config.yaml_file import shown
 from everstep.trainer.config.megatron_checks import megatron_problems, settings_of_other_loop
 from everstep.trainer.config.model import ALLOWED_WITH_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
 from everstep.trainer.config.replica_range import range_problems
-from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL
+from everstep.trainer.config.sections import RunSettings
 from everstep.trainer.config.stage_checks import stage_problems
 from everstep.trainer.config.stages import largest_batch
 
@@ -35,7 +35,7 @@ DIMENSION = re.compile(r".*(size|dim|rank|heads|groups|channels|length|embedding
 """The fields of megatron-core's configuration that give the size of a tensor or a loop."""
 
 
-def problems_of(config: RunConfig) -> list[str]:
+def problems_of(config: RunSettings) -> list[str]:
     """Return the conflicts between settings whose values are each valid."""
     if config.on_megatron_loop:
         own = [*settings_of_other_loop(config), *megatron_problems(config), *stage_problems(config)]
@@ -79,7 +79,7 @@ def beyond_limits(model: ModelConfig) -> Iterator[str]:
         )
 
 
-def _cluster_problems(config: RunConfig) -> Iterator[str]:
+def _cluster_problems(config: RunSettings) -> Iterator[str]:
     if config.cluster.devices > MAX_DEVICES:
         yield (
             f"cluster.devices_per_node: {config.cluster.devices_per_node:,} on each of "
@@ -208,7 +208,7 @@ def _pipeline_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator
         )
 
 
-def _ep_group_problems(config: RunConfig) -> Iterator[str]:
+def _ep_group_problems(config: RunSettings) -> Iterator[str]:
     parallel = config.parallel
     train = config.train
     expert = parallel.expert
@@ -252,7 +252,7 @@ def _ep_group_problems(config: RunConfig) -> Iterator[str]:
         )
 
 
-def _train_problems(config: RunConfig) -> Iterator[str]:
+def _train_problems(config: RunSettings) -> Iterator[str]:
     train = config.train
     replicas = config.parallel.replicas
     # Only the largest batch counts. A smaller one, in a ramp or a stage, leaves replicas idle.
@@ -297,7 +297,7 @@ def _train_problems(config: RunConfig) -> Iterator[str]:
         )
 
 
-def _data_problems(config: RunConfig) -> Iterator[str]:
+def _data_problems(config: RunSettings) -> Iterator[str]:
     data = config.data
     vocabulary = config.model.vocab_size
     is_script = data.kind == "script"
@@ -353,7 +353,7 @@ def _data_problems(config: RunConfig) -> Iterator[str]:
         )
 
 
-def _numerics_problems(config: RunConfig) -> Iterator[str]:
+def _numerics_problems(config: RunSettings) -> Iterator[str]:
     checkpoint = config.checkpoint
     sdc = config.sdc
     replicas = config.parallel.replicas

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from everstep.elastic.config.base import CONTROL_CHARACTERS, LONGEST_TEXT
+from everstep.elastic.config.base import CONTROL_CHARACTERS, LONGEST_TEXT, MAX_STEPS
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.config.run import MAX_STEPS, RunConfig
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
 
 Sections = dict[str, dict[str, Any]]

@@ -9,8 +9,8 @@ from typing import Final
 from everstep.elastic.config.base import Settings
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.resume_arguments import ResumeArguments
-from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
+from everstep.trainer.config.sections import RunSettings
 
 _FORMER_DEFAULTS: Final = {
     "megatron.max_snapshot_overhead": None,
@@ -21,7 +21,7 @@ _FORMER_DEFAULTS: Final = {
 """The defaults of earlier versions, which a run's config.yaml holds although nobody set them."""
 
 
-def megatron_problems(config: RunConfig) -> Iterator[str]:
+def megatron_problems(config: RunSettings) -> Iterator[str]:
     """Yield the conflicts in the settings of a job on Megatron's loop."""
     script = config.script
     parallel = config.parallel
@@ -53,7 +53,7 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
         yield "checkpoint: Megatron saves no checkpoints without --save. Give --save to the script."
 
 
-def _resume_problems(config: RunConfig) -> Iterator[str]:
+def _resume_problems(config: RunSettings) -> Iterator[str]:
     if (arguments := config.megatron.resume_arguments) is None:
         return
     if not config.megatron.why_no_hooks:
@@ -67,7 +67,7 @@ def _resume_problems(config: RunConfig) -> Iterator[str]:
         yield f"megatron.resume_arguments: {error}."
 
 
-def _skip_problems(config: RunConfig) -> Iterator[str]:
+def _skip_problems(config: RunSettings) -> Iterator[str]:
     policy = config.rerun.on_correct_result
     megatron = config.megatron
     if why := megatron.why_no_hooks or megatron.why_no_skips:
@@ -91,7 +91,7 @@ def is_of_own_loop(name: str) -> bool:
     return scope.kind is Kind.FROM_FLAGS or scope.rejected_by == "megatron"
 
 
-def settings_of_other_loop(config: RunConfig) -> Iterator[str]:
+def settings_of_other_loop(config: RunSettings) -> Iterator[str]:
     """Yield an error for each setting that the job has changed, and that its loop rejects."""
     problem = (
         "This setting has no effect on Megatron's loop, so remove it."
@@ -103,7 +103,7 @@ def settings_of_other_loop(config: RunConfig) -> Iterator[str]:
             yield f"{name}: {problem} {scope.advice}".rstrip()
 
 
-def ignored_tolerance(config: RunConfig) -> str:
+def ignored_tolerance(config: RunSettings) -> str:
     """Return a warning if the job has a batch tolerance that its script rules out, or ""."""
     why = config.megatron.why_not_fewer or config.megatron.why_exact_batch
     if not (why and config.train.batch_tolerance):
@@ -119,7 +119,7 @@ def lost_hooks(why: str) -> str:
     )
 
 
-def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
+def disagreements(config: RunSettings, of_flags: RunSettings) -> Iterator[str]:
     """Yield an error for each setting that differs from the value that the script's flags imply."""
     if (why := of_flags.megatron.why_no_hooks) and not config.megatron.why_no_hooks:
         yield lost_hooks(why)
@@ -147,7 +147,7 @@ def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
             )
 
 
-def changed_settings(config: RunConfig) -> list[str]:
+def changed_settings(config: RunSettings) -> list[str]:
     """Return the dotted names of the job's settings that differ from their defaults."""
     sections = (field for field in config if isinstance(field[1], Settings))
     return [name for section in sections for name in _changed(*section)]

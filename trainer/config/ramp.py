@@ -11,8 +11,8 @@ from __future__ import annotations
 from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config.run import TrainConfig
 from everstep.trainer.config.stages import stage_at
+from everstep.trainer.config.train import TrainConfig
 
 
 def samples_before(train: TrainConfig, step: int) -> int:

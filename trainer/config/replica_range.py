@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from everstep.elastic.config.cluster import MAX_DEVICES
-from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.sections import RunSettings
 
 
-def why_fixed(config: RunConfig) -> str:
+def why_fixed(config: RunSettings) -> str:
     """Return why the job's number of replicas cannot change, or "" if it can.
 
     The text is worded as part of a sentence.
@@ -18,7 +18,7 @@ def why_fixed(config: RunConfig) -> str:
     return config.megatron.why_not_fewer or ""
 
 
-def range_problems(config: RunConfig) -> Iterator[str]:
+def range_problems(config: RunSettings) -> Iterator[str]:
     """Yield the problems with parallel.min_replicas and parallel.max_replicas."""
     parallel = config.parallel
     first = parallel.replicas
@@ -37,7 +37,7 @@ def range_problems(config: RunConfig) -> Iterator[str]:
         yield from (f"parallel.max_replicas: {problem}" for problem in _growth_problems(config))
 
 
-def _growth_problems(config: RunConfig) -> Iterator[str]:
+def _growth_problems(config: RunSettings) -> Iterator[str]:
     parallel = config.parallel
     train = config.train
     most = config.parallel.most_replicas

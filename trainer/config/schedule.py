@@ -14,8 +14,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from everstep.trainer.config.ramp import batch_size, samples_before
-from everstep.trainer.config.run import DecayStyle, EndStyle, TrainConfig
 from everstep.trainer.config.stages import stage_at, stages_of
+from everstep.trainer.config.train import DecayStyle, EndStyle, TrainConfig
 
 
 @dataclass(frozen=True, slots=True)

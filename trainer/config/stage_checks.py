@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import pairwise
 
-from everstep.trainer.config.run import RunConfig, StageConfig
 from everstep.trainer.config.schedule import stage_schedules
+from everstep.trainer.config.sections import RunSettings
 from everstep.trainer.config.stages import TrainingStage, stages_of
+from everstep.trainer.config.train import StageConfig
 
 
-def stage_problems(config: RunConfig) -> Iterator[str]:
+def stage_problems(config: RunSettings) -> Iterator[str]:
     """Yield the problems with a job's training stages."""
     train = config.train
     found = [(n, text) for n, given in enumerate(train.stages, 1) for text in _alone(config, given)]
@@ -21,7 +22,7 @@ def stage_problems(config: RunConfig) -> Iterator[str]:
         yield f"train.stages, stage {number}: {problem}"
 
 
-def _alone(config: RunConfig, given: StageConfig) -> Iterator[str]:
+def _alone(config: RunSettings, given: StageConfig) -> Iterator[str]:
     kind = config.data.kind
     if config.on_megatron_loop:
         yield (
@@ -60,7 +61,7 @@ def _alone(config: RunConfig, given: StageConfig) -> Iterator[str]:
         )
 
 
-def _in_order(config: RunConfig, before: TrainingStage, stage: TrainingStage) -> Iterator[str]:
+def _in_order(config: RunSettings, before: TrainingStage, stage: TrainingStage) -> Iterator[str]:
     train = config.train
     parallel = config.parallel
     first = stage.first_step

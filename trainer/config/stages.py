@@ -15,9 +15,11 @@ from functools import lru_cache
 from itertools import groupby
 from operator import itemgetter
 
+from everstep.elastic.config.base import MAX_STEPS
 from everstep.elastic.protocol.data_order import data_step
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config.run import MAX_STEPS, BlendPart, StageConfig, TrainConfig
+from everstep.trainer.config.data import BlendPart
+from everstep.trainer.config.train import StageConfig, TrainConfig
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,8 @@ from typing import Any, Final
 from everstep.elastic.config.log_names import renamed_logs, with_log_names
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.updates import Update
-from everstep.trainer.config.run import RunConfig, TrainConfig
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.train import TrainConfig
 
 BY_USER: Final = (
     "script.path",

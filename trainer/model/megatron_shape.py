@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 from math import gcd, lcm
 
+from everstep.elastic.config.base import MAX_STEPS
 from everstep.elastic.planning.job_shape import (
     GuestRules,
     JobShape,
@@ -19,7 +20,7 @@ from everstep.ntp.padded.padding import Sizes
 from everstep.trainer.config.checkpoint_flags import SAVE, load_flags
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.ramp import samples_before
-from everstep.trainer.config.run import MAX_STEPS, RunConfig
+from everstep.trainer.config.run import RunConfig
 
 USUAL_PEAK_FLOPS = 989e12
 """The peak FLOP/s of an H100 in bfloat16, used for estimates if model.peak_flops is not set."""

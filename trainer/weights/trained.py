@@ -19,11 +19,13 @@ from everstep.elastic.config.cluster import ParallelConfig
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
+from everstep.trainer.config.data import DataConfig
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import model_of, positions_of
 from everstep.trainer.config.model import SIZES, ModelConfig
-from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import ScriptConfig
+from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.own_loop.config.changes import with_staged
 from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.own_loop.model.resume_invariants import MEGATRON, VOCABULARY, softmax_rows

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
+from everstep.elastic.config.base import MAX_STEPS
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config import checkpoint_flags
-from everstep.trainer.config.run import MAX_STEPS
 from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.adapter import (
     features,

@@ -16,18 +16,13 @@ from itertools import accumulate, pairwise
 from math import isclose
 from typing import Any, Final
 
+from everstep.elastic.config.base import MAX_STEPS
 from everstep.elastic.protocol.data_order import data_step
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.checks import problems_of
+from everstep.trainer.config.data import BlendPart
 from everstep.trainer.config.ramp import batch_size, samples_before
-from everstep.trainer.config.run import (
-    MAX_STEPS,
-    SCHEDULE_SETTINGS,
-    BlendPart,
-    RunConfig,
-    StageConfig,
-    TrainConfig,
-)
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import (
     StageSchedule,
     rates_of,
@@ -36,6 +31,7 @@ from everstep.trainer.config.schedule import (
     stage_schedules,
 )
 from everstep.trainer.config.stages import in_data_steps, largest_batch, stage_at, stages_of
+from everstep.trainer.config.train import SCHEDULE_SETTINGS, StageConfig, TrainConfig
 from everstep.trainer.config.updated import value_of
 
 DATA: Final = ("data.kind", "data.path", "data.blend")

@@ -29,9 +29,10 @@ from typing import Any, Final
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.file import load_settings, overridden
-from everstep.trainer.config.run import SCHEDULE_SETTINGS, RunConfig, TrainConfig
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import schema_at
 from everstep.trainer.config.stages import stage_at, stages_of
+from everstep.trainer.config.train import SCHEDULE_SETTINGS, TrainConfig
 from everstep.trainer.config.updated import SOURCES, sources_of, with_update
 from everstep.trainer.own_loop.config.changes import (
     DEFERRED,

@@ -16,7 +16,7 @@ from everstep.elastic.protocol.kept_gradients import LocalBatch, count
 from everstep.ntp.layout.micro_batches import micro_batch_sizes
 from everstep.ntp.uneven.model.pipeline import MicroBatch
 from everstep.ntp.uneven.model.sequences import Packing
-from everstep.trainer.config.run import TrainConfig
+from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.own_loop.data.permutation import key_of, mixed
 from everstep.trainer.own_loop.data.sample import Packed
 from everstep.trainer.own_loop.data.samples import Samples

@@ -36,7 +36,9 @@ from everstep.trainer.own_loop.data.sample import Packed, Sample, SampleSource
 from everstep.trainer.own_loop.data.sampling import sample_offsets
 
 if TYPE_CHECKING:
-    from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
+    from everstep.trainer.config.data import DataConfig
+    from everstep.trainer.config.run import RunConfig
+    from everstep.trainer.config.train import TrainConfig
 
 LOOKED_AT_BYTES: Final = 64 << 20
 """The number of bytes scanned for out-of-range tokens in a data set without metadata."""

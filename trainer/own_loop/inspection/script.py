@@ -26,8 +26,9 @@ from everstep.ntp.uneven.model.layers import build_chunk
 from everstep.ntp.uneven.model.measure import EXACT, FakeGroup, whole_slot
 from everstep.ntp.uneven.model.pipeline import MicroBatch
 from everstep.ntp.uneven.model.slot import Slot
-from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script
+from everstep.trainer.config.train import USUALLY_UNDECAYED
 from everstep.trainer.own_loop.launch.script_job import Read, Tried
 from everstep.trainer.own_loop.model.provider import definition_of, settings_of
 from everstep.trainer.own_loop.model.request import Request, request_of

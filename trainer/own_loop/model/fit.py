@@ -10,8 +10,9 @@ from everstep.ntp.layout.atoms import EXPERT, Update
 from everstep.ntp.layout.model_metadata import ModelMetadata, ModelRefused, is_named
 from everstep.ntp.layout.senders import atom_name
 from everstep.trainer.config.hf import too_long
-from everstep.trainer.config.run import USUALLY_UNDECAYED, RunConfig
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stages_of
+from everstep.trainer.config.train import USUALLY_UNDECAYED
 from everstep.trainer.config.versions import is_older
 from everstep.trainer.own_loop.data.samples import has_conversations
 from everstep.trainer.own_loop.model.metadata import expert_blocks, model_metadata

@@ -23,7 +23,7 @@ from xxhash import xxh3_64
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.model.pipeline import MicroBatch
 from everstep.trainer.config.ramp import samples_before
-from everstep.trainer.config.run import TrainConfig
+from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.own_loop.data.permutation import key_of
 from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch
 from everstep.trainer.own_loop.script.whole_model import alone

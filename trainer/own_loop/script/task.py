@@ -9,7 +9,8 @@ from typing import Any, cast
 import numpy as np
 
 from everstep.ntp.uneven.model.pipeline import ForwardBackward
-from everstep.trainer.config.run import RunConfig, TrainConfig
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.own_loop.config.changes import paths_of
 from everstep.trainer.own_loop.data.identity import fingerprints

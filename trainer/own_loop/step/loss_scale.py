@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from everstep.trainer.config.run import TrainConfig
+    from everstep.trainer.config.train import TrainConfig
 
 FACTOR: Final = 2.0
 

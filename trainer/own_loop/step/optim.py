@@ -26,7 +26,7 @@ from everstep.ntp.uneven.layout.buckets import in_backward_order, plan_buckets
 from everstep.ntp.uneven.model.router import follow_counts
 from everstep.ntp.uneven.reshard.layout_change import free
 from everstep.ntp.uneven.sync.ddp import DdpBucket
-from everstep.trainer.config.run import USUALLY_UNDECAYED, TrainConfig
+from everstep.trainer.config.train import USUALLY_UNDECAYED, TrainConfig
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 

@@ -8,7 +8,7 @@ from functools import partial
 from everstep.elastic.protocol.kept_gradients import dealt
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.ranges import EvenParts, Range
-from everstep.trainer.config.run import TrainConfig
+from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.own_loop.rerun.user_errors import BatchGroup
 from everstep.trainer.own_loop.step.step_data import VALIDATION_REMEDY, StepData
 from everstep.trainer.own_loop.step.train_state import Totals

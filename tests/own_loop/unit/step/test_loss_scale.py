@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from megatron.core.optimizer.grad_scaler import DynamicGradScaler
 
-from everstep.trainer.config.run import TrainConfig
+from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.own_loop.step.loss_scale import initial_scale
 
 

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.trainer.config.run import DecayStyle, EndStyle
 from everstep.trainer.config.schedule import Schedule
+from everstep.trainer.config.train import DecayStyle, EndStyle
 
 USUAL = Schedule(peak=1e-3, minimum=1e-4, warmup_steps=10, total_steps=60)
 

@@ -14,7 +14,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from everstep.trainer.config.run import MAX_STEPS
+from everstep.elastic.config.base import MAX_STEPS
 from everstep.trainer.megatron_loop.adapter import installation
 from everstep.trainer.megatron_loop.adapter.bridge import mimo_config
 from everstep.trainer.megatron_loop.adapter.container import SECTIONS, Fields
