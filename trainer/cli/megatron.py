@@ -135,8 +135,8 @@ def megatron(
     The exit codes are those of `everstep run`.
     """
     from everstep.elastic.launch.start_watch import StartWatch
+    from everstep.trainer.launch.gpu_count import count_accelerators
     from everstep.trainer.launch.loops import importing_ahead
-    from everstep.trainer.launch.preflight import count_accelerators
     from everstep.trainer.launch.script_command import Launch
 
     torchrun: TorchrunOptions = context.meta[GIVEN]

@@ -144,7 +144,7 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
         return None
     from everstep.elastic.allocation.slurm import forget_pty_port, slurm_allocation
     from everstep.elastic.allocation.torchrun import torchrun_allocation
-    from everstep.trainer.launch.preflight import count_accelerators
+    from everstep.trainer.launch.gpu_count import count_accelerators
 
     if slurm and (torchrun or TORCHRUN in os.environ):
         refuse("--slurm cannot be combined with torchrun. Use only one of them.")

@@ -81,7 +81,7 @@ def verify(
     """
     import msgspec
 
-    from everstep.trainer.launch.preflight import count_accelerators
+    from everstep.trainer.launch.gpu_count import count_accelerators
     from everstep.trainer.verify import verification
     from everstep.trainer.verify.command import Command
     from everstep.trainer.verify.table import render

@@ -30,7 +30,7 @@ def install_stand_ins() -> None:
     _install_after("torch", "start_costs")
     _install_after("megatron.core", "megatron_kernels")
     before_import("transformer_engine", lambda: _install("engine"))
-    after_import("everstep.trainer.launch.preflight", _count_gpus)
+    after_import("everstep.trainer.launch.gpu_count", _count_gpus)
     after_import("everstep.trainer.launch.preflight", _find_kernels)
     after_import("everstep.trainer.own_loop.step.preload", _import_compiler)
     _shrink_burn_in()
@@ -68,7 +68,7 @@ def _import_compiler(_preload: object) -> None:
     import_module("torch._inductor.config")
 
 
-def _count_gpus(needs: Any) -> None:
+def _count_gpus(gpu_count: Any) -> None:
     """everstep's launcher does not import torch. It would look for device files in /dev."""
 
     def count_accelerators() -> int:
@@ -76,7 +76,7 @@ def _count_gpus(needs: Any) -> None:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         return present if visible is None else min(present, len(visible.replace(",", " ").split()))
 
-    needs.count_accelerators = count_accelerators
+    gpu_count.count_accelerators = count_accelerators
 
 
 def _find_kernels(needs: Any) -> None:

@@ -20,11 +20,11 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, overridden
 from everstep.trainer.config.megatron_checks import is_of_own_loop
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.loops import loop_named
 from everstep.trainer.launch.megatron.flags import Flags
 from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
 from everstep.trainer.launch.megatron.source_search import names_a_loop
-from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.resume import has_everstep_checkpoints, loop_of_run
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive

@@ -27,7 +27,7 @@ def importing_ahead(
 
     `loop` may be "auto". `workers` is their number on this machine, or 0 for one on each GPU.
     """
-    from everstep.trainer.launch.preflight import count_accelerators
+    from everstep.trainer.launch.gpu_count import count_accelerators
 
     if loop == "everstep" or not (present := count_accelerators()):
         return nullcontext()

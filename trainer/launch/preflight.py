@@ -14,9 +14,7 @@ import errno
 import importlib.util
 import multiprocessing.util
 import os
-import re
 import resource
-import runpy
 import socket
 import ssl
 import tempfile
@@ -38,10 +36,10 @@ from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.versions import outdated_torch
+from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.process.accelerators import accelerator_of
 
-DEVICES: Final = Path("/dev")
 MAX_DESCRIPTORS: Final = 1 << 17
 """The highest limit of open files to request, even if the hard limit allows more."""
 LAST_PORT: Final = 65535
@@ -413,29 +411,6 @@ CHECKS: Final[tuple[Callable[[Start], Iterator[str]], ...]] = (
     _faults,
     _hardware_rules,
 )
-
-
-def count_accelerators() -> int | None:
-    """Return the number of GPUs that torch will find, or None if only torch can tell."""
-    torch = importlib.util.find_spec("torch")
-    if torch is None or torch.origin is None:
-        return None
-    build = runpy.run_path(str(Path(torch.origin).with_name("version.py")))
-    if build.get("cuda") is None:
-        return 0 if build.get("hip") is None else None
-    if (DEVICES / "dxg").exists():
-        return None  # WSL has a single device file for all GPUs.
-    present = sum(re.fullmatch(r"nvidia\d+", path.name) is not None for path in DEVICES.iterdir())
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if visible is None:
-        return present
-    count = 0
-    for name in visible.split(","):
-        # CUDA hides all GPUs after the first invalid entry.
-        if not re.match(r"\s*(GPU-|MIG-|\d+\s*$)", name) or count == present:
-            break
-        count += 1
-    return count
 
 
 def _is_installed(module: str) -> bool:

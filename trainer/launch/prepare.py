@@ -35,9 +35,10 @@ from everstep.elastic.run_files.run_dir import (
 from everstep.trainer.config.megatron_checks import changed_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import used_by_megatron
+from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
-from everstep.trainer.launch.preflight import Start, count_accelerators, missing
+from everstep.trainer.launch.preflight import Start, missing
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import (
     NotResumable,

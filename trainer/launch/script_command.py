@@ -19,6 +19,7 @@ from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.config.versions import outdated_torch
 from everstep.trainer.launch.ahead import load_ahead
 from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
+from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.command_form import as_python_file, script_of
@@ -40,7 +41,6 @@ from everstep.trainer.launch.megatron.flags import (
     without_hooks,
 )
 from everstep.trainer.launch.megatron.hints import hint_for_command
-from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.reader import discard_early
 from everstep.trainer.own_loop.launch.script_job import job_of, read_script

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.lib.common import ROOT
 from benchmarks.lib.peers.systems import UNSHARED
-from everstep.trainer.launch import preflight
+from everstep.trainer.launch import gpu_count
 from everstep.trainer.selftest.gpu_check import launchers
 from everstep.trainer.selftest.gpu_check.launchers import Launcher
 from everstep.trainer.selftest.gpu_check.records import Records
@@ -35,7 +35,7 @@ FT_LAUNCHER = Launcher(
 
 def has_real_gpus() -> bool:
     """Return whether jobs run on real GPUs."""
-    return not is_emulated() and preflight.count_accelerators() != 0
+    return not is_emulated() and gpu_count.count_accelerators() != 0
 
 
 def kill_between_checkpoints(folder: Path, interval: int) -> str:
@@ -46,7 +46,7 @@ def kill_between_checkpoints(folder: Path, interval: int) -> str:
 
 def run(launcher: Launcher, folder: Path, ranks: int, *flags: str, limit_seconds: float) -> Records:
     """Run a job like `launchers.run`, on emulated GPUs if this machine has no others."""
-    if preflight.count_accelerators() == 0:
+    if gpu_count.count_accelerators() == 0:
         emulator = "-m", "tests.emulator", "--gpus", str(ranks + launcher.spares), "--"
         line = *emulator, sys.executable, *launcher.arguments(folder)
         launcher = replace(launcher, arguments=lambda _: line)

@@ -37,7 +37,7 @@ from benchmarks.lib.megatron_jobs import launching
 from benchmarks.lib.megatron_jobs.launching import FT_LAUNCHER, NVRX, TORCHRUN
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal
-from everstep.trainer.launch import preflight
+from everstep.trainer.launch import gpu_count
 from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 from everstep.trainer.selftest.gpu_check import launchers
 from everstep.trainer.selftest.gpu_check.launchers import Launcher
@@ -102,7 +102,7 @@ def _launchers() -> dict[str, Launcher]:
         "everstep restart, no spare": launchers.everstep(settings=restart),
         TORCHRUN.name: TORCHRUN,
     }
-    if launching.has_real_gpus() and preflight.count_accelerators() == RANKS:
+    if launching.has_real_gpus() and gpu_count.count_accelerators() == RANKS:
         progress(f"The runs with a spare are skipped. They need {RANKS + 1} GPUs.")
         named = {name: launcher for name, launcher in named.items() if not launcher.spares}
     if nvrx := next(iter(distributions(name="nvidia-resiliency-ext", path=[str(NVRX)])), None):

@@ -22,6 +22,7 @@ from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.facts import facts_for_size, facts_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, job_name
+from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.first_save import (
@@ -31,7 +32,6 @@ from everstep.trainer.launch.megatron.first_save import (
 from everstep.trainer.launch.megatron.flags import Flags, check_against_flags, without_hooks
 from everstep.trainer.launch.megatron.hidden_runs import has_similar_run, named_save, pointed_save
 from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
-from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive
 

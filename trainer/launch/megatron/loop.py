@@ -23,6 +23,7 @@ from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.job_code import final_code, unread_code
 from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
@@ -37,7 +38,6 @@ from everstep.trainer.launch.megatron.ordered_start import check_same_data
 from everstep.trainer.launch.megatron.resume import look_at_save, start_problems
 from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.megatron.update_file import update_of
-from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import BRIEF_SECONDS, NotResumable
 from everstep.trainer.launch.run_spec import common_spec, for_workers

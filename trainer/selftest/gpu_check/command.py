@@ -11,7 +11,7 @@ from pathlib import Path
 from everstep.elastic.run_files.ownership import GPU_CHECK, ForeignFile, check_output
 from everstep.trainer.emulator.environment import emulated_gpus
 from everstep.trainer.emulator.install import install
-from everstep.trainer.launch import preflight
+from everstep.trainer.launch import gpu_count
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.selftest.commands import RunError, exit_on_signals, progress
 from everstep.trainer.selftest.gpu_check import launchers, remedies
@@ -41,7 +41,7 @@ def check_gpus(
         if emulates and not is_emulated():
             emulator.enter_context(emulated_gpus(EMULATED_GPUS))
             install()
-        if preflight.count_accelerators() == 0:
+        if gpu_count.count_accelerators() == 0:
             raise CheckRefused(NO_GPU)
         if seconds is None:
             seconds = EMULATED_LIMIT_SECONDS if is_emulated() else LIMIT_SECONDS

@@ -17,7 +17,7 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.snapshots.files import shard_name, shards_on_disk
 from everstep.trainer.config.file import load, overridden
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch import preflight
+from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from everstep.trainer.launch.prepare import prepare
@@ -136,7 +136,8 @@ def saved_whole(folder, iteration):
 def job(tmp_path, monkeypatch):
     made = Job(tmp_path)
     monkeypatch.setattr(megatron_flags, "read_flags", made.flags)
-    monkeypatch.setattr(preflight, "count_accelerators", lambda: 8)
+    for module in gpu_count, preflight:
+        monkeypatch.setattr(module, "count_accelerators", lambda: 8)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     yield made
     code_archive.release()

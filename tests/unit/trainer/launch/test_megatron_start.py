@@ -48,7 +48,7 @@ from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.parallel_sizes import unfollowed_changes
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch import preflight
+from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.flags import read_flags
@@ -901,7 +901,8 @@ def test_a_job_keeps_its_replicas_in_any_allocation(job):
 
 @pytest.mark.parametrize(("gpus", "words"), [(0, "runs on GPUs"), (4, "4 GPUs for 8 ranks")])
 def test_too_few_gpus_are_refused(job, monkeypatch, gpus, words):
-    monkeypatch.setattr(preflight, "count_accelerators", lambda: gpus)
+    for module in gpu_count, preflight:
+        monkeypatch.setattr(module, "count_accelerators", lambda: gpus)
     with pytest.raises(RunRefused, match=words):
         job.prepare()
 

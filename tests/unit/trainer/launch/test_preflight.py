@@ -16,8 +16,9 @@ from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
-from everstep.trainer.launch import preflight
-from everstep.trainer.launch.preflight import Start, count_accelerators, missing
+from everstep.trainer.launch import gpu_count, preflight
+from everstep.trainer.launch.gpu_count import count_accelerators
+from everstep.trainer.launch.preflight import Start, missing
 from everstep.trainer.launch.process_role import LOOPBACK
 from everstep.trainer.operations.simulation_scenario import on_megatron
 
@@ -41,9 +42,9 @@ def gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         for number in range(count):
             (tmp_path / f"nvidia{number}").touch()
         (tmp_path / "nvidiactl").touch()
-        monkeypatch.setattr(preflight, "DEVICES", tmp_path)
+        monkeypatch.setattr(gpu_count, "DEVICES", tmp_path)
         monkeypatch.setattr(
-            preflight.runpy, "run_path", lambda _path: {"cuda": "13.0", "hip": None}
+            gpu_count.runpy, "run_path", lambda _path: {"cuda": "13.0", "hip": None}
         )
         monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 
