@@ -15,8 +15,9 @@ from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks.lib.breakdowns import time_breakdown_of
 from everstep.elastic.run_files.lines import read_journal
-from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
+from everstep.elastic.run_files.time_breakdown import State
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.operations.simulation_costs import calibrate

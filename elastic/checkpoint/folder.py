@@ -84,22 +84,6 @@ def list_checkpoints(location: str) -> tuple[Checkpoint, ...]:
     return tuple(found)
 
 
-def leftovers(location: str) -> tuple[CheckpointId, ...]:
-    """Return the abandoned and unfinished checkpoint saves under a path or URL.
-
-    Raises OSError if the location cannot be read.
-    """
-    found: list[CheckpointId] = []
-    for checkpoint in folders(location):
-        try:
-            read_manifest(join(location, checkpoint.folder))
-        except (FileNotFoundError, DamagedCheckpoint):
-            found.append(checkpoint)
-        except NewerFormat:
-            pass
-    return tuple(found)
-
-
 def folders(location: str) -> list[CheckpointId]:
     """Return the IDs of all checkpoint directories, complete or not, newest first."""
     files, root = open_location(location)

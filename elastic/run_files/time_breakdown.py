@@ -20,7 +20,6 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from heapq import merge
 from itertools import accumulate
 from operator import itemgetter, sub
 from typing import Any, NamedTuple
@@ -587,17 +586,6 @@ def goodput(seconds: Mapping[State, float]) -> float | None:
     total = sum(seconds.values())
     # Within a time window, a rollback may discard more work than was done.
     return round(max(0.0, seconds[State.PRODUCTIVE]) / total, 4) if total > 0 else None
-
-
-def time_breakdown_of(entries: Sequence[JournalEntry], steps: Iterable[StepLine]) -> TimeBreakdown:
-    """Return the time breakdown of a run from its journal entries and step lines."""
-    time_breakdown = TimeBreakdown()
-    timed = ((entry.at, entry) for entry in entries)
-    lines: Iterator[tuple[float, JournalEntry | StepLine]] = ((line["at"], line) for line in steps)
-    # If the times are equal, the last step is committed before the job ends.
-    for _, entry in merge(lines, timed, key=itemgetter(0)):
-        time_breakdown.add(entry)
-    return time_breakdown
 
 
 def _finished(spans: Sequence[tuple[State, float]]) -> list[tuple[State, float]]:

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from benchmarks.lib.linked_nodes import ROUTER, TOKEN, LinkedNodes
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.linux.addresses import interface_of, snapshot_hosts
 from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
 from everstep.elastic.snapshots import routes, send_window
 from everstep.elastic.snapshots.client import SnapshotReader, copy_rate_of
+from tests.integration.processes.linked_nodes import ROUTER, TOKEN, LinkedNodes
 
 SHARD = random.Random(0).randbytes(1 << 20)
 SLOW, FAST = 20, 0

@@ -13,11 +13,11 @@ import torch
 from dense import SHAPE, cut, fill, layout_of, named, normal, same_bits
 from harness import Cluster, Mismatch, Rank
 from planted import plant
+from switches import Exchange
 from torch import Tensor
 
 from benchmarks.lib.layouts import heal, plan_reshard, vacate
 from benchmarks.lib.shapes import atom_counts, tensor_specs
-from benchmarks.lib.switches import Exchange
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.reshard_plan import ReshardPlan

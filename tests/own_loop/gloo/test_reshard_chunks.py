@@ -14,12 +14,12 @@ import pytest
 import torch
 from dense import fill, normal
 from harness import Cluster, Rank
+from switches import CPU, Exchange
 from test_reshard import DEFAULT_LIMITS, FULL, LOST, SIZES, SPECS, TINY
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.lib.layouts import plan_reshard, vacate
-from benchmarks.lib.switches import CPU, Exchange
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, with_active
 from everstep.ntp.layout.reshard_plan import ReshardPlan
 from everstep.ntp.layout.senders import NoHolder

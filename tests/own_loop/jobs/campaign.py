@@ -19,7 +19,7 @@ from pathlib import Path
 
 import yaml
 
-from everstep.elastic.checkpoint.folder import folders, leftovers, list_checkpoints
+from everstep.elastic.checkpoint.folder import folders, list_checkpoints
 from everstep.elastic.checkpoint.manifest import INITIAL, MANIFEST, CheckpointId, checkpoint_id
 from everstep.elastic.checkpoint.verify import verify
 from everstep.elastic.linux.system_calls import adopt_orphans
@@ -28,6 +28,7 @@ from tests.own_loop.jobs.checks import check_comparison
 from tests.own_loop.jobs.shared_memory import isolate
 from tests.support.forked import descendants, left_over, start
 from tests.support.launcher import SMALL_JOB, Run, pause, wait_for
+from tests.support.leftovers import leftovers
 
 STEPS, EVERY = 9, 2
 JOB = (

@@ -20,9 +20,10 @@ from typing import Any
 import pytest
 import yaml
 
-from everstep.elastic.checkpoint.folder import leftovers, list_checkpoints
+from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.run_files.tail import Tail
 from tests.support.launcher import ONE_PIECE, SMALL_JOB, Launch, Run, launch, pause, wait_for
+from tests.support.leftovers import leftovers
 
 Entry = dict[str, Any]
 

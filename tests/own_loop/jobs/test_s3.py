@@ -12,13 +12,7 @@ from unittest.mock import Mock
 import pytest
 import yaml
 
-from everstep.elastic.checkpoint.folder import (
-    leftovers,
-    list_checkpoints,
-    new_file,
-    open_file,
-    open_location,
-)
+from everstep.elastic.checkpoint.folder import list_checkpoints, new_file, open_file, open_location
 from tests.integration.store.servers import free_ports
 from tests.own_loop.jobs.checks import check_comparison
 from tests.support.launcher import (
@@ -30,6 +24,7 @@ from tests.support.launcher import (
     wait_for,
     wait_until_gone,
 )
+from tests.support.leftovers import leftovers
 
 WEED = os.environ.get("EVERSTEP_WEED", "")
 KEY, SECRET = "trainer", "word-of-trainer"

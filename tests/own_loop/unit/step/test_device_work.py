@@ -4,7 +4,6 @@ import pytest
 import torch
 from builders import model_shape, replica_layout
 
-from benchmarks.lib.counting import Counted
 from benchmarks.lib.shapes import tensor_specs
 from everstep.ntp.uneven.model.attention import CausalAttention
 from everstep.ntp.uneven.model.windows import CACHED, square_norm
@@ -13,6 +12,7 @@ from everstep.trainer.own_loop.gpu_check.watched import covered
 from everstep.trainer.own_loop.model.provider import definition_of
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from tests.own_loop.unit.step.counting import Counted
 
 
 def digest_weights(state: ShardState) -> None:

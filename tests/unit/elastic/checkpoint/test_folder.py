@@ -14,13 +14,7 @@ from msgspec.structs import replace
 from saved import manifest, save
 
 from benchmarks.lib.shapes import atom_counts
-from everstep.elastic.checkpoint.folder import (
-    leftovers,
-    list_checkpoints,
-    new_file,
-    read_file,
-    remove,
-)
+from everstep.elastic.checkpoint.folder import list_checkpoints, new_file, read_file, remove
 from everstep.elastic.checkpoint.manifest import (
     FORMAT,
     MANIFEST,
@@ -32,6 +26,7 @@ from everstep.elastic.checkpoint.manifest import (
 from everstep.elastic.checkpoint.verify import verify
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.own_loop.checkpoint.torch_metadata import finalize
+from tests.support.leftovers import leftovers
 
 SHAPE = model_shape(layers=1)
 LAYOUT = full_layout(atom_counts(SHAPE), 1, 1)

@@ -11,10 +11,10 @@ import pytest
 from journals import complete, entry_of, typed
 from typer.testing import CliRunner
 
+from benchmarks.lib.breakdowns import time_breakdown_of
 from everstep.elastic.run_files.job_stats import HOUR, Condition, JobStats, NewerJournal
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.status import JobStatus, job_status
-from everstep.elastic.run_files.time_breakdown import time_breakdown_of
 from everstep.trainer.cli.main import app
 from everstep.trainer.views.report import report
 from everstep.trainer.views.status import StatusReader, watched

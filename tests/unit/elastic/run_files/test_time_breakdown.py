@@ -10,8 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from journals import typed
 
+from benchmarks.lib.breakdowns import time_breakdown_of
 from everstep.elastic.run_files.running_median import RunningMedian
-from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
+from everstep.elastic.run_files.time_breakdown import State
 
 Entries = list[dict[str, Any]]
 
