@@ -25,7 +25,12 @@ ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"
 DETAIL = "trainer.megatron_loop"
 """The package whose folders get a panel of their own."""
-LEFT_OUT = ("everstep.__main__", "everstep.trainer.own_loop", "everstep.ntp.uneven")
+LEFT_OUT = (
+    "everstep.__main__",
+    "everstep.trainer.frozen_loop",
+    "everstep.trainer.own_loop",
+    "everstep.ntp.uneven",
+)
 """The picture shows the product alone, without the frozen loop."""
 
 

@@ -256,8 +256,7 @@ def inspect(
     from everstep.trainer.data.errors import DataError
     from everstep.trainer.data.marks import open_marks
     from everstep.trainer.data.record import read_record
-    from everstep.trainer.data.token_file import open_tokens
-    from everstep.trainer.own_loop.data.samples import LOOKED_AT_BYTES
+    from everstep.trainer.data.token_file import LOOKED_AT_BYTES, open_tokens
 
     try:
         tokens = open_tokens(prefix)

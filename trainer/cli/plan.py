@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,6 +12,11 @@ from everstep.trainer.cli.options import ConfigFile, Overrides, load_job, refuse
 from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
+
+if TYPE_CHECKING:
+    from everstep.elastic.planning.job_shape import JobShape
+    from everstep.ntp.layout.groups import Coordinate
+    from everstep.trainer.config.run import RunConfig
 
 
 def plan(
@@ -65,17 +71,9 @@ def plan(
     shards. With train.stages or `--gpu-memory`, it checks the memory of each training stage, and
     exits with 3 if one exceeds `--gpu-memory`.
     """
-    from everstep.elastic.protocol.plan import NoPlan
-    from everstep.elastic.run_files.ownership import DRAWING, ForeignFile, check_output
+    from everstep.elastic.planning.named_positions import failed_coordinates
     from everstep.trainer.launch.written_job import Use
-    from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-    from everstep.trainer.own_loop.model.metadata import model_metadata
-    from everstep.trainer.own_loop.planning.forecast import Plans, failed_coordinates, forecast
-    from everstep.trainer.own_loop.views.plan_ep_groups import ep_group_rows
-    from everstep.trainer.own_loop.views.plan_failure_costs import random_losses, what_would_help
-    from everstep.trainer.own_loop.views.plan_stages import stage_report
-    from everstep.trainer.own_loop.views.plan_svg import draw
-    from everstep.trainer.own_loop.views.plan_text import render
+    from everstep.trainer.model.job_shape import cluster_devices, job_shape
     from everstep.trainer.views.plan_megatron import forecast_losses
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="--svg" if svg else ""))
@@ -103,8 +101,34 @@ def plan(
         console().print(shown)
         raise typer.Exit(0 if trains_on else ExitCode.HALTED)
     if lose is not None:
+        from everstep.trainer.own_loop.views.plan_failure_costs import random_losses
+
         console().print(random_losses(loaded, lose, seeds))
         return
+    _show_resharding(loaded, shape, positions, svg, gpu_memory)
+
+
+def _show_resharding(
+    loaded: RunConfig,
+    shape: JobShape,
+    positions: Sequence[Coordinate],
+    svg: Path | None,
+    gpu_memory: float | None,
+) -> None:
+    """Show how a job on the frozen loop continues without the GPUs at `positions`."""
+    from everstep.elastic.protocol.plan import NoPlan
+    from everstep.elastic.run_files.ownership import DRAWING, ForeignFile, check_output
+    from everstep.trainer.model.job_shape import cluster_devices
+    from everstep.trainer.own_loop.model.job_shape import element_bytes
+    from everstep.trainer.own_loop.model.metadata import model_metadata
+    from everstep.trainer.own_loop.planning.forecast import Plans, forecast
+    from everstep.trainer.own_loop.views.plan_ep_groups import ep_group_rows
+    from everstep.trainer.own_loop.views.plan_failure_costs import what_would_help
+    from everstep.trainer.own_loop.views.plan_stages import stage_report
+    from everstep.trainer.own_loop.views.plan_svg import draw
+    from everstep.trainer.own_loop.views.plan_text import render
+
+    devices = cluster_devices(loaded)
     expected = forecast(shape, devices, positions)
     if isinstance(expected, NoPlan):
         typer.echo(f"The job would halt: {expected.reason}", err=True)

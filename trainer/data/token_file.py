@@ -38,6 +38,8 @@ HEADER: Final = struct.Struct("<9sQBQQ")
 TYPES: Final = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 """Megatron's codes for integer dtypes. Codes 6 and 7 are floating-point types, which are not
 tokens."""
+LOOKED_AT_BYTES: Final = 64 << 20
+"""The number of bytes scanned for out-of-range tokens in a data set without metadata."""
 
 SAMPLES = 64
 """The number of pieces of PREFIX.bin that the fingerprint covers."""

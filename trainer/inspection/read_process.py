@@ -16,13 +16,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any, Final, NamedTuple, NoReturn
 
 import psutil
 
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer import frozen_loop
 from everstep.trainer.inspection.private_files import MAX_BYTES, PrivateFiles
 from everstep.trainer.megatron_loop.base.children import Child, end_orphans, run_and_exit
 from everstep.trainer.model.in_subprocess import Inconclusive
@@ -31,7 +31,6 @@ MAY_CREATE_FILES: Final = "_EVERSTEP_READ_CREATES_FILES"
 """The variable that lets a read leave new files behind."""
 _POLL_SECONDS: Final = 0.5
 _TRACKER_SECONDS: Final = 5.0
-_OWN_LOOPS_READ: Final = "everstep.trainer.own_loop.inspection.script:read"
 
 
 class Died(NamedTuple):
@@ -82,7 +81,7 @@ def try_own_loop(question: bytes) -> bool:
     """Raise ModelRefused if everstep's loop cannot read a JSON-encoded Script."""
 
     def run(process: ReadProcess) -> None:
-        read = resolve_name(_OWN_LOOPS_READ)
+        read = frozen_loop.script_reader()
         process.files.install()
         try:
             read(question)

@@ -87,6 +87,9 @@ class Loop(ABC, Generic[Found]):
         the data, the model or the code cannot be used.
         """
 
+    def check_initial_weights(self, config: RunConfig, run: RunSpec) -> None:
+        """Raise ModelRefused if a prepared run cannot load what checkpoint.initial names."""
+
     @abstractmethod
     def config_for_children(self, run: RunSpec) -> RunConfig:
         """Return the settings from which a child process builds the same `run` again."""

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+from everstep.trainer import frozen_loop
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loop import Loop
 
@@ -54,6 +55,4 @@ def loop_named(name: str) -> type[Loop[Any]]:
         from everstep.trainer.launch.megatron.loop import MegatronLoop
 
         return MegatronLoop
-    from everstep.trainer.own_loop.launch.loop import OwnLoop
-
-    return OwnLoop
+    return frozen_loop.loop()

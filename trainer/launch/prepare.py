@@ -12,11 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import yaml
 from msgspec import structs
 
-from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.config.device_rules import retired_rules
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.faults.schema import Fault
@@ -47,10 +45,7 @@ from everstep.trainer.launch.resume import (
     loop_of_run,
     own_run_dir,
 )
-from everstep.trainer.model.in_subprocess import run_in_subprocess
-from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.process.accelerators import absent_gpus
-from everstep.trainer.weights.hf_files import download_initial
 
 
 class RunRefused(ValueError):
@@ -83,7 +78,7 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
         problems += unfit
         resumes = start.newest is not None and not role.is_launched
         if config.checkpoint.initial and not (problems or resumes):
-            _check_initial(config, run)
+            loop.check_initial_weights(config, run)
         if role.has_controller and not (problems or role.is_launched):
             for warning in retired_rules(config.health.policy):
                 say(f"WARNING: {warning}", err=True)
@@ -138,22 +133,6 @@ def _preflight(
     if role.has_controller and role.nodes and not is_whole:
         problems += missing(replace(start, nodes=range(0)))
     return list(dict.fromkeys(problems))
-
-
-def _check_initial(config: RunConfig, run: RunSpec) -> None:
-    """Raise ModelRefused if the weights that checkpoint.initial names cannot be loaded.
-
-    The check is skipped if the run has a checkpoint of its own to resume from.
-    """
-    if list_checkpoints(run.checkpoint.location):
-        return
-    question = msgspec.json.encode((config.model_dump_json(), model_metadata(config).tensors))
-    function = "everstep.trainer.own_loop.weights.initial:inspect_weights"
-    download_initial(config)
-    for note in run_in_subprocess(
-        function, question, list[str], f"checking {config.checkpoint.initial}"
-    ):
-        say(f"checkpoint.initial: {note}", err=True)
 
 
 def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:

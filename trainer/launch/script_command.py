@@ -11,6 +11,7 @@ from typing import Any
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.run_files.output import say
+from everstep.trainer import frozen_loop
 from everstep.trainer.config.file import ConfigError, load_settings, merged, overridden
 from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
@@ -43,7 +44,6 @@ from everstep.trainer.launch.megatron.flags import (
 from everstep.trainer.launch.megatron.hints import hint_for_command
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.reader import discard_early
-from everstep.trainer.own_loop.launch.script_job import job_of, read_script
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ class Launch(Command):
         script = replace(self.script, world_size=workers)
         if loop == "megatron":
             return self._on_megatron(script)
-        found = job_of(script, self.nodes, read_script(script))
+        found = frozen_loop.job_of_script(script, self.nodes)
         return ScriptJob(self._loaded(found.settings), found.notes)
 
     def try_own_loop(self) -> None:

@@ -18,6 +18,7 @@ from pydantic import ValidationError
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.yaml_file import as_number
 from everstep.elastic.run_files.output import say
+from everstep.trainer import frozen_loop
 from everstep.trainer.config.file import load_settings, overridden, read_settings
 from everstep.trainer.config.megatron_checks import lost_hooks
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
@@ -29,7 +30,6 @@ from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.flags import check_against_flags, read_flags, try_own_loop
 from everstep.trainer.launch.megatron.hints import hint_for_file
 from everstep.trainer.launch.script_command import read_short_job
-from everstep.trainer.own_loop.launch.script_job import job_of, read_script
 
 _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
     "script": {"loop": "megatron"},
@@ -120,7 +120,7 @@ class _WrittenJob(Command):
                 raise ValueError(lost_hooks(why))
             check_against_flags(config, self.script, flags)
             return ScriptJob(config, [], flags)
-        settings = job_of(self.script, 1, read_script(self.script)).settings
+        settings = frozen_loop.job_of_script(self.script, 1).settings
         # Settings that the user has set or edited in the file still apply.
         for name, section in self.settings.items():
             if not isinstance(section, dict):

@@ -50,12 +50,8 @@ from everstep.health.formatting import (
     step_number,
     with_period,
 )
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer import frozen_loop
 from everstep.trainer.config.scopes import used_by_megatron
-from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-from everstep.trainer.own_loop.planning.forecast import Forecast, failed_coordinates, forecast
-from everstep.trainer.own_loop.views.plan_svg import draw
 from everstep.trainer.views.charts import Band, Mark, Series, slot_chart, step_chart
 from everstep.trainer.views.progress_text import (
     delays_of,
@@ -78,9 +74,6 @@ GOODPUT = (
 )
 MAX_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
-MAX_DRAWINGS = 20
-"""The most drawings of shard layouts, one for each set of TP ranks without a GPU. The latest sets
-are drawn."""
 STYLE = """
 :root { color-scheme: light dark; --ink: #1f2328; --dim: #59636e; --ground: #ffffff;
   --card: #f6f8fa; --line: #d1d9e0; --good: #2f7d4f; --fair: #9a6700; --bad: #b3261e;
@@ -503,45 +496,13 @@ def _active_slots(plan: PlanEntry) -> str:
 
 
 def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
-    """Draw the run's shard layouts while GPUs were missing, as `everstep plan` does.
-
-    Each layout is computed again from the run's configuration. It is not drawn if its TP degrees
-    differ from the journal's.
-    """
-    try:
-        config = load(run_dir / "config.yaml", ())
-        shape = job_shape(config)
-        devices = cluster_devices(config)
-        element = element_bytes(config)
-    except (ConfigError, ModelRefused):
-        # The run's script or model provider may be gone, or on another machine.
-        return ""
-    vacant: set[str] = set()
-    generations: dict[frozenset[str], list[int]] = defaultdict(list)
-    for plan in plans:
-        vacant |= {place for place, who in plan.slots.items() if who is None}
-        vacant -= {place for place, who in plan.slots.items() if who is not None}
-        if vacant and (plan.full_replicas or shape.replicas) == shape.replicas:
-            generations[frozenset(vacant)].append(plan.generation)
-    degrees = {plan.generation: plan.degrees for plan in plans}
-    drawn = []
-    for places, numbers in list(generations.items())[-MAX_DRAWINGS:]:
-        names = sorted({".".join(re.findall(r"(?:replica|slot) (\d+)", name)) for name in places})
-        try:
-            ahead = forecast(shape, devices, failed_coordinates(names, shape, devices))
-        except ValueError:
-            continue  # The job had a different shape at that time.
-        if (
-            isinstance(ahead, Forecast)
-            and [*map(list, ahead.after.degrees())] == degrees[numbers[0]]
-        ):
-            generation = ", ".join(map(str, numbers[:5]))
-            title = f"generation {generation}: {', '.join(sorted(places)[:5])} vacant"
-            # An inline SVG's styles would apply to the whole page, so it is embedded as an image.
-            data = b64encode(draw(config.job, ahead, element).encode()).decode()
-            image = f'<img alt="{escape(title)}" src="data:image/svg+xml;base64,{data}">'
-            drawn.append(f"<details><summary>{escape(title)}</summary>{_wide(image)}</details>")
-    return "".join(drawn)
+    sections = []
+    for title, svg in frozen_loop.layout_drawings(run_dir, plans):
+        # An inline SVG's styles would apply to the whole page, so it is embedded as an image.
+        data = b64encode(svg.encode()).decode()
+        image = f'<img alt="{escape(title)}" src="data:image/svg+xml;base64,{data}">'
+        sections.append(f"<details><summary>{escape(title)}</summary>{_wide(image)}</details>")
+    return "".join(sections)
 
 
 def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:

@@ -13,8 +13,9 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import ModelRefused, is_named
 from everstep.ntp.uneven.sync.bucket_sync import BucketSync
 from everstep.ntp.uneven.sync.ddp import DdpBucket
-from everstep.trainer.model.job_shape import element_bytes, job_shape
+from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.own_loop.model.fit import validated_metadata
+from everstep.trainer.own_loop.model.job_shape import element_bytes
 from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.own_loop.planning.forecast import slot_bytes
 from everstep.trainer.own_loop.step.training import Training

@@ -26,7 +26,7 @@ from everstep.trainer.config.stages import TrainingStage, largest_batch, stages_
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.marks import MARKS, open_marks
 from everstep.trainer.data.record import read_record
-from everstep.trainer.data.token_file import TokenFile, Tokens, open_tokens
+from everstep.trainer.data.token_file import LOOKED_AT_BYTES, TokenFile, Tokens, open_tokens
 from everstep.trainer.own_loop.data.blend import Blend, whole_parts
 from everstep.trainer.own_loop.data.conversations import Conversations
 from everstep.trainer.own_loop.data.corpus import ByteCorpus, load_corpus
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
     from everstep.trainer.config.train import TrainConfig
 
-LOOKED_AT_BYTES: Final = 64 << 20
-"""The number of bytes scanned for out-of-range tokens in a data set without metadata."""
 
 VALIDATION: Final = 1
 """A salt that separates the shuffle keys of validation data from those of training data."""

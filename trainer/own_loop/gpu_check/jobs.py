@@ -11,9 +11,10 @@ from typing import Any
 
 from everstep.elastic.run_files.speed import speed_of
 from everstep.trainer.config.file import load
-from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.own_loop.demo import TOLERANCE
 from everstep.trainer.own_loop.gpu_check import aborts, watched
+from everstep.trainer.own_loop.model.job_shape import element_bytes
 from everstep.trainer.own_loop.planning.forecast import Forecast, forecast
 from everstep.trainer.selftest.commands import DEMO_CONFIG, EverstepRun, RunError, run_everstep
 from everstep.trainer.selftest.gpu_check import remedies

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from everstep.elastic.checkpoint.folder import try_to_write
+from everstep.elastic.checkpoint.folder import list_checkpoints, try_to_write
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
@@ -20,10 +20,12 @@ from everstep.elastic.planning.memory import (
     sharding_problem,
 )
 from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.elastic.run_files.output import say
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.own_loop.launch.faults import CAMPAIGN, unsupported
 from everstep.trainer.own_loop.launch.new_stage import as_asked, staged
 from everstep.trainer.own_loop.launch.resume import (
@@ -40,6 +42,7 @@ from everstep.trainer.own_loop.launch.update_file import OF_THE_LAUNCH, override
 from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.own_loop.model.revisions import may_differ
 from everstep.trainer.own_loop.model.stage_record import may_have_other_stages
+from everstep.trainer.weights.hf_files import download_initial
 
 
 class OwnLoop(Loop[OwnStart]):
@@ -113,6 +116,18 @@ class OwnLoop(Loop[OwnStart]):
         refused = list(resume_errors(compared, config, run.settings, run_dir))
         problems = [*refused, *stages.aside] if refused else stages.problems
         return Prepared(config, run, found), [*problems, *_memory_problems(run)]
+
+    def check_initial_weights(self, config: RunConfig, run: RunSpec) -> None:
+        """Check the weights, unless the run has a checkpoint of its own to resume from."""
+        if list_checkpoints(run.checkpoint.location):
+            return
+        question = msgspec.json.encode((config.model_dump_json(), model_metadata(config).tensors))
+        function = "everstep.trainer.own_loop.weights.initial:inspect_weights"
+        download_initial(config)
+        for note in run_in_subprocess(
+            function, question, list[str], f"checking {config.checkpoint.initial}"
+        ):
+            say(f"checkpoint.initial: {note}", err=True)
 
     def config_for_children(self, run: RunSpec) -> RunConfig:
         """Return the settings with the training stages that the user asked for."""

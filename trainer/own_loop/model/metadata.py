@@ -26,7 +26,7 @@ from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.own_loop.model.request import Request, request_of
 from everstep.trainer.script import code_archive
 
-INSPECTION = "everstep.trainer.inspection.model"
+INSPECTION = "everstep.trainer.own_loop.inspection.model"
 USUAL_BLOCKS = 4
 """The default number of sharding units (atoms) per expert. When a lost GPU's experts are spread
 over the other TP ranks, more units would send each token to more ranks, and improve the balance

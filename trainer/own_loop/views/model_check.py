@@ -12,7 +12,7 @@ from math import prod
 from everstep.ntp.layout.atoms import Update
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.own_loop.model.metadata import Checked
-from everstep.trainer.views.plan_formatting import axis_name
+from everstep.trainer.own_loop.views.formatting import axis_name
 
 
 def tensors_by_axis(model: ModelMetadata) -> Iterator[str]:

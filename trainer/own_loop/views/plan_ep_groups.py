@@ -14,7 +14,7 @@ from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.trainer.own_loop.planning.forecast import Forecast, plans_after
 from everstep.trainer.own_loop.planning.mirror_ring import on_one_node, with_best_mirror_ring
-from everstep.trainer.views.plan_formatting import axis_name, numbers
+from everstep.trainer.own_loop.views.formatting import axis_name, numbers
 
 
 def ep_group_rows(

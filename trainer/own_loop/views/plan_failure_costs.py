@@ -17,7 +17,8 @@ from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.formatting import counted
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.own_loop.model.job_shape import element_bytes
 from everstep.trainer.own_loop.model.metadata import sharded
 from everstep.trainer.own_loop.planning.forecast import (
     Plans,

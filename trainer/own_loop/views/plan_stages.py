@@ -23,8 +23,8 @@ from everstep.ntp.layout.geometry import SlotRef
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import stage_schedules
 from everstep.trainer.config.stages import TrainingStage, with_ends
-from everstep.trainer.model.job_shape import element_bytes
 from everstep.trainer.own_loop.model.activations import activation_bytes
+from everstep.trainer.own_loop.model.job_shape import element_bytes
 from everstep.trainer.own_loop.model.metadata import sharded
 from everstep.trainer.own_loop.planning.ep_group_pace import by_group
 from everstep.trainer.own_loop.planning.forecast import Forecast, plans_after, slot_bytes

@@ -19,13 +19,13 @@ from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
 from everstep.ntp.layout.ranges import cut
 from everstep.trainer.own_loop.planning.forecast import Forecast, ReplicasAlike, stage_moves
-from everstep.trainer.views.plan_formatting import (
+from everstep.trainer.own_loop.views.formatting import (
     alike_title,
-    amount,
     axis_name,
     failure_title,
     owned_ranges,
 )
+from everstep.trainer.views.plan_formatting import amount
 from everstep.trainer.views.svg import base_shard_color, document, rect, text
 
 CARDS_SHOWN = 12

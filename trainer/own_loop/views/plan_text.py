@@ -28,13 +28,13 @@ from everstep.trainer.own_loop.planning.forecast import (
     imbalance,
     slot_bytes,
 )
-from everstep.trainer.views.plan_formatting import (
+from everstep.trainer.own_loop.views.formatting import (
     alike_title,
-    amount,
     axis_name,
     failure_title,
     owned_ranges,
 )
+from everstep.trainer.views.plan_formatting import amount
 from everstep.trainer.views.row_table import row_table
 
 TABLES_SHOWN = 6

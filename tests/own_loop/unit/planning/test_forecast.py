@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import ElementBytes, JobShape, PlacementRules
+from everstep.elastic.planning.named_positions import failed_coordinates
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
@@ -21,12 +22,12 @@ from everstep.ntp.uneven.model.local_shards import LocalShards
 from everstep.ntp.uneven.model.megatron_cpu import prepare
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.job_shape import cluster_devices, element_bytes
+from everstep.trainer.model.job_shape import cluster_devices
 from everstep.trainer.model.job_shape import job_shape as shape_of
+from everstep.trainer.own_loop.model.job_shape import element_bytes
 from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.own_loop.planning.forecast import (
     Forecast,
-    failed_coordinates,
     forecast,
     imbalance,
     plans_after,

@@ -15,15 +15,18 @@ from builders import DEMO
 from rich.console import Console
 from typer.testing import CliRunner, Result
 
+from everstep.elastic.planning.named_positions import failed_coordinates
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-from everstep.trainer.own_loop.planning.forecast import Forecast, failed_coordinates, forecast
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.own_loop.model.job_shape import element_bytes
+from everstep.trainer.own_loop.planning.forecast import Forecast, forecast
+from everstep.trainer.own_loop.views.formatting import failure_title, numbers, owned_ranges
 from everstep.trainer.own_loop.views.plan_svg import draw
 from everstep.trainer.own_loop.views.plan_text import render
-from everstep.trainer.views.plan_formatting import amount, failure_title, numbers, owned_ranges
+from everstep.trainer.views.plan_formatting import amount
 
 TEXTS = Path(__file__).parent / "plans"
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"

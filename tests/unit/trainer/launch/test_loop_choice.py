@@ -16,6 +16,7 @@ from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
+from everstep.trainer.own_loop.launch import script_job
 from everstep.trainer.own_loop.launch.script_job import Read
 from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
@@ -77,9 +78,9 @@ class Machine:
 def machine(tmp_path, monkeypatch):
     machine = Machine(tmp_path)
     monkeypatch.setattr(loop_choice, "count_accelerators", lambda: machine.gpus)
+    monkeypatch.setattr(script_job, "read_script", machine.read_script)
     for module in script_command, written_job:
         monkeypatch.setattr(module, "read_flags", machine.read_flags)
-        monkeypatch.setattr(module, "read_script", machine.read_script)
         monkeypatch.setattr(module, "try_own_loop", machine.read_script)
     yield machine
     code_archive.release()
