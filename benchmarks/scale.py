@@ -60,13 +60,13 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
-from everstep.elastic.protocol.session import Session, step_progress
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.elastic.run_files.steps import StepAssembler
 from everstep.health.classify import ProcessExited, classify
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.trainer.own_loop.controller.job import OwnLoopFactory
+from everstep.trainer.own_loop.planning.session import Session, step_progress
 from everstep.trainer.selftest.commands import progress
 
 # A Llama-like model whose heads divide by 8 and 32.

@@ -7,8 +7,9 @@ from everstep.ntp.layout.atoms import AtomSizes, Axis
 from everstep.ntp.layout.geometry import ParallelLayout, ShardMap, SlotRef, with_active
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range, common
-from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, ReshardPlanner, move_order, owned_by
-from everstep.ntp.layout.senders import Living
+from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, move_order
+from everstep.trainer.own_loop.planning.reshard_planner import ReshardPlanner, owned_by
+from everstep.trainer.own_loop.planning.senders import Living
 
 
 def vacate(layout: ParallelLayout, slot: SlotRef) -> ParallelLayout:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from everstep.ntp.layout.micro_batches import group_size, micro_batch_sizes
+from everstep.ntp.uneven.layout.micro_batches import group_size, micro_batch_sizes
 
 _Pass = tuple[bool, int, int]
 """A pass: whether it is backward, its microbatch, and its chunk of the whole model."""

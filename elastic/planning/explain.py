@@ -18,7 +18,6 @@ from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.roles import Holders, Roles
 
 T = TypeVar("T")
 
@@ -39,29 +38,6 @@ def explain_first_plan(layout: ParallelLayout, ready: int, needed: int) -> str:
     else:
         there = "the only worker is ready" if ready == 1 else f"all {ready} workers are ready"
     return f"{there}: {shown}"
-
-
-def explain_roles(layout: ParallelLayout, copies: int, holders: Holders, before: Holders) -> str:
-    """Describe which replicas hold optimizer shards and which hold none, to explain a plan.
-
-    `before` has the replicas that held each shard until now.
-    """
-    if not holders:
-        return (
-            "every replica holds the full optimizer state, because sharding needs "
-            f"{2 * copies} replicas with the same layout"
-        )
-    words = f"the optimizer state has {len(holders)} shards"
-    if before and len(before) != len(holders):
-        words += f" instead of {len(before)}"
-    if guests := Roles.of(layout, holders).guests:
-        names = ", ".join(few(map(str, guests)))
-        words += (
-            f", and replicas {names} are guests"
-            if guests[1:]
-            else f", and replica {names} is a guest"
-        )
-    return words
 
 
 def explain_change(

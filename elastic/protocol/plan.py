@@ -380,7 +380,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     def recuts(self) -> bool:
         """Whether workers reshard from or to a layout that uses the distributed optimizer.
 
-        Each worker then computes its own transfers (`elastic.protocol.shard_moves`), instead of
+        Each worker then computes its own transfers (`own_loop.planning.shard_moves`), instead of
         reading them from the plan's `moves`.
         """
         return self.state_source is StateSource.PEERS and bool(self.holders or self.source_holders)

@@ -20,7 +20,6 @@ from everstep.elastic.controller.loops import JobFactory, megatron_job
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.messages import Failed, Quiesced, StepDone, StepMetrics
-from everstep.elastic.protocol.session import Session, step_progress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.health.classify import Fenced, ProcessExited, classify
@@ -38,6 +37,7 @@ from everstep.ntp.layout.geometry import (
 )
 from everstep.trainer.own_loop.controller.job import OwnLoopFactory
 from everstep.trainer.own_loop.controller.stage_updates import NO_STAGING, Staging
+from everstep.trainer.own_loop.planning.session import Session, step_progress
 
 if TYPE_CHECKING:
     from everstep.ntp.uneven.model.local_shards import LocalShards

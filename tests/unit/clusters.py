@@ -11,11 +11,11 @@ from builders import answer, devices_of
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.own_loop.planning.planner import plan_generation
+from everstep.trainer.own_loop.planning.session import Session
 
 
 @dataclass(frozen=True)

@@ -19,12 +19,12 @@ from builders import answer
 
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import Plan, StateSource
-from everstep.elastic.protocol.session import Session, StepPoint
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.atoms import AtomCounts, Axis
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.own_loop.planning.session import Session, StepPoint
 
 Piece = tuple[int, Axis | None, int]
 """Stage, axis and atom; with None and 0, all replicated tensors of the stage."""

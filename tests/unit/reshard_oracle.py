@@ -8,7 +8,8 @@ from benchmarks.lib.layouts import by_replica
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.ranges import Range, common, merged
-from everstep.ntp.layout.reshard_plan import ReshardPlan, _check_living, _stays
+from everstep.ntp.layout.reshard_plan import ReshardPlan
+from everstep.trainer.own_loop.planning.reshard_planner import _check_living, _stays
 
 
 def check_reshard(

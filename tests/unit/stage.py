@@ -72,12 +72,12 @@ from everstep.elastic.protocol.messages import (
     WorkerStatus,
 )
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.trainer.own_loop.controller.stage_updates import NO_STAGING
+from everstep.trainer.own_loop.planning.session import Session
 
 
 class Stage:

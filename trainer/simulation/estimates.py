@@ -19,8 +19,8 @@ from everstep.elastic.planning.megatron.guest_sizes import best_first, fitting_s
 from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.megatron_model import GuestSize
-from everstep.elastic.planning.memory import memory_fit, overfull_ep_groups
 from everstep.trainer.own_loop.planning.batch_split import best_step
+from everstep.trainer.own_loop.planning.memory import memory_fit, overfull_ep_groups
 from everstep.trainer.own_loop.planning.throughput import ReplicaKind, throughput_model
 from everstep.trainer.simulation.layouts import Layout, Layouts, megatron_layout, own_loop_layout
 from everstep.trainer.simulation.scenario import Scenario

@@ -17,19 +17,17 @@ from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.choice import choose_replicas
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import GuestSize
-from everstep.elastic.planning.memory import whole_problem
-from everstep.elastic.planning.placement import (
-    Choice,
-    Placement,
-    layout_of,
-    survivors_in_place,
-    workers_on_preferred_devices,
-)
+from everstep.elastic.planning.placement import Choice, Placement, layout_of
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.trainer.own_loop.planning.batch_split import split_batch
 from everstep.trainer.own_loop.planning.consolidation import consolidate
+from everstep.trainer.own_loop.planning.memory import whole_problem
+from everstep.trainer.own_loop.planning.place_workers import (
+    survivors_in_place,
+    workers_on_preferred_devices,
+)
 from everstep.trainer.own_loop.planning.plan_choice import choose
 from everstep.trainer.own_loop.planning.throughput import throughput_model
 from everstep.trainer.simulation.scenario import Scenario

@@ -16,9 +16,13 @@ from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
 from everstep.elastic.planning.megatron.planner import is_better
 from everstep.elastic.planning.megatron.step import plan_step
-from everstep.elastic.planning.memory import full_ep_group_problem, memory_fit, whole_problem
-from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
+from everstep.trainer.own_loop.planning.memory import (
+    full_ep_group_problem,
+    memory_fit,
+    whole_problem,
+)
+from everstep.trainer.own_loop.planning.shard_holders import shard_count
 from everstep.trainer.simulation.costs import FREE
 from everstep.trainer.simulation.damage import changes
 from everstep.trainer.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of

@@ -4,7 +4,7 @@ The schedules are megatron-core's: 1F1B, or the interleaved schedule if a stage 
 They communicate through `ntp.uneven.comm.pipeline_link` on a stable group, so stages keep their
 connections in recoveries that do not affect their replica. A stage waits for its sends only in the
 next step, whose start proves that all were received. Its ForwardBackward must stay alive until
-then, because it owns the pending sends. `ntp.layout.micro_batches` defines the order of the
+then, because it owns the pending sends. `layout.micro_batches` defines the order of the
 microbatches.
 
 With sequence parallelism, the sequence is padded to a multiple of the TP degree. Padding comes last
@@ -23,12 +23,12 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from everstep.ntp.common.send_recv import Message
-from everstep.ntp.layout.micro_batches import arrivals, group_size
 from everstep.ntp.uneven.comm import tags
 from everstep.ntp.uneven.comm.partial_sums import PartialSums
 from everstep.ntp.uneven.comm.pipeline_link import Neighbours, pipeline_link_class
 from everstep.ntp.uneven.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.uneven.comm.stable_group import StableGroup
+from everstep.ntp.uneven.layout.micro_batches import arrivals, group_size
 from everstep.ntp.uneven.model.context_parallel import ContextParallel
 from everstep.ntp.uneven.model.sequences import Packing, Sequences
 from everstep.ntp.uneven.model.slot import Slot

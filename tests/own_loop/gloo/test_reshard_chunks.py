@@ -22,10 +22,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from benchmarks.lib.layouts import plan_reshard, vacate
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, with_active
 from everstep.ntp.layout.reshard_plan import ReshardPlan
-from everstep.ntp.layout.senders import NoHolder
 from everstep.ntp.uneven.comm.acked_exchange import AckedExchange
 from everstep.ntp.uneven.comm.process_groups import is_connection_error
 from everstep.ntp.uneven.reshard.chunks import TransferLimits
+from everstep.trainer.own_loop.planning.senders import NoHolder
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 pytestmark = pytest.mark.chaos

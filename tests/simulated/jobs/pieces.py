@@ -12,7 +12,6 @@ from collections.abc import Iterable, Mapping
 from benchmarks.lib.layouts import kept_ranges
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.plan import Plan, StateSource
-from everstep.elastic.protocol.shard_moves import ShardMove, shard_moves
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.atoms import EXPERT, Axis
 from everstep.ntp.layout.geometry import SlotRef
@@ -20,6 +19,7 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range, common
 from everstep.trainer.own_loop.planning.expert_moves import expert_moves
+from everstep.trainer.own_loop.planning.shard_moves import ShardMove, shard_moves
 
 Piece = tuple[int, Axis | None, int]
 """An element of an atom of an axis; all that is replicated counts as one, of no axis."""

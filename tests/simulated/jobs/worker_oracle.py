@@ -7,7 +7,7 @@ from oracle_state import OracleState
 from sim_worker import SimWorker
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import StepPoint
+from everstep.trainer.own_loop.planning.session import StepPoint
 
 
 class WorkerOracle(OracleState):

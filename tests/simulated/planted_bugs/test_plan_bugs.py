@@ -10,20 +10,22 @@ import pytest
 from violations import first_violation
 
 from everstep.elastic.controller.membership import Membership
-from everstep.elastic.planning import placement
-from everstep.elastic.protocol.session import Resume, StepProgress, decide_resume
-from everstep.elastic.protocol.shard_moves import Holding, Recut
+from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.geometry import SlotRef
-from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, ReshardPlanner
-from everstep.ntp.layout.senders import Living
+from everstep.ntp.layout.reshard_plan import Move, ReshardPlan
 from everstep.trainer.own_loop.planning import (
     kept_gradients,
+    place_workers,
     plan_choice,
     planner,
     recoverable_state,
     reshard_moves,
 )
+from everstep.trainer.own_loop.planning.reshard_planner import ReshardPlanner
+from everstep.trainer.own_loop.planning.senders import Living
+from everstep.trainer.own_loop.planning.session import Resume, decide_resume
+from everstep.trainer.own_loop.planning.shard_moves import Holding, Recut
 
 pytestmark = pytest.mark.chaos
 
@@ -125,7 +127,7 @@ def test_a_slot_that_lacks_a_stage_but_is_active_is_found(monkeypatch: pytest.Mo
         return tuple(sorted(workers))
 
     monkeypatch.setattr(plan_choice, "complete_slots", any_stage)
-    monkeypatch.setattr(placement, "_fill", lambda *_: [])
+    monkeypatch.setattr(place_workers, "_fill", lambda *_: [])
     found = first_violation()[0]
     assert "placement fills the layout's slots" in found
 

@@ -16,9 +16,9 @@ from violations import first_violation
 
 from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import Session
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.own_loop.planning.session import Session
 from everstep.trainer.own_loop.worker import events, machine
 from everstep.trainer.own_loop.worker.events import Effect, Event, Order, Progress
 from everstep.trainer.own_loop.worker.machine import WorkerMachine

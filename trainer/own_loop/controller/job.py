@@ -34,9 +34,9 @@ from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import SaveTracker
 from everstep.elastic.controller.tiers import NO_NEW_START
 from everstep.elastic.planning.job_shape import SplitBatchBy
-from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS, Pipeline, calibrated
+from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS
 from everstep.elastic.planning.planner import Planner
-from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
+from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -73,11 +73,13 @@ from everstep.trainer.own_loop.controller.stage_updates import (
 )
 from everstep.trainer.own_loop.controller.transients import Transients
 from everstep.trainer.own_loop.planning.batch_split import split_batch
+from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline, calibrated
 from everstep.trainer.own_loop.planning.planner import (
     OwnLoopPlanner,
     gain_of_consolidation,
     plan_generation,
 )
+from everstep.trainer.own_loop.planning.replica_speeds import ReplicaSpeeds
 from everstep.trainer.own_loop.planning.throughput import throughput_model
 
 

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from everstep.elastic.protocol.kept_gradients import LocalBatch, count
-from everstep.ntp.layout.micro_batches import micro_batch_sizes
+from everstep.ntp.uneven.layout.micro_batches import micro_batch_sizes
 from everstep.ntp.uneven.model.pipeline import MicroBatch
 from everstep.ntp.uneven.model.sequences import Packing
 from everstep.trainer.config.train import TrainConfig

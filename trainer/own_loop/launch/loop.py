@@ -14,11 +14,6 @@ from everstep.elastic.checkpoint.folder import list_checkpoints, try_to_write
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.planning.memory import (
-    adoption_problem,
-    full_ep_group_problem,
-    sharding_problem,
-)
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.elastic.run_files.output import say
 from everstep.trainer.config.run import RunConfig
@@ -42,6 +37,11 @@ from everstep.trainer.own_loop.launch.update_file import OF_THE_LAUNCH, override
 from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.own_loop.model.revisions import may_differ
 from everstep.trainer.own_loop.model.stage_record import may_have_other_stages
+from everstep.trainer.own_loop.planning.memory import (
+    adoption_problem,
+    full_ep_group_problem,
+    sharding_problem,
+)
 from everstep.trainer.weights.hf_files import download_initial
 
 

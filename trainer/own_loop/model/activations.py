@@ -13,9 +13,9 @@ from __future__ import annotations
 from math import prod
 
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK, KV_GROUP, QUERY_HEAD, VOCAB_ROW
-from everstep.ntp.layout.micro_batches import in_flight, micro_batch_sizes
 from everstep.ntp.layout.model_metadata import EMBEDDING, ModelMetadata
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
+from everstep.ntp.uneven.layout.micro_batches import in_flight, micro_batch_sizes
 from everstep.trainer.config.run import RunConfig
 
 

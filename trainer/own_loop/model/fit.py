@@ -8,7 +8,6 @@ from math import gcd, inf
 
 from everstep.ntp.layout.atoms import EXPERT, Update
 from everstep.ntp.layout.model_metadata import ModelMetadata, ModelRefused, is_named
-from everstep.ntp.layout.senders import atom_name
 from everstep.trainer.config.hf import too_long
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stages_of
@@ -16,6 +15,7 @@ from everstep.trainer.config.train import USUALLY_UNDECAYED
 from everstep.trainer.config.versions import is_older
 from everstep.trainer.own_loop.data.samples import has_conversations
 from everstep.trainer.own_loop.model.metadata import expert_blocks, model_metadata
+from everstep.trainer.own_loop.planning.senders import atom_name
 
 
 def validated_metadata(config: RunConfig, *, checked: bool = False) -> ModelMetadata:

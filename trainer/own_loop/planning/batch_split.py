@@ -5,7 +5,7 @@ samples one by one, each to the replica that would finish it first, which minimi
 Every replica gets at least one sample, because it takes part in every step. Only the remainder of
 an interrupted step may leave a replica without samples
 (`trainer.own_loop.planning.kept_gradients`). If the job splits by speed, measured speeds
-(`elastic.planning.replica_speed`) replace the estimated times.
+(`replica_speeds`) replace the estimated times.
 
 Local batches are counted in samples, because whole microbatches could leave a replica at TP3 of TP4
 with either half or all of a full local batch. Even so, if one of 128 replicas must give up 10 of
@@ -22,11 +22,12 @@ from statistics import median
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
-from everstep.elastic.planning.pace import NO_PIPELINE, Pipeline, paces
+from everstep.elastic.planning.pace import paces
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.trainer.own_loop.planning.ep_group_pace import by_replica, group_costs
+from everstep.trainer.own_loop.planning.pipeline_pace import NO_PIPELINE, Pipeline
 
 
 class Step(NamedTuple):

@@ -22,12 +22,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.memory import memory_fit
-from everstep.elastic.planning.placement import AvailableWorkers, Choice, Placement, Row
-from everstep.elastic.planning.shard_holders import shard_count
+from everstep.elastic.planning.placement import Choice, Placement, Row
 from everstep.elastic.protocol.plan import Action, Alternative
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.own_loop.planning.memory import memory_fit
+from everstep.trainer.own_loop.planning.place_workers import AvailableWorkers
+from everstep.trainer.own_loop.planning.shard_holders import shard_count
 from everstep.trainer.own_loop.planning.throughput import throughput_model
 
 

@@ -21,7 +21,7 @@ from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range, subtract
 from everstep.ntp.layout.reshard_plan import Move, move_order
-from everstep.ntp.layout.senders import NoHolder
+from everstep.trainer.own_loop.planning.senders import NoHolder
 
 Holdings = Mapping[SlotRef, tuple[Range, ...]]
 

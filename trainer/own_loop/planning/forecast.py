@@ -18,27 +18,27 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from everstep.elastic.planning.job_shape import ElementBytes, JobShape, preferred_devices
-from everstep.elastic.planning.memory import fullest_stage
 from everstep.elastic.planning.pace import slot_work
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import count
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.session import Session, step_progress
-from everstep.elastic.protocol.shard_moves import parts_by_replica, shard_fraction
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import ReplicaLayout, ShardMap, SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.layout.micro_batches import in_flight, micro_batch_sizes, most_in_flight
 from everstep.ntp.layout.reshard_plan import Move
+from everstep.ntp.uneven.layout.micro_batches import in_flight, micro_batch_sizes, most_in_flight
 from everstep.trainer.own_loop.planning.batch_split import apportion
 from everstep.trainer.own_loop.planning.ep_group_pace import by_group, by_replica
 from everstep.trainer.own_loop.planning.expert_moves import moved_atoms
+from everstep.trainer.own_loop.planning.memory import fullest_stage
 from everstep.trainer.own_loop.planning.planner import gain_of_consolidation, plan_generation
 from everstep.trainer.own_loop.planning.recoverable_state import find_state
 from everstep.trainer.own_loop.planning.recut_traffic import recut_transfers
+from everstep.trainer.own_loop.planning.session import Session, step_progress
+from everstep.trainer.own_loop.planning.shard_moves import parts_by_replica, shard_fraction
 from everstep.trainer.own_loop.planning.throughput import throughput_model
 
 

@@ -1,7 +1,7 @@
 """The gradients that survive an interrupted step, and the split of its other samples. Pure.
 
 A replica keeps its gradients if all its workers report gradients from the same recovery generation
-(`elastic.protocol.session`) and the replica has not changed since. Its workers must have the same
+(`session`) and the replica has not changed since. Its workers must have the same
 positions and layout in three plans: that generation's plan, the plan of the state, and the new
 plan. A worker discards its gradients when it adopts a plan that does not keep them, so it never
 reports gradients from before such a plan. In a job with EP groups, these rules apply to each EP
@@ -23,7 +23,6 @@ from itertools import chain
 from operator import itemgetter
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients, count
@@ -35,6 +34,7 @@ from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.ranges import Range, merged
 from everstep.trainer.own_loop.planning.batch_split import apportion, sample_costs
 from everstep.trainer.own_loop.planning.ep_group_pace import by_replica
+from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline
 from everstep.trainer.own_loop.planning.recoverable_state import RecoverableState
 
 

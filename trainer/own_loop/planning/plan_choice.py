@@ -9,7 +9,7 @@ loses an active slot here. Swaps between reduced-TP replicas come later, in a se
 the experts that they would adopt.
 
 Workers differ only in their location, so this module just counts slots.
-`elastic.planning.placement` finds out whether and how the workers can fill them. After
+`place_workers` finds out whether and how the workers can fill them. After
 `MAX_TRIALS` placement attempts, the search returns its best result so far, and the plan's reason
 says so.
 
@@ -25,21 +25,20 @@ from collections.abc import Iterator, Mapping
 from itertools import chain
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.memory import (
+from everstep.elastic.planning.placement import Choice, Placement
+from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
+from everstep.trainer.own_loop.planning.memory import (
     MemoryFit,
     full_ep_group_problem,
     memory_fit,
     overfull_ep_groups,
 )
-from everstep.elastic.planning.placement import (
+from everstep.trainer.own_loop.planning.place_workers import (
     AvailableWorkers,
-    Choice,
-    Placement,
     complete_slots,
     place_workers,
 )
-from everstep.elastic.planning.shard_holders import shard_count
-from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
+from everstep.trainer.own_loop.planning.shard_holders import shard_count
 from everstep.trainer.own_loop.planning.throughput import (
     ReplicaKind,
     Score,

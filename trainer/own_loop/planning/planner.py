@@ -6,10 +6,10 @@ Plan, or NoPlan if the job cannot continue. Both carry a reason. The planner dec
 1. Which state to use: none at the start, the survivors' state
    (`trainer.own_loop.planning.recoverable_state`), or a checkpoint as the last resort.
 2. The TP degree of each replica (`trainer.own_loop.planning.plan_choice`), and the position of each
-   worker (`elastic.planning.placement`). Returned GPUs and spares fill vacancies. A replica that
+   worker (`place_workers`). Returned GPUs and spares fill vacancies. A replica that
    cannot be filled continues at reduced TP (REDUCE_TP) or is dropped (DROP_REPLICA) until GPUs
    return.
-3. The resulting layout, the replicas that hold optimizer shards (`elastic.planning.shard_holders`),
+3. The resulting layout, the replicas that hold optimizer shards (`shard_holders`),
    and the transfers between workers (`trainer.own_loop.planning.reshard_moves`).
 4. The size and the split of the batch (`trainer.own_loop.planning.batch_split`), and the gradients
    that replicas keep from the interrupted step (`trainer.own_loop.planning.kept_gradients`).
@@ -37,20 +37,11 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import INITIAL
-from everstep.elastic.planning.explain import explain_change, explain_first_plan, explain_roles
+from everstep.elastic.planning.explain import explain_change, explain_first_plan
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.memory import plan_warning, whole_problem
-from everstep.elastic.planning.pace import Pipeline, paces
-from everstep.elastic.planning.placement import (
-    Choice,
-    Placement,
-    Row,
-    layout_of,
-    survivors_in_place,
-    workers_on_preferred_devices,
-)
+from everstep.elastic.planning.pace import paces
+from everstep.elastic.planning.placement import Choice, Placement, Row, layout_of
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
-from everstep.elastic.planning.shard_holders import choose_holders
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
@@ -59,12 +50,17 @@ from everstep.ntp.layout.geometry import (
     ParallelLayout,
 )
 from everstep.ntp.layout.reshard_plan import ReshardPlan
-from everstep.ntp.layout.senders import NoHolder
 from everstep.trainer.own_loop.planning.batch_split import split_batch, split_reason, step_of
 from everstep.trainer.own_loop.planning.consolidation import consolidate
 from everstep.trainer.own_loop.planning.ep_group_pace import by_group, group_costs
 from everstep.trainer.own_loop.planning.expert_moves import lost_experts
 from everstep.trainer.own_loop.planning.kept_gradients import plan_kept_gradients
+from everstep.trainer.own_loop.planning.memory import plan_warning, whole_problem
+from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline
+from everstep.trainer.own_loop.planning.place_workers import (
+    survivors_in_place,
+    workers_on_preferred_devices,
+)
 from everstep.trainer.own_loop.planning.plan_choice import choose
 from everstep.trainer.own_loop.planning.recoverable_state import (
     RecoverableState,
@@ -80,6 +76,8 @@ from everstep.trainer.own_loop.planning.reshard_moves import (
     moves_from_first,
     plan_moves,
 )
+from everstep.trainer.own_loop.planning.senders import NoHolder
+from everstep.trainer.own_loop.planning.shard_holders import choose_holders, explain_roles
 from everstep.trainer.own_loop.planning.throughput import relative_slowness, throughput_model
 
 

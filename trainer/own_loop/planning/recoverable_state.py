@@ -1,7 +1,7 @@
 """The state from which a new plan can continue: the survivors' state, if any exists. Pure.
 
 The reports that the survivors sent when they stopped together decide the layout of the state and
-the fate of the interrupted step (`elastic.protocol.session`). That layout's plan then shows which
+the fate of the interrupted step (`session`). That layout's plan then shows which
 of its workers are lost, which hand over their state, and which hold nothing and are free
 (`find_state`). If the survivors do not hold the complete state, they may hold the same step in
 another layout (`other_states`). If some state has no survivor in any layout, `missing_state` names
@@ -29,13 +29,14 @@ from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_history import newest_return
-from everstep.elastic.protocol.session import Resume, StepProgress, UnrecoverableStep, decide_resume
+from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range, subtract
-from everstep.ntp.layout.senders import atoms_name
 from everstep.trainer.own_loop.planning.expert_moves import lost_experts
+from everstep.trainer.own_loop.planning.senders import atoms_name
+from everstep.trainer.own_loop.planning.session import Resume, UnrecoverableStep, decide_resume
 
 
 @dataclass(frozen=True, slots=True)

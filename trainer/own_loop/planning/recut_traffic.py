@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.shard_moves import Recut, parts_by_replica, shard_fraction
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import common
+from everstep.trainer.own_loop.planning.shard_moves import Recut, parts_by_replica, shard_fraction
 
 
 def recut_transfers(

@@ -1,6 +1,6 @@
 """The transfers of shards between workers when the layout changes. Pure.
 
-`ntp.layout.reshard_plan` works on TP ranks. This module adds the workers, some of which are lost,
+`reshard_planner` works on TP ranks. This module adds the workers, some of which are lost,
 change position, or leave. The workers in the new plan send the state, and if they do not hold all
 of it, any survivor may send. If the state comes from a checkpoint, the first replica of the new
 layout reads it and sends it to the others (`moves_from_first`).
@@ -24,8 +24,9 @@ from everstep.ntp.layout.atoms import total_sizes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import common, subtract
-from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, ReshardPlanner, move_order, owned_by
-from everstep.ntp.layout.senders import Living, NoHolder
+from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, move_order
+from everstep.trainer.own_loop.planning.reshard_planner import ReshardPlanner, owned_by
+from everstep.trainer.own_loop.planning.senders import Living, NoHolder
 
 
 def plan_moves(

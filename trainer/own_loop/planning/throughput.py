@@ -17,7 +17,7 @@ from statistics import median
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
-from everstep.elastic.planning.pace import Pipeline, paces
+from everstep.elastic.planning.pace import paces
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.trainer.own_loop.planning.batch_split import (
@@ -27,6 +27,7 @@ from everstep.trainer.own_loop.planning.batch_split import (
     step_of,
 )
 from everstep.trainer.own_loop.planning.ep_group_pace import by_group, group_costs
+from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline
 
 TYPICAL_SLOWNESS = 10
 """The value of a typical replica on the integer scale of time per sample. A replica with a value of

@@ -2,7 +2,7 @@
 
 A worker has one `ShardState` for its dense tensors, and one for each set of experts that it owns or
 backs up. The controller's plan lists the transfers of dense state. If the old or the new layout
-uses the distributed optimizer, `elastic.protocol.shard_moves` computes them instead.
+uses the distributed optimizer, `trainer.own_loop.planning.shard_moves` computes them instead.
 `trainer.own_loop.planning.expert_moves` computes the transfers of experts.
 
 All transfers are converted to slices of the unsharded tensors, and run in one exchange per pipeline
@@ -19,7 +19,6 @@ from typing import NamedTuple
 import torch
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.shard_moves import shard_moves
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.ntp.uneven.layout.buckets import (
     Boxes,
@@ -32,6 +31,7 @@ from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.ntp.uneven.reshard.layout_change import LayoutChange
 from everstep.ntp.uneven.reshard.run import BoxMove, reshard
 from everstep.trainer.own_loop.planning.expert_moves import expert_moves
+from everstep.trainer.own_loop.planning.shard_moves import shard_moves
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 

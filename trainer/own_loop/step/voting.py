@@ -1,7 +1,7 @@
 """Runs the all-reduce that ends a step, by which the ranks agree to apply it (the commit vote).
 
 No rank may complete the vote until every rank has its reduced gradients
-(`elastic.protocol.session`). With gloo, a rank therefore waits for its gradients before it joins
+(`planning.session`). With gloo, a rank therefore waits for its gradients before it joins
 the all-reduce. With NCCL, it queues the all-reduce behind the gradient reduction, and waits once
 for both. It then records that it has its gradients, and joins a second small all-reduce as an
 acknowledgment. No rank uses the result before that acknowledgment. A rank that is interrupted

@@ -9,8 +9,8 @@ from everstep.elastic.planning.explain import slot_name
 from everstep.health.formatting import counted
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.layout.senders import atom_name
 from everstep.trainer.own_loop.planning.forecast import Forecast, ReplicasAlike
+from everstep.trainer.own_loop.planning.senders import atom_name
 
 
 def axis_name(axis: Axis) -> str:

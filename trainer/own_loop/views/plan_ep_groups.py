@@ -8,11 +8,11 @@ from dataclasses import replace
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.planning.memory import adoption_problem
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.trainer.own_loop.planning.forecast import Forecast, plans_after
+from everstep.trainer.own_loop.planning.memory import adoption_problem
 from everstep.trainer.own_loop.planning.mirror_ring import on_one_node, with_best_mirror_ring
 from everstep.trainer.own_loop.views.formatting import axis_name, numbers
 

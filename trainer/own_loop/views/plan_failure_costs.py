@@ -12,7 +12,6 @@ from rich.progress import track
 from rich.text import Text
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.memory import plan_warning
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.formatting import counted
 from everstep.ntp.layout.groups import Coordinate
@@ -26,6 +25,7 @@ from everstep.trainer.own_loop.planning.forecast import (
     plans_after,
     slot_bytes,
 )
+from everstep.trainer.own_loop.planning.memory import plan_warning
 from everstep.trainer.own_loop.views.plan_text import MODEL
 from everstep.trainer.views.plan_formatting import amount
 from everstep.trainer.views.random_failures import random_coordinates

@@ -17,7 +17,6 @@ from rich.text import Text
 
 from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.job_shape import ElementBytes
-from everstep.elastic.planning.memory import sharding_problem
 from everstep.elastic.planning.pace import slot_work
 from everstep.health.formatting import counted
 from everstep.ntp.layout.atoms import AtomSizes
@@ -28,6 +27,7 @@ from everstep.trainer.own_loop.planning.forecast import (
     imbalance,
     slot_bytes,
 )
+from everstep.trainer.own_loop.planning.memory import sharding_problem
 from everstep.trainer.own_loop.views.formatting import (
     alike_title,
     axis_name,

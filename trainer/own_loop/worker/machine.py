@@ -15,7 +15,7 @@ is a bug. The runtime (`trainer.own_loop.worker.runtime`) and the simulation per
     OPTIMIZER      apply the step with its vote; also the state between two steps
 
 A failure in any state leads to AWAITING_PLAN, and the worker keeps its training state.
-`elastic.protocol.session` explains why that state always suffices.
+`trainer.own_loop.planning.session` explains why that state always suffices.
 
 *Kept groups.* A healthy replica keeps its tensor-parallel and pipeline groups, so its ranks stop
 only at the boundary, which all of them reach. A rank that cannot know where the other ranks of its
@@ -67,10 +67,10 @@ from everstep.elastic.protocol.messages import (
     StepDone,
 )
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import Session, StepPoint, step_progress
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupKey
+from everstep.trainer.own_loop.planning.session import Session, StepPoint, step_progress
 from everstep.trainer.own_loop.worker import events
 from everstep.trainer.own_loop.worker.events import Effect, EffectAtOnce, Event, Order, Progress
 

@@ -5,7 +5,7 @@ from stage import running
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly, NodeProgress
-from everstep.elastic.protocol.session import Session
+from everstep.trainer.own_loop.planning.session import Session
 
 
 @pytest.mark.parametrize("claimed", [None, Session(4)])

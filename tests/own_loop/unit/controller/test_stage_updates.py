@@ -13,9 +13,9 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Send
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import NodeProgress, Quiesce
-from everstep.elastic.protocol.session import Session, StepPoint
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.own_loop.controller.stage_updates import Staging
+from everstep.trainer.own_loop.planning.session import Session, StepPoint
 
 
 def restaged(order, checked):

@@ -9,10 +9,10 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import PlacementRules
-from everstep.elastic.planning.memory import memory_fit
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts
+from everstep.trainer.own_loop.planning.memory import memory_fit
 from everstep.trainer.own_loop.planning.planner import OwnLoopPlanner, gain_of_consolidation
 
 IN_NODES = PlacementRules(tensor_across_nodes=False)

@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.planning.job_shape import PlacementRules, cluster_devices, preferred_devices
-from everstep.elastic.planning.memory import adoption_problem
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.topology import Member
@@ -28,6 +27,7 @@ from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape as shape_of_config
 from everstep.trainer.own_loop.planning.expert_moves import moved_atoms
 from everstep.trainer.own_loop.planning.forecast import plans_after, stopped
+from everstep.trainer.own_loop.planning.memory import adoption_problem
 from everstep.trainer.own_loop.planning.mirror_ring import with_best_mirror_ring
 from everstep.trainer.own_loop.planning.planner import plan_generation
 

@@ -22,12 +22,12 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.own_loop.planning.batch_split import apportion
 from everstep.trainer.own_loop.planning.planner import plan_generation
+from everstep.trainer.own_loop.planning.session import Session
 
 STEP = 3
 

@@ -14,13 +14,12 @@ from msgspec import structs
 
 from everstep.elastic.controller.journal_entries import plan_entries, plan_entry
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
-from everstep.elastic.planning.placement import AvailableWorkers, Choice, Placement
+from everstep.elastic.planning.placement import Choice, Placement
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_delta import changed, difference
-from everstep.elastic.protocol.session import Session, step_progress
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import full_layout
@@ -28,7 +27,9 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.own_loop.planning import planner
 from everstep.trainer.own_loop.planning.batch_split import split_batch
 from everstep.trainer.own_loop.planning.forecast import stage_moves
+from everstep.trainer.own_loop.planning.place_workers import AvailableWorkers
 from everstep.trainer.own_loop.planning.planner import plan_generation
+from everstep.trainer.own_loop.planning.session import Session, step_progress
 
 SHAPE = job_shape()
 

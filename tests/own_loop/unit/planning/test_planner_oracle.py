@@ -14,8 +14,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
-from everstep.elastic.planning.memory import memory_fit
-from everstep.elastic.planning.pace import Pipeline, paces
+from everstep.elastic.planning.pace import paces
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -23,6 +22,8 @@ from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.own_loop.planning.batch_split import split_batch
+from everstep.trainer.own_loop.planning.memory import memory_fit
+from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline
 from everstep.trainer.own_loop.planning.planner import OwnLoopPlanner, plan_generation
 from tests.properties import SEARCH
 

@@ -12,13 +12,13 @@ from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.plan import Action, Plan, StateSource
 from everstep.elastic.protocol.plan_delta import changed, difference
-from everstep.elastic.protocol.session import Session
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import USUAL_AXES
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.ranges import merged
 from everstep.trainer.own_loop.planning.forecast import stage_moves
 from everstep.trainer.own_loop.planning.planner import plan_generation
+from everstep.trainer.own_loop.planning.session import Session
 
 SAVED = CheckpointId(3, 1)
 

@@ -20,11 +20,8 @@ from everstep.elastic.planning.job_shape import (
     PlacementRules,
     preferred_devices,
 )
-from everstep.elastic.planning.memory import sharding_problem
-from everstep.elastic.planning.shard_holders import choose_holders
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_delta import changed, difference
-from everstep.elastic.protocol.shard_moves import Holding, Recut, shard_moves
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout
@@ -34,7 +31,10 @@ from everstep.ntp.layout.roles import Holders
 from everstep.trainer.cli.main import app
 from everstep.trainer.own_loop.controller.journal_entries import plan_entry
 from everstep.trainer.own_loop.planning.forecast import forecast, plans_after, stopped
+from everstep.trainer.own_loop.planning.memory import sharding_problem
 from everstep.trainer.own_loop.planning.planner import plan_generation
+from everstep.trainer.own_loop.planning.shard_holders import choose_holders
+from everstep.trainer.own_loop.planning.shard_moves import Holding, Recut, shard_moves
 
 
 def holders_on(nodes: Mapping[int, int], copies: int, before: Holders = ()) -> Holders:

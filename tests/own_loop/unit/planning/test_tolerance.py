@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.planning.pace import Pipeline
 from everstep.elastic.protocol.data_order import data_parts
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.own_loop.planning.batch_split import apportion, best_step, step_of
+from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline
 from everstep.trainer.own_loop.planning.planner import plan_generation
 
 

@@ -14,12 +14,12 @@ from machines import adopt
 from stage import Stage
 
 from everstep.elastic.protocol.messages import Quiesce
-from everstep.elastic.protocol.session import StepPoint
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.ntp.uneven.comm.communicator import GroupAborted, GroupSettings
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.ntp.uneven.sync import grad_sync
 from everstep.ntp.uneven.sync.grad_sync import GradientSync
+from everstep.trainer.own_loop.planning.session import StepPoint
 from everstep.trainer.own_loop.worker.runtime import StepAborted, Worker
 
 

@@ -36,8 +36,8 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
-from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
+from everstep.trainer.own_loop.planning.session import Session
 
 SILENT_FIELDS = {"digest", "slots", "quiesced_at", "done_at", "moved_elements", "detected_at", "id"}
 """Fields of journal entries that are not printed."""

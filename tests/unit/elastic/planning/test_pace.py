@@ -9,12 +9,13 @@ from hypothesis import strategies as st
 
 from benchmarks.cost_of_loss import Job, played_rate
 from benchmarks.lib.pipeline_events import played
-from everstep.elastic.planning.pace import Pipeline, calibrated, paces, slot_work
+from everstep.elastic.planning.pace import paces, slot_work
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout, with_active
 from everstep.trainer.model.job_shape import cluster_devices
 from everstep.trainer.model.job_shape import job_shape as shape_of
 from everstep.trainer.own_loop.planning.forecast import absorbing_batch, plans_after
+from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline, calibrated
 from everstep.trainer.views.random_failures import random_coordinates
 
 WORK = AtomSizes(kv_group=100, mlp_column=10, vocab_row=1, replicated=7)

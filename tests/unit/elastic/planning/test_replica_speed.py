@@ -7,9 +7,9 @@ from builders import committed, job_shape, step_done
 from stage import Stage, running
 
 from everstep.elastic.planning.job_shape import SplitBatchBy
-from everstep.elastic.planning.replica_speed import NEWEST_WEIGHT, ReplicaSpeeds
 from everstep.elastic.protocol.messages import NodeProgress
 from everstep.elastic.protocol.topology import Member
+from everstep.trainer.own_loop.planning.replica_speeds import NEWEST_WEIGHT, ReplicaSpeeds
 
 
 @pytest.fixture

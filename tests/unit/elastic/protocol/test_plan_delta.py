@@ -28,9 +28,9 @@ from everstep.elastic.protocol.plan_history import (
     publication,
     rebuilt,
 )
-from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.own_loop.planning.planner import plan_generation
+from everstep.trainer.own_loop.planning.session import Session
 
 PROTOCOL = Path(__file__).parents[4] / "elastic" / "protocol"
 GRIDS = ((2, 1, 2), (3, 1, 3), (4, 1, 2), (2, 2, 3), (1, 2, 3))

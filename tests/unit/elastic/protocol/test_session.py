@@ -13,17 +13,17 @@ from itertools import combinations, combinations_with_replacement, product
 
 import pytest
 
-from everstep.elastic.protocol.session import (
+from everstep.elastic.protocol.session import StepProgress
+from everstep.ntp.layout.geometry import SlotRef
+from everstep.trainer.own_loop.planning.session import (
     Resume,
     Session,
     SessionError,
     StepPoint,
-    StepProgress,
     UnrecoverableStep,
     decide_resume,
     step_progress,
 )
-from everstep.ntp.layout.geometry import SlotRef
 
 Decide = Callable[[Sequence[StepProgress]], Resume]
 STEPS = 2

@@ -18,7 +18,7 @@ from everstep.ntp.layout.atoms import AtomCounts, AtomSizes, Axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.reshard_plan import ReshardPlan
-from everstep.ntp.layout.senders import NoHolder
+from everstep.trainer.own_loop.planning.senders import NoHolder
 
 PROPERTY = settings(derandomize=True, print_blob=True, deadline=None, max_examples=50)
 SIZES = AtomSizes(kv_group=500, mlp_column=30, vocab_row=7, replicated=100, expert=900)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.ntp.layout.micro_batches import (
+from everstep.ntp.uneven.layout.micro_batches import (
     arrivals,
     group_size,
     in_flight,

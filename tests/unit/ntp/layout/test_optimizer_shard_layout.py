@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from everstep.ntp.layout.atoms import AtomCounts, TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, full_layout
-from everstep.ntp.layout.optimizer_shards import OptimizerShard, atoms_of_part
+from everstep.ntp.layout.optimizer_shards import OptimizerShard
+from everstep.ntp.uneven.layout.checkpoint_shards import atoms_of_part
 
 
 def layers_of(layout: ParallelLayout, layers: int) -> list[TensorSpec]:

@@ -17,7 +17,7 @@ from everstep.ntp.layout.atoms import KV_GROUP, USUAL_AXES, AtomCounts, AtomSize
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, move_order
-from everstep.ntp.layout.senders import NoHolder, balanced_counts
+from everstep.trainer.own_loop.planning.senders import NoHolder, balanced_counts
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
 SIZES = AtomSizes(kv_group=400, mlp_column=30, vocab_row=7, replicated=1000, expert=90)

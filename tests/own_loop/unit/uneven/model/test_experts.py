@@ -17,7 +17,6 @@ from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.protocol.plan import Action, Plan
-from everstep.elastic.protocol.session import Session
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import (
@@ -40,6 +39,7 @@ from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.own_loop.model.metadata import model_metadata
 from everstep.trainer.own_loop.model.provider import definition_of
 from everstep.trainer.own_loop.planning.planner import plan_generation
+from everstep.trainer.own_loop.planning.session import Session
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

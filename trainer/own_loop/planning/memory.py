@@ -24,10 +24,10 @@ from math import ceil
 
 from everstep.elastic.planning.job_shape import ElementBytes, JobShape
 from everstep.elastic.planning.pace import fullest_slot
-from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.shard_moves import parts_by_replica, shard_fraction
 from everstep.ntp.layout.atoms import AtomSizes
+from everstep.trainer.own_loop.planning.shard_holders import shard_count
+from everstep.trainer.own_loop.planning.shard_moves import parts_by_replica, shard_fraction
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,9 +16,10 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import combinations, product
 
+from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.topology import RankPlacement
 from everstep.ntp.layout.geometry import ParallelLayout
-from everstep.ntp.layout.roles import Holders, alike_replicas
+from everstep.ntp.layout.roles import Holders, Roles, alike_replicas
 
 Rows = Mapping[int, Sequence[RankPlacement]]
 
@@ -82,3 +83,26 @@ def _separate(held: Sequence[list[int]], guests: list[int], rows: Rows) -> None:
                     own[mine], other[theirs] = other[theirs], own[mine]
             if not overlaps(own):
                 break
+
+
+def explain_roles(layout: ParallelLayout, copies: int, holders: Holders, before: Holders) -> str:
+    """Describe which replicas hold optimizer shards and which hold none, to explain a plan.
+
+    `before` has the replicas that held each shard until now.
+    """
+    if not holders:
+        return (
+            "every replica holds the full optimizer state, because sharding needs "
+            f"{2 * copies} replicas with the same layout"
+        )
+    words = f"the optimizer state has {len(holders)} shards"
+    if before and len(before) != len(holders):
+        words += f" instead of {len(before)}"
+    if guests := Roles.of(layout, holders).guests:
+        names = ", ".join(few(map(str, guests)))
+        words += (
+            f", and replicas {names} are guests"
+            if guests[1:]
+            else f", and replica {names} is a guest"
+        )
+    return words

@@ -23,7 +23,7 @@ from everstep.ntp.layout.geometry import ParallelLayout, ShardMap, SlotRef
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range, common, subtract
 from everstep.ntp.layout.roles import Holders
-from everstep.ntp.layout.senders import NoHolder
+from everstep.trainer.own_loop.planning.senders import NoHolder
 
 Atoms = Mapping[Axis | None, tuple[Range, ...]]
 """Ranges of sharding units (atoms) in ascending order, by axis. The item `None: ()` stands for all
