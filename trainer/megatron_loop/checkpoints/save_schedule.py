@@ -198,6 +198,7 @@ class SaveSchedule:
 
     def must_obey_at_once(self, step: int, *, has_orders: bool) -> bool:
         """Return whether an urgent vote's orders get a checkpoint of a step without a snapshot."""
+        # This may cast votes, which also judge the script's files, whether or not there are orders.
         is_unsaved = self._saver.newest < step and self._files.allows_extra_save()
         return has_orders and (is_unsaved or self._must_save())
 

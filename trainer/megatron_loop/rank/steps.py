@@ -489,7 +489,10 @@ class StepCoordinator:
         return False
 
     def _decide(self, step: int, is_last: bool) -> StepEnd:
-        """Count the pending vote, gather the other facts, and return what follows from them."""
+        """Count the pending vote, gather the other facts, and return what follows from them.
+
+        Before a pause, this commits the pending snapshot, because the pause depends on how it ends.
+        """
         self._watch.show(Activity.VOTE)
         self._heed_exit_signal()
         agreed = self._count_vote()
