@@ -161,13 +161,22 @@ class Owner:
             yield
             self.write(HOLDS)
             # Each open would cost the file server. A URL fails here, and is written above.
-            with suppress(OSError), Path(self.path).open("r+b", buffering=0) as file:
-                address = self._address_line()
-                while True:
-                    yield
-                    _overwrite(file.fileno(), self._content(HOLDS, address))
-                    if not os.path.samestat(os.fstat(file.fileno()), Path(self.path).stat()):
-                        break
+            with suppress(OSError):
+                yield from self._rewrites_while_open()
+
+    def _rewrites_while_open(self) -> Beats:
+        descriptor = os.open(self.path, os.O_RDWR)
+        try:
+            address = self._address_line()
+            while True:
+                yield
+                _overwrite(descriptor, self._content(HOLDS, address))
+                if not os.path.samestat(os.fstat(descriptor), Path(self.path).stat()):
+                    return
+        finally:
+            # An error here would take the place of the heartbeat's end.
+            with suppress(OSError):
+                os.close(descriptor)
 
     def _is_held(self) -> bool:
         return any(

@@ -112,7 +112,7 @@ class StorageFaults:
         )
 
         def audit(event: str, given: tuple[Any, ...]) -> None:
-            if event != "open" or isinstance(given[0], int):
+            if event != "open" or isinstance(given[0], int) or given[2] & os.O_DIRECTORY:
                 return
             path = os.path.abspath(os.fsdecode(given[0]))  # noqa: PTH100
             writes = bool(given[2] & (os.O_WRONLY | os.O_RDWR))
