@@ -41,6 +41,7 @@ from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import Effect, Event, Send
 from everstep.elastic.launch.serve import collect_garbage_rarely
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, cluster_devices
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -58,7 +59,6 @@ from everstep.elastic.protocol.messages import (
     StepMetrics,
     StoreMessage,
 )
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.elastic.run_files.steps import StepAssembler
@@ -155,9 +155,9 @@ class Job:
     written: int = 0
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> OwnLoopPlan:
         """The newest plan."""
-        assert self.controller.plan is not None
+        assert isinstance(self.controller.plan, OwnLoopPlan)
         return self.controller.plan
 
     def deliver(self, message: Event) -> list[Effect]:

@@ -116,7 +116,12 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.pair_tests import PairTested, RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
-from everstep.elastic.protocol.plan_history import PlanHistory, generation_of, history_of
+from everstep.elastic.protocol.plan_history import (
+    PlanHistory,
+    generation_of,
+    history_of,
+    megatron_part_of,
+)
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
@@ -514,11 +519,11 @@ class AgentMachine:
         ):
             plan = self._held.pop(0)
             if self._plans.add(plan):
-                megatron_plan = (plan.plan if isinstance(plan, Adopt) else plan).megatron
-                if megatron_plan is not None:
-                    if not megatron_plan.in_place:
+                megatron_part = megatron_part_of(plan)
+                if megatron_part is not None:
+                    if not megatron_part.in_place:
                         self._staying = frozenset()
-                    kept = megatron_plan.restore, megatron_plan.fallback
+                    kept = megatron_part.restore, megatron_part.fallback
                     effects.append(events.KeepSnapshot(generation_of(plan), *kept))
                 effects.append(self._send_to_ready(plan))
         return effects

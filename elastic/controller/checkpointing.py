@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.protocol.messages import (
@@ -13,7 +15,7 @@ from everstep.elastic.protocol.messages import (
 )
 
 
-def save_if_due(job: Job, now: float) -> list[Effect]:
+def save_if_due(job: Job[Any], now: float) -> list[Effect]:
     """Request a save that is due by time or must be retried, and abandon a late save."""
     if job.ending is not None:
         # An ending job requests its last save separately.
@@ -23,7 +25,7 @@ def save_if_due(job: Job, now: float) -> list[Effect]:
 
 
 def record_save(
-    job: Job, report: ShardWritten | Finalized | SaveFailed | SaveSkipped, now: float
+    job: Job[Any], report: ShardWritten | Finalized | SaveFailed | SaveSkipped, now: float
 ) -> list[Effect]:
     """Record a worker's part of a save. An abandoned save is deleted once nobody writes to it."""
     result = job.tiers.record(report, now)
@@ -35,7 +37,7 @@ def record_save(
     return result + job.tiers[report.tier].clean_after(report.checkpoint, report.member)
 
 
-def refuse_checkpoint(job: Job, refused: CheckpointRefused, now: float) -> list[Effect]:
+def refuse_checkpoint(job: Job[Any], refused: CheckpointRefused, now: float) -> list[Effect]:
     """Record that a worker cannot load a checkpoint, which is no failure of its GPU."""
     result: list[Effect] = job.tiers.exclude(refused)
     if refused.generation != max(job.plans, default=0):

@@ -8,6 +8,7 @@ spare it, the job saves at once (`Job.save_before_drain`).
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any
 
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
@@ -31,7 +32,7 @@ class Draining:
     It remembers which changes it has already considered.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job[Any]) -> None:
         self._job = job
         self._considered: tuple[int, _Available, bool] = (0, (0, frozenset()), True)
         self._drain_considered = self._considered[1]
@@ -169,12 +170,12 @@ class Draining:
         return effects
 
 
-def let_go(job: Job, agent: AgentRecord) -> list[Effect]:
+def let_go(job: Job[Any], agent: AgentRecord) -> list[Effect]:
     """Tell a draining agent that it may exit."""
     job.members.dismiss(agent.node, agent.life)
     return [Send(Leave(agent.node, agent.life)), drained_entry(agent.node, agent.life)]
 
 
-def placed_nodes(job: Job, devices: Collection[DeviceId]) -> list[int]:
+def placed_nodes(job: Job[Any], devices: Collection[DeviceId]) -> list[int]:
     """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
     return sorted({m.device.node for m in job.placed if m.device in devices})

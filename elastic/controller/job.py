@@ -14,6 +14,7 @@ import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from operator import itemgetter
+from typing import Generic, cast
 
 from msgspec import structs
 
@@ -32,8 +33,8 @@ from everstep.elastic.controller.failures import Failures
 from everstep.elastic.controller.journal_entries import (
     failure_entry,
     hang_entry,
-    plan_entries,
     quiesce_entry,
+    with_quiesce_entry,
 )
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
@@ -50,7 +51,7 @@ from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.planner import Planner
-from everstep.elastic.planning.situation import PlannerInput
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.planning.sizes import range_of, size_problem
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -76,8 +77,8 @@ from everstep.elastic.protocol.messages import (
     WholePlan,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
+from everstep.elastic.protocol.plan import NoPlan, Plan, PlanT
+from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, of_a_loop, publication
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.classify import NodeGone, classify
@@ -105,7 +106,7 @@ class JobInputs:
     record: FailureRecord
 
 
-class Job(ABC):
+class Job(ABC, Generic[PlanT]):
     """The controller's state of a job, whichever loop it trains with.
 
     `plans` has the most recent plans, by generation number.
@@ -115,7 +116,7 @@ class Job(ABC):
     replaces one. Other modules read a job and call its methods, but assign nothing in it.
     """
 
-    updates: Updates
+    updates: Updates[PlanT]
     errors: PlanErrors
     passes_on_sigterm = False
     """Whether the ranks run a script that may have its own handler."""
@@ -131,7 +132,8 @@ class Job(ABC):
         self.limits = limits
         self.checkpoint_settings = inputs.checkpoints
         self.generation = max(1, inputs.generation)
-        self.plans: dict[int, Plan] = dict(inputs.plans)
+        # A job never changes its loop, so the store has no other type of plans.
+        self.plans = cast(dict[int, PlanT], dict(inputs.plans))
         plan = self.plan
 
         # The workers.
@@ -183,7 +185,7 @@ class Job(ABC):
 
     @property
     @abstractmethod
-    def planner(self) -> Planner:
+    def planner(self) -> Planner[PlanT]:
         """The planner for the job's present shape."""
 
     @abstractmethod
@@ -195,15 +197,15 @@ class Job(ABC):
         """Make the next plan and `_publish` it. If that is impossible, wait or halt."""
 
     @abstractmethod
-    def _reported(self, plan: Plan) -> int:
+    def _reported(self, plan: PlanT) -> int:
         """Return the last step committed before the new `plan`, in order to count lost steps."""
 
     @abstractmethod
-    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+    def plan_entry(self, plan: PlanT, before: PlanT | None, lost_steps: int) -> PlanEntry:
         """Return the journal entry for `plan`."""
 
     @abstractmethod
-    def _restored_entry(self, plan: Plan) -> JournalEntry:
+    def _restored_entry(self, plan: PlanT) -> JournalEntry:
         """Return the journal entry that says which state `plan` has rolled back to."""
 
     # What each loop implements: training.
@@ -233,7 +235,7 @@ class Job(ABC):
         """Return why the job cannot try this `everstep update` now, or "" if it can."""
 
     @abstractmethod
-    def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+    def _with_update(self, plan: PlanT, cause: str) -> tuple[PlanT, list[Effect]]:
         """Add the applied update and `_next_trial` to `plan`. `cause` ended the last plan."""
 
     # What each loop implements: ending.
@@ -305,6 +307,18 @@ class Job(ABC):
         """Return whether these workers should join only later, when they can start faster."""
         return False
 
+    def _steps_held(
+        self, plan: PlanT, answers: Answers, took_part: frozenset[Member]
+    ) -> dict[Member, int]:
+        """Return the last committed step of each worker that carries its own state into `plan`."""
+        return {}
+
+    def _plan_notes(
+        self, plan: PlanT, before: PlanT | None, answers: Answers
+    ) -> list[JournalEntry]:
+        """Return the journal entries that follow that of `plan`."""
+        return []
+
     def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
         """Add to an order to stop what becomes of the ranks' processes."""
         return quiesce
@@ -329,7 +343,7 @@ class Job(ABC):
         return entries
 
     @property
-    def plan(self) -> Plan | None:
+    def plan(self) -> PlanT | None:
         """The newest plan."""
         return self.plans[max(self.plans)] if self.plans else None
 
@@ -545,7 +559,7 @@ class Job(ABC):
             waits = self.return_seconds
         return now < self._short_since + waits
 
-    def _publish(self, plan: Plan, now: float) -> list[Effect]:
+    def _publish(self, plan: PlanT, now: float) -> list[Effect]:
         """Make `plan` the latest plan, and send it to the workers."""
         answers = self.quiescence.answers
         self._short_since = None
@@ -563,19 +577,23 @@ class Job(ABC):
         self.placed, self._participants = _members(plan)
         self._announced = None
         self.await_adoption(self.involved())
-        # The answers' steps are not needed again, so `commits` reuses their mapping.
-        held = answers.committed if plan.source_layout else {}
-        for member in (took_part - self.placed).union(plan.newcomers):
-            held.pop(member, None)
+        held = self._steps_held(plan, answers, took_part)
         self.commits = Commits(self.placed, held, plan.resume_step - 1)
         if plan.rolls_back:
             self.history_since = plan.generation
             self.tiers.discard_steps(plan.generation, plan.resume_step)
             self.ending = self.ending and self.ending.after_rollback(plan.resume_step - 1)
         self.tiers.follow(self.plans, self.placed)
-        entries = plan_entries(self.plan_entry(plan, before, lost_steps), plan, before, answers)
+        entries = self.plan_entries(plan, before, lost_steps, answers)
         self.phases.move(Transition.PLAN)
         return [Send(published), *entries, *updated]
+
+    def plan_entries(
+        self, plan: PlanT, before: PlanT | None, lost_steps: int, answers: Answers
+    ) -> list[JournalEntry]:
+        """Return the journal entries that record `plan`, for which the workers gave `answers`."""
+        entries = with_quiesce_entry(self.plan_entry(plan, before, lost_steps), answers)
+        return entries + self._plan_notes(plan, before, answers)
 
     def situation(self, now: float) -> PlannerInput:
         """Return the planner's input: the workers, their reports, and the GPUs to avoid."""
@@ -646,7 +664,7 @@ class Job(ABC):
                 result += self._resume(plan, done_at)
         return result
 
-    def _resume(self, plan: Plan, at: float) -> list[Effect]:
+    def _resume(self, plan: PlanT, at: float) -> list[Effect]:
         """Record that all workers train under `plan`."""
         self.ran = plan.generation
         self.running_since = at
@@ -676,7 +694,7 @@ class Job(ABC):
             return []
         old = list(self.plans)[:-KEPT_PLANS]
         oldest, *_ = list(self.plans)[-KEPT_PLANS:]
-        effects: list[Effect] = [Send(WholePlan(self.plans[oldest]))]
+        effects: list[Effect] = [Send(WholePlan(of_a_loop(self.plans[oldest])))]
         for generation in old:
             del self.plans[generation]
             effects.append(ForgetPlan(generation))
@@ -781,6 +799,7 @@ def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:
     """
     if plan is None:
         return frozenset(), frozenset()
-    if not plan.donors:
+    donors = plan.participants[len(plan.placement) :]
+    if not donors:
         return plan.members, plan.members
-    return plan.members.difference(map(itemgetter(1), plan.donors)), plan.members
+    return plan.members.difference(map(itemgetter(1), donors)), plan.members

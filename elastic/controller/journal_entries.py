@@ -5,13 +5,9 @@ This module is pure. The entries are defined in `elastic.protocol.journal`.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
-
 from msgspec import UNSET
 
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.journal.checkpoints import CheckpointUnreadableEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -27,7 +23,6 @@ from everstep.elastic.protocol.journal.failures import (
 from everstep.elastic.protocol.journal.job import ProfileEntry
 from everstep.elastic.protocol.journal.recovery import (
     AlternativeAction,
-    GroupsNotKeptEntry,
     PhaseDoneEntry,
     PlanEntry,
     PlannedGuest,
@@ -48,11 +43,9 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.profiles import ProfileProgress
-from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member, changed_coordinates
 from everstep.health.events import FailureEvent, FaultKind
 from everstep.health.hangs import Hang
-from everstep.ntp.layout.atoms import AtomSizes
 
 
 def failure_entry(
@@ -217,57 +210,34 @@ def drained_entry(node: int, life: int) -> JournalEntry:
     return DrainedEntry(node=node, life=life)
 
 
-def plan_entries(
-    entry: PlanEntry, plan: Plan, before: Plan | None, answers: Answers
-) -> list[JournalEntry]:
-    """Return the journal entries that record a new plan, around its own `entry`.
-
-    If workers had to stop for the plan, the first entry says when all of them had stopped. If
-    replicas that lost no GPU must rebuild their process groups, the last entry says why.
-    """
-    entries: list[JournalEntry] = [entry]
-    if answers.last_at:
-        entries.insert(
-            0,
-            PhaseDoneEntry(generation=plan.generation, phase="quiesce", done_at=answers.last_at),
-        )
-    if before is not None and (workers := list(few(_without_groups(plan, before, answers)))):
-        entries.append(GroupsNotKeptEntry(generation=plan.generation, workers=workers))
-    return entries
+def with_quiesce_entry(entry: PlanEntry, answers: Answers) -> list[JournalEntry]:
+    """Return a plan's `entry`, after one that says when all workers had stopped, if they had to."""
+    if not answers.last_at:
+        return [entry]
+    return [
+        PhaseDoneEntry(generation=entry.generation, phase="quiesce", done_at=answers.last_at),
+        entry,
+    ]
 
 
-def plan_entry(
-    plan: Plan, before: Plan | None, sizes: Sequence[AtomSizes], lost_steps: int
-) -> PlanEntry:
-    """Return the journal entry for a plan.
-
-    `sizes` gives, for each pipeline stage, the size of the smallest shardable units, such as KV
-    groups. It is used to count the elements that resharding moves.
-    """
-    kept = plan.kept_gradients.kept_samples if plan.kept_gradients else 0
-    moved = list(zip(plan.moves_of_stages, sizes, strict=True))
+def plan_entry(plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+    """Return the journal entry for a plan that keeps no gradients and moves no shards."""
     return PlanEntry(
         generation=plan.generation,
         action=plan.action,
         reason=plan.reason,
         resume_step=plan.resume_step,
-        applies_vote=plan.apply_vote is not None,
+        applies_vote=False,
         redone=plan.redone,
-        kept_samples=kept,
-        redone_samples=plan.size_of(plan.resume_step) - kept if plan.redone else 0,
+        kept_samples=0,
+        redone_samples=sum(plan.batch_split) if plan.redone else 0,
         lost_steps=lost_steps,
         degrees=plan.degrees(),
         batch_split=plan.batch_split,
-        first_sample=plan.first_sample,
-        kept_replicas=plan.kept_replicas,
-        moves=sum(
-            len(plan.moves[index].moves) * count
-            for index, count in Counter(index for index, _ in moved).items()
-        ),
-        moved_elements=sum(
-            count * plan.moves[index].elements(size)
-            for (index, size), count in Counter(moved).items()
-        ),
+        first_sample=None,
+        kept_replicas=(),
+        moves=0,
+        moved_elements=0,
         slots=_changed_slots(plan, before),
         throughput=round(plan.throughput, 4),
         alternatives=[
@@ -280,8 +250,6 @@ def plan_entry(
         ],
         digest=plan.digest,
         full_replicas=plan.full_replicas or UNSET,
-        holders=plan.holders or UNSET,
-        has_warning=plan.has_warning or UNSET,
     )
 
 
@@ -308,38 +276,6 @@ def restored_entry(plan: Plan) -> RestoredEntry:
     return RestoredEntry(
         generation=plan.generation, step=plan.resume_step, checkpoint=name, tier=tier
     )
-
-
-def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]:
-    """Describe the workers that must rebuild process groups although their replica lost no GPU.
-
-    Each description says where in the training step the worker stopped. If several workers stopped
-    at the same point, only one of them is described.
-    """
-    kinds = [alike for alike in answers.groups if not alike[0].replica_groups_intact]
-    if not kinds:
-        return
-    old = before.rows
-    kept = set(plan.kept_replicas)
-    changed = {plan.ep_group_of(n) for n in {*old, *plan.rows} if old.get(n) != plan.rows.get(n)}
-    rebuilt = {n for n in plan.rows if n not in kept and plan.ep_group_of(n) not in changed}
-    for alike in kinds:
-        for answer in alike:
-            if answer.step_progress is not None and answer.step_progress.slot.replica in rebuilt:
-                yield f"{answer.member} {_where(answer.step_progress)}"
-                break
-
-
-def _where(step_progress: StepProgress) -> str:
-    """Describe where in its step a worker stopped."""
-    if step_progress.pending_generation:
-        return f"in the barrier of generation {step_progress.pending_generation}"
-    if step_progress.prepared > step_progress.committed:
-        voted = "after" if step_progress.voted == step_progress.prepared else "in"
-        return f"{voted} the vote of step {step_progress.prepared}"
-    if step_progress.begun > step_progress.committed:
-        return f"before the vote of step {step_progress.begun}"
-    return f"before step {step_progress.committed + 1}"
 
 
 def _changed_slots(plan: Plan, before: Plan | None) -> dict[str, str | None]:

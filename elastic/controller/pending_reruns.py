@@ -17,7 +17,7 @@ from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.data_order import data_step, merged
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.protocol.plan import PendingRerun, Plan
+from everstep.elastic.protocol.plan import PendingRerun, Plan, PlanT
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.ranges import Range
@@ -71,7 +71,7 @@ class PendingReruns:
             )
         ]
 
-    def annotate_plan(self, plan: Plan, workers: Mapping[DeviceId, Member]) -> Plan:
+    def annotate_plan(self, plan: PlanT, workers: Mapping[DeviceId, Member]) -> PlanT:
         """Add to `plan` the instruction to rerun a step with a suspect result, if there is one.
 
         The instruction lists the workers on the suspected GPUs, and says whether the returned plan

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -48,7 +49,7 @@ from everstep.elastic.protocol.journal.requests import (
     ScaleRevertedEntry,
 )
 from everstep.elastic.protocol.messages import ScaleRequested, ScaleState
-from everstep.elastic.protocol.plan import Action, Plan
+from everstep.elastic.protocol.plan import Action, Plan, PlanT
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 
@@ -165,7 +166,7 @@ class Scaling:
         reached = replace(self._state, refused="", replicas=size, generation=generation, free=free)
         return self._store(reached)
 
-    def annotate_plan(self, plan: Plan, shape: JobShape) -> Plan:
+    def annotate_plan(self, plan: PlanT, shape: JobShape) -> PlanT:
         """Return `plan` with the job's target number of replicas filled in.
 
         If that number has changed, the plan's `action` and `reason` fields report the resize.
@@ -180,7 +181,7 @@ class Scaling:
         action = plan.action if plan.rolls_back else Action.RESIZE
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
-    def target(self, planner: Planner, now: float) -> int:
+    def target(self, planner: Planner[Any], now: float) -> int:
         """Return the number of replicas that the job should have now."""
         shape = planner.shape
         limits = _range(planner.shape)

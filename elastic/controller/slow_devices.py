@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Hashable, Mapping
 from heapq import nlargest
 from operator import itemgetter
+from typing import Any
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.planning.job_shape import SplitBatchBy
@@ -44,7 +45,7 @@ class SlowDevices:
     for GPU throttling that each node has reported.
     """
 
-    def __init__(self, planner: Planner, seconds: float | None) -> None:
+    def __init__(self, planner: Planner[Any], seconds: float | None) -> None:
         self.changes = 0
         self.sets_batch_split = False
         """Whether the batch is split by the GPUs' slowdowns, not by measured replica speeds."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from everstep.elastic.checkpoint.manifest import INITIAL
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
@@ -26,7 +28,7 @@ class Start:
         self.seconds = seconds
         self._needs_spares = False
 
-    def is_due(self, planner: Planner, saves: SaveTracker, waited: float) -> bool:
+    def is_due(self, planner: Planner[Any], saves: SaveTracker, waited: float) -> bool:
         """Return whether the job has everything that it needs to start training.
 
         The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
@@ -57,7 +59,7 @@ class Start:
         all_have_workers = all(len(it.ready) == len(it.devices) for it in members.agents.values())
         return launched.may_be_fewer and (all_have_workers or waited >= REGISTRATION_SECONDS)
 
-    def _awaits_spares(self, planner: Planner) -> bool:
+    def _awaits_spares(self, planner: Planner[Any]) -> bool:
         """Return whether spares are still starting, and bad nodes or NVLink domains need them."""
         members = self._members
         if not members.may_grow and all(agent.ready for agent in members.agents.values()):

@@ -30,7 +30,6 @@ from everstep.elastic.controller.events import Effect, ForgetPlan
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import (
     drained_entry,
-    plan_entries,
 )
 from everstep.elastic.controller.phases import Transition
 from everstep.elastic.planning.situation import Answers
@@ -202,7 +201,7 @@ def _without_spoiled(
     """Drop the errors that an abort may have caused, which the previous leader has ignored."""
     aborted = {old for old, new in pairwise(plans) if plans[new].is_in_place}
     if announced is not None and announced.urgent and announced.in_place:
-        aborted.add(max(plans))
+        aborted.add(max(plans, default=0))
     if not aborted:
         return statuses
 
@@ -252,7 +251,7 @@ class TakeOver:
     journaled: Journaled
 
 
-def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
+def take_over(job: Job[Any], event: TakeOver, now: float) -> list[Effect]:
     """Resume control of a job as its new leader, from the store's contents in `event`.
 
     `job` must have been built from the same contents.
@@ -331,7 +330,7 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     return result
 
 
-def _excused(job: Job, failures: Iterable[Failed], journaled: Journaled) -> list[FailureEvent]:
+def _excused(job: Job[Any], failures: Iterable[Failed], journaled: Journaled) -> list[FailureEvent]:
     """Return the failures that earlier leaders did not count toward a quarantine."""
     if not job.plans:
         return []
@@ -346,7 +345,7 @@ def _excused(job: Job, failures: Iterable[Failed], journaled: Journaled) -> list
     ]
 
 
-def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
+def _learn_history(job: Job[Any], recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
     """Restore the job's history from the store and the journal, after a change of leader.
 
     The history consists of past rollbacks, node-local checkpoints, checkpoints that failed to load,
@@ -377,7 +376,7 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> lis
 
 
 def _await_answers(
-    job: Job, recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
+    job: Job[Any], recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
 ) -> list[Effect]:
     """Resume a recovery in which the previous leader had told the workers to stop.
 
@@ -396,7 +395,7 @@ def _await_answers(
     return [entry, *job.plan_if_quiesced(now)]
 
 
-def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
+def _continue_adoption(job: Job[Any], recorded: JobSnapshot, now: float) -> list[Effect]:
     """Resume a recovery in which the previous leader had already published the new plan.
 
     The workers' stored statuses say how far they have come in switching to that plan.
@@ -433,7 +432,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
     return result + job.complete_if_done(now)
 
 
-def _announce_lost(job: Job, lost: Iterable[Member], now: float) -> list[Effect]:
+def _announce_lost(job: Job[Any], lost: Iterable[Member], now: float) -> list[Effect]:
     names = ", ".join(str(member.device) for member in lost)
     return job.stop_ranks(f"{names} failed while the job had no leader", now, urgent=True)
 
@@ -446,7 +445,7 @@ def _interruptions(journaled: Journaled) -> list[float]:
 
 
 def _missing_plan_entries(
-    job: Job, recorded: JobSnapshot, journaled: Journaled
+    job: Job[Any], recorded: JobSnapshot, journaled: Journaled
 ) -> list[JournalEntry]:
     """Return the journal entries for stored plans that are missing from the journal.
 
@@ -463,7 +462,7 @@ def _missing_plan_entries(
     ]
 
 
-def newest_plan_entries(job: Job, recorded: JobSnapshot) -> list[JournalEntry]:
+def newest_plan_entries(job: Job[Any], recorded: JobSnapshot) -> list[JournalEntry]:
     """Return the journal entries that describe the latest plan in the store."""
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]
@@ -473,4 +472,4 @@ def newest_plan_entries(job: Job, recorded: JobSnapshot) -> list[JournalEntry]:
     steps += [status.committed for status in before_it]
     before = earlier[-1] if earlier else None
     lost_steps = max(0, max(steps, default=-1) + 1 - plan.resume_step)
-    return plan_entries(job.plan_entry(plan, before, lost_steps), plan, before, Answers(answers))
+    return job.plan_entries(plan, before, lost_steps, Answers(answers))

@@ -87,7 +87,7 @@ class Tiers(dict[Tier, SaveTracker]):
     def next_sample(self, checkpoint: CheckpointId | None) -> int | None:
         """Return the index of the first sample to train on after `checkpoint`, if recorded.
 
-        The index has the same meaning as `Plan.first_sample`.
+        The index has the same meaning as `OwnLoopPlan.first_sample`.
         """
         known = (saves.next_samples.get(checkpoint or INITIAL) for saves in self.values())
         on_disks = (part.next_sample for part in self.parts() if part.checkpoint == checkpoint)

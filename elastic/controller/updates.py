@@ -19,11 +19,12 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Set
-from typing import ClassVar
+from typing import ClassVar, Generic
 
 from msgspec.structs import asdict, replace
 
 from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import (
@@ -34,14 +35,14 @@ from everstep.elastic.protocol.journal.requests import (
     UpdateRevertedEntry,
     UpdateSkippedEntry,
 )
-from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import MegatronPlan
+from everstep.elastic.protocol.plan import PlanT
+from everstep.elastic.protocol.snapshots import MegatronPart
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.ntp.layout.ranges import Range
 
 
-class Updates(ABC):
+class Updates(ABC, Generic[PlanT]):
     """The progress of `everstep update` in a job with these `plans`.
 
     `first` is an update that was applied before the job was last launched, if any.
@@ -50,7 +51,7 @@ class Updates(ABC):
     loop: ClassVar[str]
     """The name of the training loop in the journal."""
 
-    def __init__(self, plans: Mapping[int, Plan], first: Update | None) -> None:
+    def __init__(self, plans: Mapping[int, PlanT], first: Update | None) -> None:
         self._plans = plans
         self._current = first
         """The applied update, to which a failed trial returns. None is the original command."""
@@ -59,17 +60,17 @@ class Updates(ABC):
         """The request that is under way, until a plan has it."""
         self._checker: Member | None = None
         self.checked: Update | None = None
-        self._trial: Plan | None = None
+        self._trial: PlanT | None = None
         """The plan that tries an update, until its outcome is known."""
         self._failure: tuple[str, str] | None = None
         """The first error of that trial, and its traceback if there is one."""
 
     @abstractmethod
-    def _updates_in(self, plan: Plan) -> Plan | MegatronPlan:
+    def _updates_in(self, plan: PlanT) -> MegatronPart | OwnLoopPlan:
         """Return the part of `plan` that stores its `update` and its `trial`."""
 
     @abstractmethod
-    def _with_updates(self, plan: Plan, update: Update | None, trial: Update | None) -> Plan:
+    def _with_updates(self, plan: PlanT, update: Update | None, trial: Update | None) -> PlanT:
         """Return `plan` with the applied `update` and the `trial` stored in it."""
 
     # The check.
@@ -125,7 +126,7 @@ class Updates(ABC):
     def _order(self, member: Member, step: int, left_out: tuple[Range, ...]) -> CheckUpdate:
         assert self.request is not None
         plan = self._plans[max(self._plans)]
-        has_deferred = plan.first_sample is not None
+        has_deferred = plan.first_of(plan.resume_step) is not None
         return CheckUpdate(member, self.request, self._current, step, left_out, has_deferred)
 
     def _drop(
@@ -176,8 +177,8 @@ class Updates(ABC):
         return [self._applied(plan)]
 
     def annotate_plan(
-        self, plan: Plan, trial: Update | None, cause: str
-    ) -> tuple[Plan, list[Effect]]:
+        self, plan: PlanT, trial: Update | None, cause: str
+    ) -> tuple[PlanT, list[Effect]]:
         """Return `plan` with the `everstep update` in effect, and with a new one (`trial`) to try.
 
         If the job was trying another update and committed no step with it, that update is reverted.
@@ -219,10 +220,10 @@ class Updates(ABC):
                 self._trial = None
         return entries
 
-    def _trial_of(self, plan: Plan) -> Update | None:
+    def _trial_of(self, plan: PlanT) -> Update | None:
         return self._updates_in(plan).trial
 
-    def _applied(self, plan: Plan) -> JournalEntry:
+    def _applied(self, plan: PlanT) -> JournalEntry:
         update = self._trial_of(plan)
         assert update is not None
         return UpdateAppliedEntry(
@@ -233,7 +234,7 @@ class Updates(ABC):
             settings=json.loads(update.settings),
         )
 
-    def _reverted(self, plan: Plan, reason: str, traceback: str = "") -> JournalEntry:
+    def _reverted(self, plan: PlanT, reason: str, traceback: str = "") -> JournalEntry:
         update = self._trial_of(plan)
         assert update is not None
         return UpdateRevertedEntry(

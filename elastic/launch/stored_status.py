@@ -7,9 +7,11 @@ the run's files.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from operator import attrgetter
+from typing import NamedTuple
 
+from msgspec import ValidationError
 from msgspec.structs import replace
 
 from everstep.elastic.controller.journal_entries import failure_entry, guests_of
@@ -20,15 +22,26 @@ from everstep.elastic.launch.stored_job import NoJob
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.attempts import FailureRecord, Response
 from everstep.elastic.protocol.bans import Subject
-from everstep.elastic.protocol.keys import controller_key, decode, job_prefix, leader_key
+from everstep.elastic.protocol.keys import (
+    controller_key,
+    decode,
+    job_prefix,
+    leader_key,
+    plan_generation_of,
+    whole_plan_key,
+)
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     NodeProgress,
+    Quiesce,
     RecoveryPhase,
     StepDone,
     StepTrained,
+    StoreMessage,
     UserCodeSlow,
 )
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import ENDED, Condition
@@ -44,6 +57,25 @@ from everstep.elastic.run_files.trained import notice_of
 from everstep.elastic.store.port import Store
 from everstep.ntp.layout.groups import Coordinate
 
+OTHER_RELEASE = (
+    "the job runs another release of everstep, so only the status of its run directory shows its "
+    "layout, and whether that lacks GPUs"
+)
+
+
+class _Planned(NamedTuple):
+    """What the job's condition depends on in its latest plan."""
+
+    generation: int
+    reason: str
+    placed: frozenset[Member] = frozenset()
+    throughput: float = FULL
+
+    @classmethod
+    def of(cls, plan: Plan) -> _Planned:
+        placed = frozenset(member for _, member in plan.placement)
+        return cls(plan.generation, plan.reason, placed, plan.throughput)
+
 
 async def stored_status(
     store: Store, job: str, now: float, obstacles: Obstacles | None = None
@@ -58,31 +90,32 @@ async def stored_status(
     leader = found.get(leader_key(job))
     controllers = controller_key(job, "")
     names = [key.removeprefix(controllers) for key in found if key.startswith(controllers)]
-    messages = [
-        message for key, value in found.items() if (message := decode(job, key, value)) is not None
-    ]
+    messages, unread = _decoded(job, found)
     snapshot = read_snapshot(messages)
     plan = snapshot.plans[max(snapshot.plans)] if snapshot.plans else None
     progress = (message for message in messages if isinstance(message, NodeProgress))
     reports = [report for node in progress for report in node.reports]
     at = attrgetter("at")
     last = max((step for step in reports if isinstance(step, StepDone)), key=at, default=None)
-    trained = _uncommitted(snapshot)
+    planned = _Planned.of(plan) if plan else unread
+    generation = planned.generation if planned else 0
+    trained = _uncommitted(snapshot, generation)
     last_commit_at = trained.committed_at if trained else last.at if last else None
     newest = trained or last
     slow = max((note for note in reports if isinstance(note, UserCodeSlow)), key=at, default=None)
-    condition, reason = _condition(snapshot, plan, leader is not None, newest, now)
-    loop = "megatron" if obstacles or (plan and plan.megatron) else "everstep"
+    condition, reason = _condition(snapshot, planned, leader is not None, newest, now)
+    loop = "megatron" if obstacles or isinstance(plan, MegatronPlan) else "everstep"
     is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
         condition = Condition(slow.activity)
         reason = describe_wait(slow, loop)
-    placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
-    megatron_plan = plan.megatron if plan is not None else None
+    ready = (member for node in snapshot.nodes for member in node.ready)
+    placed = planned.placed if planned else frozenset()
+    megatron_part = plan.megatron if isinstance(plan, MegatronPlan) else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
     record = snapshot.record
-    why_no_guests = _why_no_guests(record, megatron_plan.why_no_guests if megatron_plan else "")
-    verdicts = megatron_plan.verdicts if megatron_plan else ()
+    why_no_guests = _why_no_guests(record, megatron_part.why_no_guests if megatron_part else "")
+    verdicts = megatron_part.verdicts if megatron_part else ()
     if obstacles is not None:
         reduced_tp = why_no_guests or obstacles.reduced_tp
         obstacles = replace(obstacles, reduced_tp=reduced_tp).after(record.bans)
@@ -94,14 +127,12 @@ async def stored_status(
         reason=reason,
         is_ended_by_user=bool(snapshot.stop and snapshot.stop.stopped_by),
         step=max(snapshot.committed.values(), default=-1),
-        generation=snapshot.generation,
+        generation=max(snapshot.generation, generation),
         last_commit_at=last_commit_at,
         trained=notice_of(trained) if trained and condition not in ENDED else None,
         degrees=plan.degrees() if plan is not None else (),
         vacant=_vacant(plan) if plan is not None else (),
-        spares=tuple(
-            str(member) for node in snapshot.nodes for member in node.ready if member not in placed
-        ),
+        spares=() if unread else tuple(str(member) for member in ready if member not in placed),
         quarantined=(),
         lost_gpus=_lost_gpus(snapshot),
         nvlink_domains={f"node{it.node}": it.fabric for it in snapshot.nodes if it.fabric},
@@ -123,7 +154,7 @@ async def stored_status(
         leader=leader.decode() if leader is not None else None,
         standbys=tuple(name for name in sorted(names) if name.encode() != leader),
         loop=loop,
-        snapshot_copies=None if megatron_plan is None else 2 if megatron_plan.buddies else 1,
+        snapshot_copies=None if megatron_part is None else 2 if megatron_part.buddies else 1,
         guests=tuple(guests_of(plan)) if plan is not None else (),
         why_no_guests=why_no_guests,
         protection=obstacles.protection if obstacles else None,
@@ -140,6 +171,33 @@ async def stored_status(
     )
 
 
+def _decoded(job: str, values: Mapping[str, bytes]) -> tuple[list[StoreMessage], _Planned | None]:
+    """Return the job's messages, and a stand-in for its plans if another release has encoded them.
+
+    Only plans may change freely between releases. Their keys still tell the latest generation.
+    """
+    messages = []
+    unread = []
+    for key, value in values.items():
+        try:
+            message = decode(job, key, value)
+        except ValidationError:
+            generation = plan_generation_of(job, key)
+            if generation is not None:
+                unread.append(generation)
+            elif key != whole_plan_key(job):
+                raise
+            continue
+        if message is not None:
+            messages.append(message)
+    if not unread:
+        return messages, None
+    latest = max(unread)
+    # An order to stop has been carried out once its plan exists.
+    messages = [it for it in messages if not (isinstance(it, Quiesce) and it.generation <= latest)]
+    return messages, _Planned(latest, OTHER_RELEASE)
+
+
 def _incidents(job: JobSnapshot, history: IncidentHistory) -> Iterator[Incident]:
     """Yield the latest failures. The store does not record how they affected the job."""
     for failed in job.failures[-SHOWN_FAILURES:]:
@@ -150,9 +208,8 @@ def _incidents(job: JobSnapshot, history: IncidentHistory) -> Iterator[Incident]
         yield replace(history.alone(entry), step=step, response="", failed_at=failed.failure.at)
 
 
-def _uncommitted(job: JobSnapshot) -> StepTrained | None:
+def _uncommitted(job: JobSnapshot, generation: int) -> StepTrained | None:
     """Return the report of the latest plan's newest step, if that lies between two snapshots."""
-    generation = max(job.plans, default=0)
     for status in job.statuses.values():
         if (trained := status.trained) and trained.generation == generation:
             is_ahead = (generation, trained.step) > (status.committed_in, status.committed)
@@ -203,7 +260,7 @@ def _repeated_failure(job: JobSnapshot) -> str | None:
 
 def _condition(
     job: JobSnapshot,
-    plan: Plan | None,
+    plan: _Planned | None,
     is_led: bool,
     last: StepDone | StepTrained | None,
     now: float,
@@ -223,7 +280,7 @@ def _condition(
         for member, status in job.statuses.items()
         if status.generation == plan.generation and RecoveryPhase.RESUME in status.phases
     }
-    if not running.issuperset(assignment.member for assignment in plan.placement):
+    if not running or not running >= plan.placed:
         return Condition.RECOVERING, f"{led}{plan.reason}"
     if last is not None and now - last.at > max(
         SILENT_SECONDS, SILENT_STEPS * (last.at - last.started_at)

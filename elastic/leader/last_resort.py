@@ -15,6 +15,7 @@ from contextlib import suppress
 from msgspec import structs
 
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key, stop_key
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     NodeProgress,
@@ -129,7 +130,7 @@ def with_discard_note(stop: Stop, stored: Sequence[StoreMessage]) -> Stop:
     plan = None
     with suppress(ValueError):
         plan = history_of(stored).newest()
-    if plan is None or plan.megatron is None:
+    if not isinstance(plan, MegatronPlan):
         return stop
     statuses = [it for node in stored if isinstance(node, NodeProgress) for it in node.statuses]
     steps = [(plan.generation, plan.resume_step - 1)]

@@ -259,10 +259,10 @@ class JobShape:
     optimizer_copies: int = 0
     """The number of replicas that hold each optimizer shard. With 0, the state is not sharded."""
     draws_by_counters: bool = True
-    """Whether initial weights use counter-based random numbers (`Plan.draws_by_counters`)."""
+    """Whether initial weights use counter-based randomness (`OwnLoopPlan.draws_by_counters`)."""
     keeps_kernels: bool = False
     """Whether the run keeps the default kernels of the version that started it
-    (`Plan.keeps_kernels`)."""
+    (`OwnLoopPlan.keeps_kernels`)."""
     works: tuple[AtomSizes, ...] = ()
     """The multiplications per token, structured like `sizes`. If empty, each parameter counts as
     one multiplication."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from operator import itemgetter
-from typing import NamedTuple
+from typing import Generic, NamedTuple
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.placement import Choice, Row, layout_of
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan, Plan, PlanT
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import ParallelLayout
@@ -39,7 +39,7 @@ class SizeRules(NamedTuple):
     """The number of indivisible pieces in the global batch."""
 
 
-class Planner(ABC):
+class Planner(ABC, Generic[PlanT]):
     """Predicts what a new plan would do for a job of this `shape`.
 
     `present` is always the running plan. Predictions about it need no reports from its workers, so
@@ -61,7 +61,7 @@ class Planner(ABC):
         """Explain why the job would exceed GPU memory if scaled to `replicas`, or return ""."""
 
     @abstractmethod
-    def roles(self, plan: Plan) -> Sequence[Hashable]:
+    def roles(self, plan: PlanT) -> Sequence[Hashable]:
         """Label the replicas so that those with equal work, TP layout aside, get equal labels."""
 
     @abstractmethod
@@ -81,7 +81,7 @@ class Planner(ABC):
     def _choose_now(
         self,
         situation: PlannerInput,
-        present: Plan,
+        present: PlanT,
         idle: Sequence[Member],
         leaving: Sequence[RankPlacement],
     ) -> Choice | NoPlan:
@@ -89,12 +89,12 @@ class Planner(ABC):
 
     @abstractmethod
     def _choose_growth(
-        self, situation: PlannerInput, present: Plan, idle: Sequence[Member]
+        self, situation: PlannerInput, present: PlanT, idle: Sequence[Member]
     ) -> Choice | NoPlan:
         """Choose ranks with the `idle` workers, unless the change costs more than it gains."""
 
     @abstractmethod
-    def _has_one_copy(self, plan: Plan) -> bool:
+    def _has_one_copy(self, plan: PlanT) -> bool:
         """Return whether `plan` leaves one copy of the state in a job that normally has several."""
 
     def needs_spares(self, preferred: Mapping[Coordinate, DeviceId]) -> bool:
@@ -106,8 +106,8 @@ class Planner(ABC):
     def plan_with_best(
         self,
         situation: PlannerInput,
-        make: Callable[[JobShape, PlannerInput], Plan | NoPlan],
-    ) -> Plan | NoPlan:
+        make: Callable[[JobShape, PlannerInput], PlanT | NoPlan],
+    ) -> PlanT | NoPlan:
         """Make a plan with `make`, avoiding GPUs that are quarantined or about to leave the job.
 
         Such GPUs are used if there is no plan without them. If no plan is possible at all, the
@@ -141,8 +141,8 @@ class Planner(ABC):
         return plan
 
     def _plan_without_bad_nodes(
-        self, situation: PlannerInput, make: Callable[[JobShape, PlannerInput], Plan | NoPlan]
-    ) -> Plan | None:
+        self, situation: PlannerInput, make: Callable[[JobShape, PlannerInput], PlanT | NoPlan]
+    ) -> PlanT | None:
         """Return a plan with all of the job's ranks that keeps bad nodes as spares, if any."""
         nodes = situation.bad_spares(self.shape.workers)
         while nodes:
@@ -155,7 +155,7 @@ class Planner(ABC):
             nodes = nodes[: len(nodes) // 2]
         return None
 
-    def newcomers(self, situation: PlannerInput, present: Plan) -> tuple[Member, ...]:
+    def newcomers(self, situation: PlannerInput, present: PlanT) -> tuple[Member, ...]:
         """Return the idle workers that a new plan would use, if such a plan pays off."""
         if len(present.placement) == self.shape.workers:
             return ()
@@ -169,7 +169,7 @@ class Planner(ABC):
         return self._placed_newcomers(situation.with_degraded(), present)[1]
 
     def _placed_newcomers(
-        self, situation: PlannerInput, present: Plan
+        self, situation: PlannerInput, present: PlanT
     ) -> tuple[int, tuple[Member, ...]]:
         """Try adding the idle workers to the running job, without changing the job.
 
@@ -185,13 +185,13 @@ class Planner(ABC):
         placed = {member for row in rows.values() for _, member in row}
         return self.shape.copies_in(rows), tuple(sorted(placed.intersection(idle)))
 
-    def still_needed(self, situation: PlannerInput, present: Plan) -> str | None:
+    def still_needed(self, situation: PlannerInput, present: PlanT) -> str | None:
         """Explain why the job cannot run without the GPUs that are leaving, or return None."""
         leaving = _leaving(situation, present)
         choice = self._choose_now(situation, present, idle_workers(situation, present), leaving)
         return choice.reason if isinstance(choice, NoPlan) else None
 
-    def can_replace(self, situation: PlannerInput, present: Plan) -> bool:
+    def can_replace(self, situation: PlannerInput, present: PlanT) -> bool:
         """Return whether idle workers can replace all the GPUs that are due to leave the job."""
         leaving = _leaving(situation, present)
         idle = idle_workers(situation, present)
@@ -202,7 +202,7 @@ class Planner(ABC):
         return placed >= len(present.placement)
 
     def layout_now(
-        self, situation: PlannerInput, present: Plan
+        self, situation: PlannerInput, present: PlanT
     ) -> tuple[ParallelLayout, Mapping[int, Row]] | None:
         """Return the layout and workers that a new plan would have without the departing GPUs.
 
@@ -225,7 +225,7 @@ def _leaving(situation: PlannerInput, present: Plan) -> list[RankPlacement]:
     return [entry for entry in present.placement if entry.member.device in situation.leaving]
 
 
-def _with_avoided(plan: Plan, situation: PlannerInput, otherwise: str) -> Plan:
+def _with_avoided(plan: PlanT, situation: PlannerInput, otherwise: str) -> PlanT:
     """Add to the explanation of `plan` why it uses GPUs that are quarantined or due to leave."""
     placed = {member.device for _, member in plan.placement}
     names = ", ".join(few(map(str, sorted(placed & situation.avoided))))

@@ -79,7 +79,7 @@ class PlannerInput:
     """The workers that did not have to answer the order to stop. With None, they are derived from
     the other fields."""
     checkpoint_sample: int | None = None
-    """The index of the first sample after the checkpoint, as `Plan.first_sample` records it."""
+    """The index of the first sample after the checkpoint (`OwnLoopPlan.first_sample`)."""
     consolidates: bool = False
     """Whether the workers were stopped in order to consolidate failed GPUs into fewer replicas."""
     guests_refused: str = ""

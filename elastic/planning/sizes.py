@@ -7,13 +7,14 @@ size. A job that lacks some of its replicas is degraded, but a job that was scal
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from everstep.elastic.planning.job_shape import ReplicaRange
 from everstep.elastic.planning.planner import Planner
 from everstep.health.formatting import counted
 
 
-def range_of(planner: Planner, devices: int) -> ReplicaRange:
+def range_of(planner: Planner[Any], devices: int) -> ReplicaRange:
     """Return the numbers of replicas that a job on this number of GPUs can be scaled to.
 
     A job without a configured range can only be scaled down.
@@ -24,7 +25,7 @@ def range_of(planner: Planner, devices: int) -> ReplicaRange:
     return shape.scaling or ReplicaRange(shape.replicas, fewest, shape.replicas, spares)
 
 
-def size_problem(planner: Planner, replicas: int) -> str:
+def size_problem(planner: Planner[Any], replicas: int) -> str:
     """Explain why the job cannot have this number of replicas and what to do, or return ""."""
     shape = planner.shape
     assert shape.scaling is not None
@@ -60,7 +61,7 @@ def size_problem(planner: Planner, replicas: int) -> str:
     return ""
 
 
-def size_for(planner: Planner, devices: int) -> int:
+def size_for(planner: Planner[Any], devices: int) -> int:
     """Return the most replicas that fit on this number of GPUs, up to the job's maximum."""
     shape = planner.shape
     assert shape.scaling is not None
@@ -68,7 +69,7 @@ def size_for(planner: Planner, devices: int) -> int:
     return fitting - fitting % planner.size_rules.together
 
 
-def smallest_as_fast(planner: Planner, replicas: int) -> int:
+def smallest_as_fast(planner: Planner[Any], replicas: int) -> int:
     """Return the smallest replica count that gives the same step time as `replicas` replicas."""
     if not replicas:
         return 0

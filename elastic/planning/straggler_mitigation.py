@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy
 from everstep.elastic.planning.pace import paces, slot_work
@@ -26,7 +27,7 @@ row or column."""
 MAX_TRIALS = 8
 
 
-def kinds_of_work(planner: Planner, plan: Plan) -> dict[DeviceId, Hashable]:
+def kinds_of_work(planner: Planner[Any], plan: Plan) -> dict[DeviceId, Hashable]:
     """Label each GPU by its workload, so that GPUs with equal work in a step get equal labels."""
     kinds: dict[DeviceId, Hashable] = {}
     known: dict[Hashable, list[int]] = {}
@@ -72,7 +73,7 @@ def speeds_by_devices(
     return speeds
 
 
-def gain_of_rebalancing(planner: Planner, plan: Plan, slowness: Slowness) -> float:
+def gain_of_rebalancing(planner: Planner[Any], plan: Plan, slowness: Slowness) -> float:
     """Return the fraction by which splitting the batch again would speed up the job."""
     if planner.shape.split_batch_by is not SplitBatchBy.SPEED:
         return 0.0
@@ -81,7 +82,7 @@ def gain_of_rebalancing(planner: Planner, plan: Plan, slowness: Slowness) -> flo
 
 
 def best_to_exclude(
-    planner: Planner,
+    planner: Planner[Any],
     situation: PlannerInput,
     plan: Plan,
     slowness: Slowness,

@@ -14,9 +14,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Adopt, WholePlan
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange, changed, difference
+from everstep.elastic.protocol.snapshots import MegatronPart
 
 KEPT_PLANS = 16
 """The number of plans that remain in the store after old ones are deleted. Deletion starts at twice
@@ -29,7 +32,20 @@ def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:
     `plans` has the earlier plans, which the readers already know.
     """
     change = difference(plans[max(plans)], plan) if plans else None
-    return Adopt(plan) if change is None else change
+    return Adopt(of_a_loop(plan)) if change is None else change
+
+
+def of_a_loop(plan: Plan) -> MegatronPlan | OwnLoopPlan:
+    """Return `plan` as the type that messages have."""
+    assert isinstance(plan, MegatronPlan | OwnLoopPlan)
+    return plan
+
+
+def megatron_part_of(published: Adopt | PlanChange) -> MegatronPart | None:
+    """Return that part of a published plan, which is None on the frozen loop."""
+    if isinstance(published, PlanChange):
+        return published.of_loop if isinstance(published.of_loop, MegatronPart) else None
+    return published.plan.megatron if isinstance(published.plan, MegatronPlan) else None
 
 
 def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) -> dict[int, Plan]:
@@ -39,7 +55,7 @@ def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) ->
     complete plan `whole`. An older plan is skipped if its predecessor has already been deleted.
     Raises ValueError if a newer plan lacks its predecessor or has the wrong digest.
     """
-    plans = {} if whole is None else {whole.plan.generation: whole.plan}
+    plans: dict[int, Plan] = {} if whole is None else {whole.plan.generation: whole.plan}
     oldest = min(plans, default=0)
     for message in sorted(published, key=generation_of):
         if generation_of(message) in plans:
@@ -75,7 +91,7 @@ class PlanHistory:
     """
 
     def __init__(self) -> None:
-        self._whole: Plan | None = None
+        self._whole: MegatronPlan | OwnLoopPlan | None = None
         self._changes: deque[PlanChange] = deque()
         self._generation = 0
 
@@ -97,7 +113,7 @@ class PlanHistory:
             self._changes.append(published)
         return True
 
-    def newest(self) -> Plan | None:
+    def newest(self) -> MegatronPlan | OwnLoopPlan | None:
         """Return the latest complete plan, or None before the first.
 
         Raises ValueError if the plan to which a change applies is missing, or a rebuilt plan has

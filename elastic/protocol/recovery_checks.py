@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from enum import StrEnum
 
 import msgspec
-from msgspec.structs import astuple
 
 
 class RecoveryKind(StrEnum):
@@ -98,11 +97,6 @@ class Check(msgspec.Struct, frozen=True, array_like=True):
     """Whether the known result follows a recovery in place that could not be checked."""
     dispute: Dispute | None = None
     """Set if `known` is of a second step, which is checked to settle this."""
-
-    @property
-    def digested(self) -> tuple[object, ...]:
-        """The values for the plan's digest, which stays that of 0.5 without a dispute."""
-        return astuple(self) if self.dispute else astuple(self)[:-1]
 
 
 class RecoveryVerdict(msgspec.Struct, frozen=True, array_like=True):

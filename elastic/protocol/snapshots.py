@@ -10,7 +10,6 @@ from __future__ import annotations
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
-from msgspec.structs import astuple
 
 from everstep.elastic.protocol.anomalies import KnownStep
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recomputed
@@ -74,8 +73,8 @@ class Guest(msgspec.Struct, frozen=True, array_like=True):
     """The virtual stages of each of those `stages`."""
 
 
-class MegatronPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The additional fields of a plan for Megatron's loop."""
+class MegatronPart(msgspec.Struct, frozen=True, tag="MegatronPart", array_like=True, kw_only=True):
+    """The part of a plan that only Megatron's loop has. A `PlanChange` copies it unchanged."""
 
     servers: dict[int, str]
     """The host:port of the snapshot server of each node with ranks, `restore` or `fallback`."""
@@ -130,10 +129,6 @@ class MegatronPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The time that the ranks of such a plan get for each phase of their start."""
     start_seconds: float = 0.0
     """The measured time that new processes last took from their plan to its first step."""
-    failed_in_place: int = 0
-    is_delayed: bool = False
-    restarts_until: float = 0.0
-    """These three are unused, and keep the positions of the later fields for older versions."""
     rendezvous: dict[int, str] = msgspec.field(default_factory=dict)
     """The host:port of the rendezvous store of each node that has ranks, if these may stay. They
     compare there what they have launched in each communicator."""
@@ -171,25 +166,6 @@ class MegatronPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         if self.caught_up and change > -self.deferred:
             return self.catch_up_group, self.catch_up_recomputed
         return self.microbatch_group, self.recomputed
-
-    @property
-    def digested(self) -> tuple[object, ...]:
-        """The values for the plan's digest.
-
-        The first version of this struct ended before `check`. Later fields are left out while they
-        are unused, so that its workers compute the same digest.
-        """
-        values = astuple(self)
-        known = self.__struct_fields__.index("check")
-        # Both copies have the same bytes, so older workers may ignore which one to read.
-        ignored = self.__struct_fields__.index("reads_other_copies")
-        later = tuple(value for value in values[ignored + 1 :] if value is not None)
-        values = values[:ignored]
-        if any(later):
-            values += later
-        if self.check is not None:
-            values = *values[:known], self.check.digested, *values[known + 1 :]
-        return values if any(values[known:]) else values[:known]
 
     @property
     def commits_on_load(self) -> bool:

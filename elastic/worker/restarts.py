@@ -22,10 +22,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
@@ -55,7 +56,6 @@ from everstep.elastic.protocol.messages import (
     WorkerMessage,
 )
 from everstep.elastic.protocol.pair_tests import RunPairTest
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import OF_NCCL, ErrorCause
@@ -86,7 +86,7 @@ class Tick:
 class StartRank:
     """Give the rank at `place` to the resting process, or to a new one if there is none."""
 
-    plan: Plan
+    plan: MegatronPlan
     place: Coordinate
 
 
@@ -141,7 +141,7 @@ class Stage(Enum):
 class _Run:
     """What a worker knows of its rank in one plan."""
 
-    plan: Plan
+    plan: MegatronPlan
     is_attempt: bool
     listens: bool
     """Whether the process reads messages, which a new one does not while it imports."""
@@ -218,7 +218,8 @@ class Restarts:
             case Quiesce():
                 effects = self._stop(event, now) if event.generation > self._generation else []
             case Adopt(plan):
-                effects = self._adopt(plan, now) if plan.generation > self._planned else []
+                is_new = plan.generation > self._planned
+                effects = self._adopt(cast(MegatronPlan, plan), now) if is_new else []
             case WarmSpares():
                 effects = self._warm_up(event, now)
             case StorageHolds():
@@ -323,8 +324,7 @@ class Restarts:
             self._enter(Stage.LEAVING, now, self._leave_seconds)
         return []
 
-    def _adopt(self, plan: Plan, now: float) -> list[Effect]:
-        assert plan.megatron is not None
+    def _adopt(self, plan: MegatronPlan, now: float) -> list[Effect]:
         is_usable = plan.is_in_place and plan.megatron.command == self._command
         self._planned = plan.generation
         self._command = plan.megatron.command
@@ -416,8 +416,8 @@ class Restarts:
                 return self._give_up(error, now) if is_running else []
         return [message]
 
-    def _begin_phase(self, plan: Plan, now: float) -> None:
-        if plan.megatron is not None and plan.is_in_place:
+    def _begin_phase(self, plan: MegatronPlan, now: float) -> None:
+        if plan.is_in_place:
             self._late_at = now + plan.megatron.stage_seconds
 
     def _report_start(self, run: _Run) -> list[Effect]:
@@ -516,7 +516,6 @@ class Restarts:
 def _is_first_start(start: StartRank) -> bool:
     """Return whether this is a full replica's rank in a job that has not trained yet, but will."""
     plan = start.plan
-    assert plan.megatron is not None
     is_recovery = bool(plan.megatron.start_seconds) or plan.pending_rerun is not None
     is_guest = plan.guest_of(start.place.replica) is not None
     return not (is_recovery or plan.is_in_place or plan.megatron.saves_first or is_guest)
@@ -526,7 +525,7 @@ def _is_exception(message: RankMessage) -> bool:
     return isinstance(message, ScriptRaised) and message.relaunch is None
 
 
-def _is_expected(anomaly: Anomaly, plan: Plan) -> bool:
+def _is_expected(anomaly: Anomaly, plan: MegatronPlan) -> bool:
     """Return whether an anomaly is in a rerun, next to a bad batch, or part of an older spike."""
     if anomaly.kind is AnomalyKind.WEIGHTS:
         return False

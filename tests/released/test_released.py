@@ -2,8 +2,8 @@
 
 A folder beside this file is named after the commit of a release. `surface.json` has the names that
 it offered (see `surface.py`); `runs` has jobs that it ran, of which one lost a worker, and
-`JOB.steps.jsonl` the steps that it then took from their checkpoints. `plans.json` is what it wrote
-to the store, which a version that is rolled out beside it reads. A job is either a job file,
+`JOB.steps.jsonl` the steps that it then took from their checkpoints. `plans.json` and `store.json`
+are what it wrote to the store, for `test_running_jobs.py`. A job is either a job file,
 `JOB.yaml`, or a script that calls `everstep.train`, `JOB.py`. `JOB.on_step.json` holds the last
 argument of that script's `on_step`. The folder `megatron` is for `test_released_megatron_lm.py`,
 and `megatron_loop` for `tests/megatron/state/test_released_runs.py`.
@@ -11,7 +11,6 @@ and `megatron_loop` for `tests/megatron/state/test_released_runs.py`.
 
 from __future__ import annotations
 
-import base64
 import json
 import shutil
 import subprocess
@@ -21,8 +20,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from everstep.elastic.protocol.keys import decode
-from everstep.elastic.protocol.plan_delta import changed
 from everstep.trainer.config.file import load
 from tests.released.checks import assert_contains, assert_same_steps, everstep, steps_of
 from tests.released.surface import surface
@@ -131,14 +128,3 @@ def test_a_stored_script_trains_from_scratch_as_it_did_then(script: Path, tmp_pa
 @pytest.mark.parametrize("job", sorted(HERE.glob("*/megatron/*.yaml")), ids=name)
 def test_the_job_file_of_a_dry_run_loads_with_the_values_that_it_had(job: Path) -> None:
     assert_contains(load(job).model_dump(mode="json"), yaml.safe_load(job.read_text()))
-
-
-@pytest.mark.parametrize(
-    "file", sorted(HERE.glob("*/plans.json")), ids=lambda path: path.parent.name
-)
-def test_plans_in_the_store_of_a_running_job_are_read_with_their_digests(file: Path) -> None:
-    stored = json.loads(file.read_text())
-    first, change = (decode("job", key, base64.b64decode(value)) for key, value in stored.items())
-    assert changed(first.plan, change).digest == change.digest
-    if file.parent.name == "34fa3e2":
-        assert not first.plan.draws_by_counters

@@ -19,7 +19,10 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.loops import JobFactory, megatron_job
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Failed, Quiesced, StepDone, StepMetrics
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.snapshots import MegatronPart
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.health.classify import Fenced, ProcessExited, classify
@@ -322,3 +325,9 @@ def owned_atoms(local: LocalShards) -> tuple:
 def factory_for(shape: JobShape, staging: Staging = NO_STAGING) -> JobFactory:
     """What creates the controller's job, on the loop of `shape`."""
     return megatron_job if shape.megatron else OwnLoopFactory(staging)
+
+
+def on_megatron(plan: Plan, **part: Any) -> MegatronPlan:
+    """A plan of Megatron's loop with the common fields of `plan`, and these in its own part."""
+    common = {name: getattr(plan, name) for name in Plan.__struct_fields__}
+    return MegatronPlan(**common, megatron=MegatronPart(**{"servers": {}, "buddies": {}} | part))

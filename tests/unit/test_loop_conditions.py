@@ -18,9 +18,8 @@ ASKS = re.compile(
     | (==|!=)\ [\w.]*\bloop\b
     | \bcase\ .*"loop":
     | \bshape\.megatron\b
-    | \b(plan|self)\.megatron\ is\b
     | "(everstep|megatron)"\ if\b
-    | \bisinstance\(.*\b(Megatron|Own)\w*(Loop|Start|Job)\b
+    | \bisinstance\(.*\b(Megatron|Own)\w*(Loop|Start|Job|Plan|Part)\b
     """,
     re.VERBOSE,
 )
@@ -50,13 +49,12 @@ FILES_THAT_MAY_ASK = {
     "trainer/cli/plan.py",
     "trainer/model/megatron_checkpoints.py",
     "trainer/selftest/demo/comparison.py",
-    # Only Megatron's loop has this worker, which reads that loop's field of a plan.
-    "elastic/worker/restarts.py",
     # This ends a job without the controller's code, and so without its classes for each loop.
     "elastic/leader/last_resort.py",
     # The data types that have a field for only one of the loops.
     "elastic/planning/job_shape.py",
-    "elastic/protocol/plan.py",
+    "elastic/protocol/plan_delta.py",
+    "elastic/protocol/plan_history.py",
 }
 
 
@@ -78,7 +76,7 @@ def test_only_the_listed_files_ask_which_loop_runs() -> None:
         'if config.script.loop == "megatron":',
         "if begun != config.script.loop:",
         "if run.shape.megatron is not None:",
-        "if plan.megatron is None:",
+        "if isinstance(plan, MegatronPlan):",
         "if isinstance(found, MegatronStart):",
     ],
 )

@@ -8,8 +8,8 @@ train.fixed_microbatches, each microbatch goes entirely to the replica that has 
 
 from __future__ import annotations
 
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.kept_gradients import LocalBatch
-from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.stages import stage_at
 from everstep.trainer.config.train import TrainConfig
@@ -25,7 +25,7 @@ def batch_size(train: TrainConfig, step: int) -> int:
     return samples_before(train, step + 1) - samples_before(train, step)
 
 
-def deferred_samples(train: TrainConfig, plan: Plan, step: int) -> int:
+def deferred_samples(train: TrainConfig, plan: OwnLoopPlan, step: int) -> int:
     """Return the number of samples that the steps before `step` have deferred to later ones."""
     first = plan.first_of(step)
     return 0 if first is None else samples_before(train, step) - first

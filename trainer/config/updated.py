@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from everstep.elastic.config.log_names import renamed_logs, with_log_names
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.updates import Update
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.train import TrainConfig
@@ -103,7 +103,7 @@ def sources_of(update: Update | None) -> dict[str, str]:
     return dict(json.loads(update.settings).get(SOURCES, {})) if update else {}
 
 
-def train_under(train: TrainConfig, plan: Plan) -> TrainConfig:
+def train_under(train: TrainConfig, plan: OwnLoopPlan) -> TrainConfig:
     """Return the `train` settings in effect, given the initial ones and the controller's `plan`.
 
     They differ from the initial ones if `plan` carries a change from `everstep update`.

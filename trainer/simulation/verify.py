@@ -13,7 +13,7 @@ from numpy.random import Generator, default_rng
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.situation import Answers, PlannerInput
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.trainer.own_loop.planning.forecast import stopped
 from everstep.trainer.own_loop.planning.planner import (
     OwnLoopPlanner,
@@ -101,7 +101,7 @@ def _last_plan(shape: JobShape, cluster: Cluster, lost: frozenset[int]) -> Layou
     workers = cluster.workers(lost)
     preferred = cluster.preferred
     full = plan_generation(shape, PlannerInput(1, everyone, Answers(), {}, "", preferred))
-    assert isinstance(full, Plan), full.reason
+    assert not isinstance(full, NoPlan), full.reason
     # The lost GPUs hand their state over, as failures that come one at a time destroy no shard.
     leaving = frozenset(everyone.keys() - workers.keys())
     plan = plan_generation(shape, replace(stopped(full, everyone, preferred), leaving=leaving))
@@ -113,5 +113,5 @@ def _last_plan(shape: JobShape, cluster: Cluster, lost: frozenset[int]) -> Layou
         situation = replace(stopped(plan, workers, preferred), consolidates=consolidates)
         if is_wanted(situation, plan):
             plan = plan_generation(shape, situation)
-            assert isinstance(plan, Plan), plan.reason
+            assert not isinstance(plan, NoPlan), plan.reason
     return own_loop_layout(shape, Counter(e.degree for e in plan.layout.replicas), plan.throughput)

@@ -84,7 +84,7 @@ def _verdict_rows(status: JobStatus, now: float, *, verbose: bool) -> Rows:
     if status.not_started:
         yield "not started", status.not_started
     # While the job trains, the reason is that of its plan, which the other rows have told.
-    if verbose or not attention.is_training:
+    if verbose or not attention.is_training or not status.degrees:
         yield "reason", status.reason
 
 

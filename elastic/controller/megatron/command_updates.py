@@ -16,17 +16,17 @@ from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import command_shape, with_command
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import MegatronPlan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.snapshots import MegatronPart
 from everstep.elastic.protocol.updates import Update
 
 
-class CommandUpdates(Updates):
+class CommandUpdates(Updates[MegatronPlan]):
     """The handling of `everstep update` for a job on Megatron's loop that began with `shape`."""
 
     loop = "megatron"
 
-    def __init__(self, plans: Mapping[int, Plan], shape: JobShape) -> None:
+    def __init__(self, plans: Mapping[int, MegatronPlan], shape: JobShape) -> None:
         super().__init__(plans, rules_of(shape).update)
         self._first_shape = command_shape(shape)
         self._shaped_for: Update | None = None
@@ -36,11 +36,12 @@ class CommandUpdates(Updates):
         """The latest update that has become permanent."""
         return self._current
 
-    def _updates_in(self, plan: Plan) -> MegatronPlan:
-        assert plan.megatron is not None
+    def _updates_in(self, plan: MegatronPlan) -> MegatronPart:
         return plan.megatron
 
-    def _with_updates(self, plan: Plan, update: Update | None, trial: Update | None) -> Plan:
+    def _with_updates(
+        self, plan: MegatronPlan, update: Update | None, trial: Update | None
+    ) -> MegatronPlan:
         return replace(plan, megatron=replace(self._updates_in(plan), update=update, trial=trial))
 
     def switch_shape(self, shape: JobShape, trial: Update | None = None) -> JobShape:

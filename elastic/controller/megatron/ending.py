@@ -46,8 +46,8 @@ from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.elastic.protocol.journal.job import HaltEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
-from everstep.elastic.protocol.plan import Plan
 from everstep.health.formatting import counted, duration
 
 
@@ -56,7 +56,7 @@ class MegatronEnding:
 
     def __init__(
         self,
-        job: Job,
+        job: Job[MegatronPlan],
         states: MegatronStates,
         policy: FailurePolicy,
         requests: SnapshotRequests,
@@ -182,10 +182,9 @@ class MegatronEnding:
             self._ended = ended, now + job.limits.quiesce_timeout_seconds
         return self._saves.is_on and not self._saves.holds(ended.step - 1)
 
-    def _facts(self, ending: Ending, plan: Plan, now: float) -> Facts:
+    def _facts(self, ending: Ending, plan: MegatronPlan, now: float) -> Facts:
         job = self._job
         states = self._states
-        assert plan.megatron is not None
         is_unwritten = states.writes.is_under_way or not states.is_saved(None)
         return Facts(
             is_terminated=ending.is_urgent,

@@ -30,8 +30,8 @@ from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import AnomalyEntry, ErrorCountedEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Anomaly, Fence
-from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.formatting import counted, duration
 
@@ -46,7 +46,7 @@ MAX_NAMES: Final = 12_000
 class FlakyGpus:
     """The errors that count against the GPUs of `job`."""
 
-    def __init__(self, job: Job, policy: FailurePolicy) -> None:
+    def __init__(self, job: Job[MegatronPlan], policy: FailurePolicy) -> None:
         self._job = job
         self._policy = policy
         self._enough = job.anomalies.settings.transients_before_report
@@ -96,7 +96,7 @@ class FlakyGpus:
     def count(
         self,
         anomaly: Anomaly,
-        plan: Plan,
+        plan: MegatronPlan,
         now: float,
         seen: WrongRun,
         *,
@@ -126,7 +126,7 @@ class FlakyGpus:
         return [error, *self._remove_blamed([*earlier, error], plan, now)]
 
     def _remove_blamed(
-        self, errors: Sequence[ErrorCountedEntry], plan: Plan | None, now: float
+        self, errors: Sequence[ErrorCountedEntry], plan: MegatronPlan | None, now: float
     ) -> list[Effect]:
         found = error_counts.blame(errors, self._enough)
         if found is None:
@@ -157,7 +157,9 @@ class FlakyGpus:
         self._policy.ban(ban)
         return []
 
-    def _of_one_replica(self, suspects: list[DeviceId], plan: Plan | None) -> list[DeviceId]:
+    def _of_one_replica(
+        self, suspects: list[DeviceId], plan: MegatronPlan | None
+    ) -> list[DeviceId]:
         """Return the `suspects` in one replica. Those that `plan` does without come first."""
         shape = self._job.shape
         size = shape.tensor * shape.stages * rules_of(shape).replicas_together
@@ -188,10 +190,10 @@ class FlakyGpus:
         errors = self._policy.record.transients
         return any(it.anomaly.startswith(f"{generation}.{step}.") for it in errors)
 
-    def annotate_plan(self, plan: Plan, now: float) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan, now: float) -> MegatronPlan:
         """Have the ranks of `plan` prepare for the next error, if one of their GPUs is suspect."""
         errors = self._errors(now)
-        if not errors or plan.megatron is None:
+        if not errors:
             return plan
         names = self._names()
         training = {names[it.device] for it in plan.members}
@@ -202,7 +204,7 @@ class FlakyGpus:
 
 
 def groups_of(
-    plan: Plan, shape: JobShape, among: Set[DeviceId] | None = None
+    plan: MegatronPlan, shape: JobShape, among: Set[DeviceId] | None = None
 ) -> list[list[DeviceId]]:
     """Return the GPUs of each group of replicas that exchange activations, or those `among`."""
     full = plan.full_tp_replicas
@@ -215,7 +217,7 @@ def groups_of(
     return [devices for devices in found if devices]
 
 
-def _share_of(devices: Set[DeviceId], plan: Plan) -> float:
+def _share_of(devices: Set[DeviceId], plan: MegatronPlan) -> float:
     """Return an upper limit for the chance that bad data makes these GPUs' replicas stand out."""
     replicas = {place.replica for place, member in plan.placement if member.device in devices}
     if not replicas:

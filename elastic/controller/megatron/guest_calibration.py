@@ -26,8 +26,9 @@ from everstep.elastic.planning.megatron.step import running_step
 from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS, NOISE
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import CalibratedEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import StepDone
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan
 
 COLD_STEPS = 5
 """The number of first steps that are ignored, because new processes compile kernels in them and
@@ -58,7 +59,7 @@ class GuestCalibration:
     The results are stored in each plan, so that they survive a change of leader.
     """
 
-    def __init__(self, job: Job, on_slowdown: Callable[[float], None]) -> None:
+    def __init__(self, job: Job[MegatronPlan], on_slowdown: Callable[[float], None]) -> None:
         self._job = job
         self._set_slowdown = on_slowdown
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
@@ -72,7 +73,7 @@ class GuestCalibration:
         """The clause that the next plan adds to its reason."""
         self._full_seconds = 0.0
         """The reference time of a step with all GPUs, or 0 if it is unknown."""
-        if job.plan is not None and job.plan.megatron is not None:
+        if job.plan is not None:
             self._full_seconds = job.plan.megatron.full_step_seconds
             self._set_slowdown(job.plan.megatron.guest_slowdown)
 
@@ -91,7 +92,7 @@ class GuestCalibration:
         elif is_warm and (length := self._length(plan, report.step_metrics.samples or 0)):
             self._seconds.append(report.compute_seconds / length)
 
-    def annotate_plan(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
         """Return `plan` with two measurements stored in it, so that they survive a leader change.
 
         One is the step time when no GPU has failed. The other is the factor by which reduced-TP
@@ -112,8 +113,7 @@ class GuestCalibration:
         self._newest_step = -1
         self._finding = ""
         self._lengths = {}
-        assert plan.megatron is not None
-        megatron_plan = replace(
+        megatron_part = replace(
             plan.megatron, guest_slowdown=self._slowdown, full_step_seconds=self._full_seconds
         )
         if not finding and self._slowdown > 1:
@@ -121,7 +121,7 @@ class GuestCalibration:
                 f"guests were measured to take {self._slowdown:.2f} times their estimated time"
             )
         reason = f"{plan.reason}; {finding}" if finding else plan.reason
-        return replace(plan, megatron=megatron_plan, reason=reason)
+        return replace(plan, megatron=megatron_part, reason=reason)
 
     def calibrate(self, now: float) -> list[Effect]:
         """Compare the measured step time with the estimate, once for each plan.
@@ -155,7 +155,7 @@ class GuestCalibration:
         return self._correct(plan, expected, before, now) if plan.guests else []
 
     def _correct(
-        self, plan: Plan, expected: float, before: _Uncorrected, now: float
+        self, plan: MegatronPlan, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
         """Correct the estimated speed of reduced-TP replicas from a measured step time.
 
@@ -176,7 +176,7 @@ class GuestCalibration:
         return [entry, *restart]
 
     def _withdraw(
-        self, plan: Plan, seconds: float, expected: float, before: _Uncorrected, now: float
+        self, plan: MegatronPlan, seconds: float, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
         """Undo the last correction of the estimated speed of reduced-TP replicas.
 
@@ -197,7 +197,9 @@ class GuestCalibration:
             self._judged = job.generation
         return result
 
-    def _restart(self, plan: Plan, seconds: float, finding: str, now: float) -> list[Effect]:
+    def _restart(
+        self, plan: MegatronPlan, seconds: float, finding: str, now: float
+    ) -> list[Effect]:
         """Restart the ranks under a faster plan, if the time saved is worth a restart.
 
         The cost of a restart is estimated from the previous one.
@@ -222,7 +224,9 @@ class GuestCalibration:
         gain = choice.throughput / present - 1
         return job.stop_ranks(f"{finding}; another plan gains {gain:.1%}", now, urgent=False)
 
-    def _entry(self, plan: Plan, seconds: float, expected: float, finding: str) -> JournalEntry:
+    def _entry(
+        self, plan: MegatronPlan, seconds: float, expected: float, finding: str
+    ) -> JournalEntry:
         return CalibratedEntry(
             generation=plan.generation,
             paces={"guests": round(self._slowdown, 3)},
@@ -231,7 +235,7 @@ class GuestCalibration:
             reason=finding,
         )
 
-    def _length(self, plan: Plan, samples: int) -> float:
+    def _length(self, plan: MegatronPlan, samples: int) -> float:
         """Return the time of a step relative to the plan's average, or 0 for an unusual size."""
         shape = self._job.shape
         usual = sum(plan.batch_split)

@@ -20,6 +20,7 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import hang_entry
 from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.protocol.attempts import Error, ErrorKind
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Fence
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hangs import Cause, Hang, StackSnapshot
@@ -28,7 +29,7 @@ from everstep.health.hangs import Cause, Hang, StackSnapshot
 class HungRanks:
     """The culprits of the deadlocks in `job`."""
 
-    def __init__(self, job: Job, evidence: FailureEvidence) -> None:
+    def __init__(self, job: Job[MegatronPlan], evidence: FailureEvidence) -> None:
         self._job = job
         self._evidence = evidence
         self._suspects: dict[DeviceId, StackSnapshot] = {}

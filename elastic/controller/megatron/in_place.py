@@ -25,11 +25,12 @@ from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Subject
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Origin,
     Quiesce,
 )
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
 
 STAGE_STARTS = 3
@@ -40,7 +41,11 @@ class InPlace:
     """The recoveries in place of `job`. `obstacle` returns the job's own reason against one."""
 
     def __init__(
-        self, job: Job, policy: FailurePolicy, pauses: Pauses, obstacle: Callable[[], str]
+        self,
+        job: Job[MegatronPlan],
+        policy: FailurePolicy,
+        pauses: Pauses,
+        obstacle: Callable[[], str],
     ) -> None:
         self._job = job
         self._pauses = pauses
@@ -65,7 +70,7 @@ class InPlace:
         plan = self._job.plan
         if why := rules_of(job.shape).why_new_processes:
             return why
-        if plan is None or plan.megatron is None:
+        if plan is None:
             return "the job is starting"
         if ban := self._policy.ban_of(Subject.IN_PLACE):
             if ban.recoveries is None:
@@ -99,13 +104,13 @@ class InPlace:
     def _resting(self, now: float) -> Collection[Member]:
         return () if self.why_not(now) else self._job.quiescence.resting
 
-    def is_warm(self, plan: Plan | NoPlan, now: float) -> bool:
+    def is_warm(self, plan: MegatronPlan | NoPlan, now: float) -> bool:
         """Return whether `plan` needs no new process."""
-        return isinstance(plan, Plan) and plan.members.issubset(self._resting(now))
+        return isinstance(plan, MegatronPlan) and plan.members.issubset(self._resting(now))
 
     def warmest(
         self, situation: PlannerInput, restart: Restart, now: float
-    ) -> tuple[PlannerInput, Plan | NoPlan]:
+    ) -> tuple[PlannerInput, MegatronPlan | NoPlan]:
         """Make the next plan, and leave out the cold workers if the warm ones do just as well."""
         shape = self._job.shape
         resting = self._resting(now)
@@ -120,42 +125,42 @@ class InPlace:
         pauses_again = situation.damaged_in(other) - situation.damaged_in(plan)
         return (situation, plan) if pauses_again else (only_warm, other)
 
-    def has_warm_spare(self, plan: Plan) -> bool:
+    def has_warm_spare(self, plan: MegatronPlan) -> bool:
         """Return whether a rank of `plan` goes to a process that has only warmed up."""
         origins = map(self._job.quiescence.resting.get, plan.members)
         return plan.is_in_place and Origin.WARM_SPARE in origins
 
-    def add_to_plan(self, plan: Plan, now: float) -> Plan:
+    def add_to_plan(self, plan: MegatronPlan, now: float) -> MegatronPlan:
         """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
         job = self._job
-        megatron_plan = plan.megatron
-        if megatron_plan is None or plan.members.isdisjoint(self._resting(now)):
+        megatron_part = plan.megatron
+        if plan.members.isdisjoint(self._resting(now)):
             return plan
         seconds = max(STAGE_STARTS * self.start_seconds, job.limits.quiesce_timeout_seconds)
-        if plan.checkpoint is not None or megatron_plan.folder:
+        if plan.checkpoint is not None or megatron_part.folder:
             seconds += job.checkpoint_settings.timeout_seconds
-        return replace(plan, megatron=replace(megatron_plan, in_place=True, stage_seconds=seconds))
+        return replace(plan, megatron=replace(megatron_part, in_place=True, stage_seconds=seconds))
 
     @property
     def start_seconds(self) -> float:
         """The time that new processes last took from their plan to its first step."""
         job = self._job
         plan = self._job.plan
-        if plan is None or plan.megatron is None:
+        if plan is None:
             return 0.0
         known = plan.megatron.start_seconds
         if plan.is_in_place:
             return known
         return self._pauses.latest or max(known, job.running_since - job.planned_at)
 
-    def annotate_plan(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
         """Write the measured time of a start into the next `plan`, so that new leaders know it."""
-        if plan.megatron is None or rules_of(self._job.shape).why_new_processes:
+        if rules_of(self._job.shape).why_new_processes:
             return plan
         return replace(plan, megatron=replace(plan.megatron, start_seconds=self.start_seconds))
 
 
-def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:
+def _neighbors(plan: MegatronPlan, lost: Collection[Member], size: int) -> tuple[Member, ...]:
     """Return the survivors whose block of `size` ranks has lost one, which no abort repairs."""
     if size <= 1 or not (gone := set(lost)):
         return ()

@@ -77,6 +77,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -102,13 +103,12 @@ from everstep.elastic.protocol.messages import (
     WorkerStatus,
 )
 from everstep.elastic.protocol.pair_tests import PairTested
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 
 
-class MegatronJob(Job):
+class MegatronJob(Job[MegatronPlan]):
     """The controller's state of a job on Megatron's loop, built from the store.
 
     The controller handles one event at a time, and calls `after_event` after each until the job is
@@ -199,7 +199,7 @@ class MegatronJob(Job):
         return self._states.committed
 
     @property
-    def planner(self) -> Planner:
+    def planner(self) -> Planner[MegatronPlan]:
         """The planner for the job's present shape."""
         return MegatronPlanner(self.shape)
 
@@ -412,7 +412,7 @@ class MegatronJob(Job):
         """
         plan = self.plan
         nodes = super().nodes_in_use()
-        if plan is None or plan.megatron is None:
+        if plan is None:
             return nodes
         if not (self._states.needs_loaded or self.updates.is_on_trial(plan.generation)):
             return nodes
@@ -499,7 +499,7 @@ class MegatronJob(Job):
         self.resize(now)
         return result
 
-    def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
+    def _publish_restart(self, plan: MegatronPlan, now: float) -> list[Effect]:
         before = self.plan
         committed = min(self.committed, plan.resume_step - 1)
         if before is not None:
@@ -533,14 +533,16 @@ class MegatronJob(Job):
         # Megatron builds its groups without a timeout that would help.
         self.watch_stalls()
 
-    def _reported(self, plan: Plan) -> int:
+    def _reported(self, plan: MegatronPlan) -> int:
         return self.committed
 
-    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+    def plan_entry(
+        self, plan: MegatronPlan, before: MegatronPlan | None, lost_steps: int
+    ) -> PlanEntry:
         """Return the journal entry for `plan`."""
         return plan_entry(plan, before, self.shape, lost_steps)
 
-    def _restored_entry(self, plan: Plan) -> JournalEntry:
+    def _restored_entry(self, plan: MegatronPlan) -> JournalEntry:
         return restored_entry(plan)
 
     # Changes while the job trains.
@@ -591,7 +593,7 @@ class MegatronJob(Job):
     def _update_problem(self, update: Update, now: float) -> str:
         return self._changes.update_problem(update, now)
 
-    def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+    def _with_update(self, plan: MegatronPlan, cause: str) -> tuple[MegatronPlan, list[Effect]]:
         return self.updates.annotate_plan(plan, self._next_trial, cause)
 
     def recall_updates(self, journaled: Journaled) -> list[Effect]:

@@ -14,17 +14,19 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import profile_of
 from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 
 
 class MemoryReadings:
     """Calls `on_profile` with each new finding about the memory of `job`."""
 
-    def __init__(self, job: Job, on_profile: Callable[[MemoryProfile | None], None]) -> None:
+    def __init__(
+        self, job: Job[MegatronPlan], on_profile: Callable[[MemoryProfile | None], None]
+    ) -> None:
         self._job = job
         self._on_profile = on_profile
         self._fullest: MemoryReading | None = None
-        if job.plan is not None and job.plan.megatron is not None:
+        if job.plan is not None:
             self._on_profile(job.plan.megatron.memory)
 
     def record(self, reading: MemoryReading | None) -> None:
@@ -36,9 +38,8 @@ class MemoryReadings:
             self._fullest = reading
             self._on_profile(profile_of(job.shape, plan, reading))
 
-    def annotate_plan(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
         """Return the next `plan` with what is known so far, and start over with its readings."""
-        assert plan.megatron is not None
         memory = rules_of(self._job.shape).memory
         self._fullest = None
         return replace(plan, megatron=replace(plan.megatron, memory=memory))

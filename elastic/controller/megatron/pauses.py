@@ -19,6 +19,7 @@ from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import GrowthPostponedEntry, PlanEntry, ResumedEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.topology import Member
 
@@ -30,7 +31,7 @@ class Pauses:
     and connects NCCL. Waits for failures to be detected or for GPUs to return are no part of it.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job[MegatronPlan]) -> None:
         self._job = job
         self._seconds: deque[float] = deque(maxlen=RECENT_PAUSES)
         self._planned_at: dict[int, float] = {}

@@ -14,7 +14,8 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import with_command
 from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
 from everstep.elastic.protocol.bans import Subject
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.updates import Update
 
@@ -24,7 +25,7 @@ class PlannedChanges:
 
     def __init__(
         self,
-        job: Job,
+        job: Job[MegatronPlan],
         policy: FailurePolicy,
         saves: MegatronSaves,
         states: MegatronStates,
@@ -58,7 +59,7 @@ class PlannedChanges:
     def planned_trial(self) -> Update | None:
         """The update that the latest plan tries, if any."""
         plan = self._job.plan
-        return plan.megatron.trial if plan and plan.megatron else None
+        return plan.megatron.trial if plan else None
 
     def size_problem(self, replicas: int) -> str:
         """Return what the job has learned against this size, or ""."""
@@ -83,7 +84,7 @@ class PlannedChanges:
             return f"the job cannot restart with the new command now: {plan.reason}"
         return ""
 
-    def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
+    def _plan_with(self, shape: JobShape, now: float) -> MegatronPlan | NoPlan:
         if not self._survives_a_pause:
             return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
         committed = self._states.committed

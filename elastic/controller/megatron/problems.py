@@ -23,6 +23,7 @@ from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -39,7 +40,7 @@ class Problems:
 
     def __init__(
         self,
-        job: Job,
+        job: Job[MegatronPlan],
         policy: FailurePolicy,
         states: MegatronStates,
         checks: RecoveryChecks,
@@ -120,7 +121,7 @@ class Problems:
     @property
     def _loads_from_earlier_start(self) -> bool:
         job = self._job
-        restore = job.plan.megatron.restore if job.plan and job.plan.megatron else None
+        restore = job.plan.megatron.restore if job.plan else None
         return restore is not None and restore.generation not in job.plans and not job.has_trained
 
     def record_refused_guests(self, refused: GuestsRefused, now: float) -> list[Effect]:

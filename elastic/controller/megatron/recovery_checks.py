@@ -26,8 +26,8 @@ from everstep.elastic.planning.megatron.planner import RestorePoint, last_commit
 from everstep.elastic.planning.megatron.repeated_steps import has_room_to_repeat, repeating
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import RecoveryChecked, StepTrained
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import (
     Check,
     CheckOutcome,
@@ -36,7 +36,6 @@ from everstep.elastic.protocol.recovery_checks import (
     StepResult,
     why_unusable,
 )
-from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.updates import Update
 
 _SETTLED = (CheckOutcome.VERIFIED, CheckOutcome.NOT_VERIFIED)
@@ -45,7 +44,7 @@ _SETTLED = (CheckOutcome.VERIFIED, CheckOutcome.NOT_VERIFIED)
 class RecoveryChecks:
     """The verdicts on the recoveries of `job`, whose script was started for `world_size` ranks."""
 
-    def __init__(self, job: Job, world_size: int) -> None:
+    def __init__(self, job: Job[MegatronPlan], world_size: int) -> None:
         self._job = job
         self._world_size = world_size
         latest = job.plan.megatron if job.plan else None
@@ -127,7 +126,7 @@ class RecoveryChecks:
 
     def choose(
         self,
-        plan: Plan,
+        plan: MegatronPlan,
         state: RestorePoint,
         loadable: Sequence[RestorePoint],
         committed: int,
@@ -156,7 +155,7 @@ class RecoveryChecks:
         return None if says_nothing_new else check, state
 
     def _wanted(
-        self, plan: Plan, state: RestorePoint, last: Check | None, reentry: Reentry | None
+        self, plan: MegatronPlan, state: RestorePoint, last: Check | None, reentry: Reentry | None
     ) -> Check | None:
         """Return what `plan` has yet to prove, if anything."""
         kind = self._layout_of(plan) or (RecoveryKind.SAME_LAYOUT if state.snapshot else None)
@@ -175,8 +174,8 @@ class RecoveryChecks:
     def _with_known(
         self,
         check: Check,
-        before: Plan,
-        plan: Plan,
+        before: MegatronPlan,
+        plan: MegatronPlan,
         state: RestorePoint,
         loadable: Sequence[RestorePoint],
         committed: int,
@@ -188,7 +187,7 @@ class RecoveryChecks:
             return check, state
         # Every check that dropout did not blur covers the same layout too.
         has_proof = Reentry(RecoveryKind.SAME_LAYOUT) in self._checked_reentries
-        is_unproven = _of(origin).in_place and not has_proof
+        is_unproven = origin.megatron.in_place and not has_proof
         if is_unproven and check.reentry is None:
             return check, state
         known = {result.step: result for result in self._results_of(origin)}
@@ -200,7 +199,7 @@ class RecoveryChecks:
             it
             for it in loadable
             if it.holders and it.snapshot
-            if it.snapshot.generation == origin.generation or it.snapshot == _of(origin).restore
+            if it.snapshot.generation == origin.generation or it.snapshot == origin.megatron.restore
             if it.step >= committed and it.step + 1 in known and not plan.skips(it.step + 1)
             # A repeated step gets its batch from the latest plan.
             if _deferral(origin).at(it.step + 1) == _deferral(before).at(it.step + 1)
@@ -211,51 +210,51 @@ class RecoveryChecks:
         has_moved = _ranks(origin) != _ranks(plan)
         return Check(check.kind, result, has_moved, check.reentry, is_unproven), earlier
 
-    def without_repeat(self, plan: Plan, *, is_trial: bool = False) -> Check | None:
+    def without_repeat(self, plan: MegatronPlan, *, is_trial: bool = False) -> Check | None:
         """Return the check of a plan that may repeat no step, but can count its microbatches."""
         kind = self._layout_of(plan)
         if kind is None or (self._is_settled(kind, plan) and not is_trial):
             return None
         return Check(kind, reentry=self._reentry(plan))
 
-    def annotate_plan(self, plan: Plan, check: Check | None) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan, check: Check | None) -> MegatronPlan:
         """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
-        megatron_plan = replace(
-            _of(plan),
+        megatron_part = replace(
+            plan.megatron,
             check=check,
             verdicts=tuple(self._verdicts.values()),
             checked_changes=tuple(sorted(self._checked_changes)),
         )
-        plan = self._with_earlier_batches(replace(plan, megatron=megatron_plan), check)
+        plan = self._with_earlier_batches(replace(plan, megatron=megatron_part), check)
         if check is None or check.known is None:
             return plan
         why = f"iteration {check.known.step + 1} is repeated to check the recovery"
         return replace(plan, reason=f"{plan.reason}; {why}")
 
-    def _with_earlier_batches(self, plan: Plan, check: Check | None) -> Plan:
+    def _with_earlier_batches(self, plan: MegatronPlan, check: Check | None) -> MegatronPlan:
         """Let a step that `plan` checks or reruns keep its samples."""
         before = self._job.plan
-        if before is None or _of(before).command != self._command:
+        if before is None or before.megatron.command != self._command:
             return plan
         rerun = self._job.pending_reruns.open or before.pending_rerun
         last = max((it.step for it in (check.known if check else None, rerun) if it), default=-1)
         return repeating(plan, _deferral(before), last)
 
-    def _layout_of(self, plan: Plan) -> RecoveryKind | None:
+    def _layout_of(self, plan: MegatronPlan) -> RecoveryKind | None:
         if plan.guests:
             return RecoveryKind.REDUCED_TP
         return RecoveryKind.FEWER_REPLICAS if len(plan.placement) != self._world_size else None
 
-    def _reentry(self, plan: Plan, has_warm_spare: bool = False) -> Reentry | None:
+    def _reentry(self, plan: MegatronPlan, has_warm_spare: bool = False) -> Reentry | None:
         layout = self._layout_of(plan) or RecoveryKind.SAME_LAYOUT
-        return Reentry(layout, has_warm_spare) if _of(plan).in_place else None
+        return Reentry(layout, has_warm_spare) if plan.megatron.in_place else None
 
     @property
     def _checked_reentries(self) -> tuple[Reentry, ...]:
         verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
         return verdict.covers if verdict else ()
 
-    def _is_settled(self, kind: RecoveryKind, plan: Plan) -> bool:
+    def _is_settled(self, kind: RecoveryKind, plan: MegatronPlan) -> bool:
         if not self._checked_changes >= _changes(plan):
             return False
         outcomes = {each: verdict.outcome for each, verdict in self._verdicts.items()}
@@ -268,12 +267,12 @@ class RecoveryChecks:
             return CheckOutcome.VERIFIED in outcomes.values()
         return outcomes.get(kind) in _SETTLED
 
-    def _open_check(self, plan: Plan, state: RestorePoint) -> Check | None:
+    def _open_check(self, plan: MegatronPlan, state: RestorePoint) -> Check | None:
         """Return the check of `plan`, if its step is still to be repeated after `state`."""
-        check = _of(plan).check
+        check = plan.megatron.check
         if self._second_step is not None and plan.generation == self._stopped_in:
             check = self._second_step
-        if check is None or check.known is None or _of(plan).command != self._command:
+        if check is None or check.known is None or plan.megatron.command != self._command:
             return None
         known = check.known
         is_last_resort = bool(self.why_not(RecoveryKind.SAME_LAYOUT))
@@ -287,15 +286,15 @@ class RecoveryChecks:
         is_next = all(plan.skips(step) for step in range(state.step + 1, known.step))
         return check if is_next or is_last_resort else None
 
-    def _is_reliable(self, plan: Plan) -> bool:
+    def _is_reliable(self, plan: MegatronPlan) -> bool:
         """Return whether a plan's results are those of the present command under torchrun."""
         layout = self._layout_of(plan)
         verified = {
             it.kind for it in self._verdicts.values() if it.outcome is CheckOutcome.VERIFIED
         }
-        return _of(plan).command == self._command and (layout is None or layout in verified)
+        return plan.megatron.command == self._command and (layout is None or layout in verified)
 
-    def _results_of(self, plan: Plan) -> Iterable[StepResult]:
+    def _results_of(self, plan: MegatronPlan) -> Iterable[StepResult]:
         results = [
             result
             for node in self._job.quiescence.snapshots.values()
@@ -309,14 +308,9 @@ class RecoveryChecks:
         return (result for result in results if math.isfinite(result.grad_norm))
 
 
-def _of(plan: Plan) -> MegatronPlan:
-    assert plan.megatron is not None
-    return plan.megatron
-
-
-def _changes(plan: Plan) -> set[str]:
+def _changes(plan: MegatronPlan) -> set[str]:
     """Return how a plan changes the script's model. Each change can go wrong in its own way."""
-    megatron_plan = _of(plan)
+    megatron_part = plan.megatron
     layout = plan.layout
     changes = set()
     for guest in plan.guests:
@@ -325,16 +319,16 @@ def _changes(plan: Plan) -> set[str]:
         if not guest.stages or layout.replica(guest.replicas[0]).degree < layout.tp_base:
             changes.add("other shards")
     of_guests = (guest.recomputed for guest in plan.guests)
-    recomputed = max(megatron_plan.recomputed, megatron_plan.catch_up_recomputed, *of_guests)
+    recomputed = max(megatron_part.recomputed, megatron_part.catch_up_recomputed, *of_guests)
     changes |= {f"recomputed {name}" for name, amount in recomputed._asdict().items() if amount}
     return changes
 
 
-def _deferral(plan: Plan) -> Deferral:
-    return Deferral.of(_of(plan))
+def _deferral(plan: MegatronPlan) -> Deferral:
+    return Deferral.of(plan.megatron)
 
 
-def _ranks(plan: Plan) -> tuple[int, int]:
+def _ranks(plan: MegatronPlan) -> tuple[int, int]:
     """Return a value that two plans share if their ranks draw the same random numbers."""
     # A guest's random state is in no snapshot.
     return len(plan.whole_placement), plan.generation if plan.guests else 0

@@ -15,7 +15,7 @@ from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
 from everstep.elastic.planning.megatron.planner import RestorePoint, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 
 
 class RepeatedSteps:
@@ -23,7 +23,7 @@ class RepeatedSteps:
 
     def __init__(
         self,
-        job: Job,
+        job: Job[MegatronPlan],
         updates: CommandUpdates,
         states: MegatronStates,
         checks: RecoveryChecks,
@@ -41,13 +41,13 @@ class RepeatedSteps:
 
     def add_to_plan(
         self,
-        plan: Plan,
+        plan: MegatronPlan,
         state: RestorePoint,
         situation: PlannerInput,
         now: float,
         *,
         is_trial: bool,
-    ) -> Plan:
+    ) -> MegatronPlan:
         """Add its check to `plan`, which was made from `situation` to load `state`."""
         states = self._states
         self._checks.follow_command(self._updates.applied)
@@ -64,6 +64,6 @@ class RepeatedSteps:
             check, loaded = states.to_check(plan, state, has_warm_spare=has_warm_spare)
         if loaded != state:
             earlier = plan_restart(self._job.shape, situation, states.restart_from(loaded))
-            assert isinstance(earlier, Plan), "the layout does not depend on the state"
+            assert isinstance(earlier, MegatronPlan), "the layout does not depend on the state"
             plan = self._in_place.add_to_plan(earlier, now)
         return self._checks.annotate_plan(plan, check)

@@ -53,6 +53,7 @@ from everstep.elastic.protocol.journal.job import (
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -66,7 +67,7 @@ from everstep.elastic.protocol.messages import (
     WorkerStatus,
 )
 from everstep.elastic.protocol.pair_tests import PairTested
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.formatting import counted, duration
@@ -74,7 +75,7 @@ from everstep.health.formatting import counted, duration
 STILL_RUNNING_SECONDS = 300.0
 
 
-class RestartsJob(Job):
+class RestartsJob(Job[MegatronPlan]):
     """The controller's state of a job at the level `restarts`, built from the store."""
 
     passes_on_sigterm = True
@@ -101,7 +102,7 @@ class RestartsJob(Job):
         self._noted_at = now
 
     @property
-    def planner(self) -> Planner:
+    def planner(self) -> Planner[MegatronPlan]:
         """The planner, for which each rank is a replica that the job cannot do without."""
         return MegatronPlanner(self.shape)
 
@@ -267,7 +268,7 @@ class RestartsJob(Job):
         self.policy.record_plan()
         return self._publish(replace(plan, reason=self._describe(plan)), now)
 
-    def _describe(self, plan: Plan) -> str:
+    def _describe(self, plan: MegatronPlan) -> str:
         ranks = counted(len(plan.placement), "rank")
         if not self.plans:
             return f"the command starts on {ranks}"
@@ -289,9 +290,11 @@ class RestartsJob(Job):
             return result
         return result + self.halt(f"{reason}, and no more arrived within {duration(seconds)}", now)
 
-    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+    def plan_entry(
+        self, plan: MegatronPlan, before: MegatronPlan | None, lost_steps: int
+    ) -> PlanEntry:
         """Return the journal entry for `plan`."""
-        return journal_entries.plan_entry(plan, before, self.shape.sizes, lost_steps)
+        return journal_entries.plan_entry(plan, before, lost_steps)
 
     def running_checks(self) -> Sequence[Check]:
         """Return the check of silence, and the one that shows `everstep status` a live job."""
@@ -345,10 +348,10 @@ class RestartsJob(Job):
     def _awaits_nodes(self, now: float) -> bool:
         return False
 
-    def _reported(self, plan: Plan) -> int:
+    def _reported(self, plan: MegatronPlan) -> int:
         return -1
 
-    def _restored_entry(self, plan: Plan) -> JournalEntry:
+    def _restored_entry(self, plan: MegatronPlan) -> JournalEntry:
         return journal_entries.restored_entry(plan)
 
     def recall_updates(self, journaled: Journaled) -> list[Effect]:
@@ -358,7 +361,7 @@ class RestartsJob(Job):
     def _update_problem(self, update: Update, now: float) -> str:
         return "everstep only restarts this command; stop the job, and start the new command"
 
-    def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+    def _with_update(self, plan: MegatronPlan, cause: str) -> tuple[MegatronPlan, list[Effect]]:
         return plan, []
 
 

@@ -23,8 +23,9 @@ from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Anomaly, RollbackRequested
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.formatting import counted
 
 MAX_LISTED = 8
@@ -46,7 +47,7 @@ class _Wanted:
 class Rollbacks:
     """The rollbacks and skipped batches of `job`."""
 
-    def __init__(self, job: Job, states: MegatronStates, end: MegatronEnding) -> None:
+    def __init__(self, job: Job[MegatronPlan], states: MegatronStates, end: MegatronEnding) -> None:
         self._job = job
         self._states = states
         self._end = end
@@ -76,7 +77,7 @@ class Rollbacks:
         plan = self._job.plan
         self._answered = {entry.request for entry in entries}
         self._answered |= {entry.request for entry in journaled.of(RollbackRefusedEntry)}
-        if plan is None or plan.megatron is None:
+        if plan is None:
             return []
         unplanned = [replace(it, at=0.0) for it in entries if it.generation == plan.generation]
         result: list[Effect] = []
@@ -277,20 +278,19 @@ class Rollbacks:
         """Return whether going back to `state` gives up what may be the only checkpoint."""
         return self._is_decided and self._job.saves.holds(state.step)
 
-    def annotate_plan(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
         """Add the recent decisions to `plan`, which is about to be published."""
         job = self._job
         before = self._job.plan
-        assert plan.megatron is not None
-        if before is not None and before.megatron is not None and not job.has_trained:
+        if before is not None and not job.has_trained:
             # Its first rank may have been stopped before it had moved the checkpoints aside.
             self._abandoned = max(self._abandoned, before.megatron.abandoned)
         steps = job.anomalies.settings.rollback_window_steps
         self._recent = [it for it in self._recent if it.step >= plan.resume_step - steps]
         abandoned = self._abandoned
         self._abandoned = 0
-        megatron_plan = replace(plan.megatron, rollbacks=tuple(self._recent), abandoned=abandoned)
-        return replace(plan, megatron=megatron_plan)
+        megatron_part = replace(plan.megatron, rollbacks=tuple(self._recent), abandoned=abandoned)
+        return replace(plan, megatron=megatron_part)
 
 
 def _counts(entry: RollbackEntry) -> bool:

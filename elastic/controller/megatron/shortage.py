@@ -14,6 +14,7 @@ from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.planning.megatron.planner import RestorePoint
 from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.health.formatting import duration
 
 
@@ -21,7 +22,11 @@ class Shortage:
     """The wait for GPUs, after `job` has lost too many."""
 
     def __init__(
-        self, job: Job, states: MegatronStates, terminations: Terminations, end: MegatronEnding
+        self,
+        job: Job[MegatronPlan],
+        states: MegatronStates,
+        terminations: Terminations,
+        end: MegatronEnding,
     ) -> None:
         self._job = job
         self._states = states

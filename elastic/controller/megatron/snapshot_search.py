@@ -21,6 +21,7 @@ from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import RestorePoint, newest_state, states_in_memory
 from everstep.elastic.protocol.journal.job import SnapshotAwaitedEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Finalized
 from everstep.elastic.protocol.snapshots import NO_NODE
 
@@ -31,7 +32,9 @@ LOOK_SECONDS = 5.0
 class SnapshotSearch:
     """What `job` knows of the snapshots that are not complete in its agents' memory."""
 
-    def __init__(self, job: Job, states: MegatronStates, saves: MegatronSaves) -> None:
+    def __init__(
+        self, job: Job[MegatronPlan], states: MegatronStates, saves: MegatronSaves
+    ) -> None:
         self._job = job
         self._states = states
         self._saves = saves
@@ -106,13 +109,13 @@ class SnapshotSearch:
         job = self._job
         plan = self._job.plan
         reported = job.quiescence.snapshots.keys() & job.members.agents.keys()
-        return plan.megatron.servers.keys() - reported if plan and plan.megatron else set()
+        return plan.megatron.servers.keys() - reported if plan else set()
 
     def _may_have_trained_on(self, best: RestorePoint | None) -> bool:
         """Return whether absent nodes may have the only copy of a shard of an unreported step."""
         plan = self._job.plan
         absent = self._absent()
-        if plan is None or plan.megatron is None or plan.generation == self._accounted_for:
+        if plan is None or plan.generation == self._accounted_for:
             return False
         is_of_plan = best and best.snapshot and best.snapshot.generation == plan.generation
         agents = self._job.members.agents
@@ -155,7 +158,7 @@ class SnapshotSearch:
         plan = job.plan if not job.has_trained else None
         return (
             (job.ran < generation and step >= corrupt_since)
-            or bool(plan and plan.megatron and plan.resume_step <= step < plan.megatron.abandoned)
+            or bool(plan and plan.resume_step <= step < plan.megatron.abandoned)
             or self._states.corrupt.include(0, step)
             or any(job.saves.is_excluded(CheckpointId(step, n)) for n in range(job.generation))
         )

@@ -16,6 +16,7 @@ from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
 from everstep.elastic.planning.megatron.planner import RestorePoint
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.plan import NoPlan
 
 
@@ -24,7 +25,7 @@ class StateChoice:
 
     def __init__(
         self,
-        job: Job,
+        job: Job[MegatronPlan],
         saves: MegatronSaves,
         states: MegatronStates,
         search: SnapshotSearch,

@@ -44,8 +44,9 @@ from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotWrittenEntry,
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import SnapshotInterval
-from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
+from everstep.elastic.protocol.plan import NoPlan, StateSource
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots.commits import SLOTS
@@ -56,7 +57,7 @@ class MegatronStates:
 
     def __init__(
         self,
-        job: Job,
+        job: Job[MegatronPlan],
         saves: MegatronSaves,
         checkpoints: CheckpointConfig,
         checks: RecoveryChecks,
@@ -245,7 +246,7 @@ class MegatronStates:
         return not self._saves.is_on and starts <= self._job.limits.max_restarts
 
     def to_check(
-        self, plan: Plan, state: RestorePoint, *, has_warm_spare: bool
+        self, plan: MegatronPlan, state: RestorePoint, *, has_warm_spare: bool
     ) -> tuple[Check | None, RestorePoint]:
         """Return the check that `plan` needs, and the state to load for it instead of `state`."""
         restart = None if self._has_room_for_fallback else self.restart_from(state)
@@ -267,16 +268,15 @@ class MegatronStates:
         fallback = fallback_for(state, older, committed)
         return Restart(state, committed, job.members.agents, redone, is_ending, fallback)
 
-    def annotate_plan(self, plan: Plan, now: float) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan, now: float) -> MegatronPlan:
         """Add the failure rate that spaces out snapshots, and say what their spacing has cost."""
-        assert plan.megatron is not None
         between_failures = round(self._saves.between_failures(now), 1)
-        megatron_plan = replace(plan.megatron, between_failures=between_failures)
+        megatron_part = replace(plan.megatron, between_failures=between_failures)
         reason = plan.reason
         trained = self._job.commits.trained
         if trained >= plan.resume_step:
             reason += f"; training had got past iteration {trained + 1}"
-        return replace(plan, megatron=megatron_plan, reason=reason)
+        return replace(plan, megatron=megatron_part, reason=reason)
 
     def is_saved(self, state: RestorePoint | None) -> bool:
         """Return whether the --save directory has a state at least as recent as `state`.

@@ -29,8 +29,9 @@ from everstep.elastic.planning.megatron.planner import (
     plan_restart,
 )
 from everstep.elastic.planning.situation import PlannerInput
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import LeaderAlive, Quiesce
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan
 
 ALIVE_SECONDS = 1.0
 """The time between two `LeaderAlive` messages."""
@@ -51,7 +52,9 @@ def without_nodes(situation: PlannerInput, nodes: Collection[int]) -> PlannerInp
 class Terminations:
     """The draining nodes of `job`, and what their exit would cost."""
 
-    def __init__(self, job: Job, states: MegatronStates, requests: SnapshotRequests) -> None:
+    def __init__(
+        self, job: Job[MegatronPlan], states: MegatronStates, requests: SnapshotRequests
+    ) -> None:
         self._job = job
         self._states = states
         self._requests = requests
@@ -129,7 +132,7 @@ class Terminations:
                 return job.stop_ranks(self.reason, now, urgent=states.takes_snapshots)
         return self._reassure_agents(plan, now)
 
-    def _reassure_agents(self, plan: Plan, now: float) -> list[Effect]:
+    def _reassure_agents(self, plan: MegatronPlan, now: float) -> list[Effect]:
         job = self._job
         if now < self._alive_at + ALIVE_SECONDS:
             return []
@@ -142,9 +145,9 @@ class Terminations:
         is_stuck = is_urgent and not self._requests.awaits_step(now) and self._awaits_reports()
         return [] if is_stuck else [Send(LeaderAlive())]
 
-    def _loads_only_copy(self, plan: Plan) -> bool:
+    def _loads_only_copy(self, plan: MegatronPlan) -> bool:
         """Return whether the ranks need an unsaved snapshot that leaves with the draining nodes."""
-        if plan.megatron is None or self._job.is_announced or not self._states.needs_loaded:
+        if self._job.is_announced or not self._states.needs_loaded:
             return False
         is_leaving = self.hold_all_copies(plan.megatron.holders)
         return is_leaving and not self._states.is_saved(RestorePoint(plan.resume_step - 1))
@@ -163,15 +166,15 @@ class Terminations:
         state = newest_state(states.loadable())
         return state is None or not (states.is_saved(state) and states.is_saved(None))
 
-    def _needs_them(self, plan: Plan, now: float) -> bool:
+    def _needs_them(self, plan: MegatronPlan, now: float) -> bool:
         """Return whether the draining nodes take the snapshot, or needed GPUs, with them."""
         job = self._job
-        megatron_plan = plan.megatron
-        if megatron_plan is None or self.nodes.isdisjoint(m.device.node for _, m in plan.placement):
+        megatron_part = plan.megatron
+        if self.nodes.isdisjoint(m.device.node for _, m in plan.placement):
             return False
         nodes = {member.device.node for _, member in plan.whole_placement}
-        holders = [(node, megatron_plan.buddies.get(node, node)) for node in nodes]
-        restoring = megatron_plan.holders if self._states.needs_loaded else ()
+        holders = [(node, megatron_part.buddies.get(node, node)) for node in nodes]
+        restoring = megatron_part.holders if self._states.needs_loaded else ()
         if self._states.takes_snapshots and self.hold_all_copies([*holders, *restoring]):
             return True
         committed = self._states.committed

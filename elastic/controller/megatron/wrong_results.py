@@ -27,8 +27,9 @@ from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.anomalies import MAX_PARTS, AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Ban
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.protocol.plan import PendingRerun, Plan
+from everstep.elastic.protocol.plan import PendingRerun
 from everstep.health.events import DeviceId
 
 RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
@@ -39,7 +40,7 @@ class WrongResults:
 
     def __init__(
         self,
-        job: Job,
+        job: Job[MegatronPlan],
         policy: FailurePolicy,
         states: MegatronStates,
         end: MegatronEnding,
@@ -143,7 +144,7 @@ class WrongResults:
         return dataclasses.replace(rerun, control=()) if last.is_control else rerun
 
     def _without(
-        self, suspects: set[DeviceId], rerun: PendingRerun, plan: Plan, now: float
+        self, suspects: set[DeviceId], rerun: PendingRerun, plan: MegatronPlan, now: float
     ) -> PendingRerun:
         """Let `rerun` leave out as many of the `suspects` as the job can spare."""
         if not suspects:
@@ -164,7 +165,7 @@ class WrongResults:
         )
 
     def _control_for(
-        self, part: set[DeviceId], plan: Plan, rerun: PendingRerun
+        self, part: set[DeviceId], plan: MegatronPlan, rerun: PendingRerun
     ) -> tuple[DeviceId, ...]:
         """Return the GPUs to leave out so that the job is as small as without `part`, if it can."""
         full = {member.device for _, member in plan.whole_placement}
@@ -177,9 +178,8 @@ class WrongResults:
             return ()
         return tuple(sorted(others[:count]))
 
-    def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
+    def _seen(self, anomaly: Anomaly, plan: MegatronPlan) -> WrongRun:
         """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""
-        assert plan.megatron is not None
         seen = anomaly.seen or WrongRun()
         sources: Collection[DeviceId] | None = seen.sources
         if seen.is_rejected:
@@ -300,7 +300,7 @@ class WrongResults:
             guests_paused=RERUN_PENDING if is_pending or was_rejected else "",
         )
 
-    def carry_over(self, plan: Plan) -> None:
+    def carry_over(self, plan: MegatronPlan) -> None:
         """Leave an unfinished rerun to `plan`, which is about to be published."""
         pending = self._job.pending_reruns
         rerun = self._rerun
@@ -332,5 +332,5 @@ class WrongResults:
         self._is_rerunning = is_open and not self._rollbacks.is_under_way
 
 
-def _layout_of(plan: Plan) -> int:
+def _layout_of(plan: MegatronPlan) -> int:
     return zlib.crc32(repr((len(plan.placement), plan.batch_split)).encode())

@@ -43,7 +43,8 @@ from everstep.elastic.planning.megatron.step import Step, plan_step, running_ste
 from everstep.elastic.planning.megatron.timing import Run
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.placement import Choice, Placement, Row, stages_in
-from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.elastic.protocol.topology import Member
 
@@ -164,7 +165,7 @@ def _guest(shape: JobShape, replicas: tuple[int, ...], size: GuestSize, run: Run
     return Guest(replicas, run.microbatches, run.recomputed, size.stages, size.chunks)
 
 
-def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
+def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: MegatronPlan) -> bool:
     """Return whether a new assignment of workers (`choice`) gains enough to pause all ranks."""
     if rules_of(shape).modules:
         preference = partial(module_choice.preference, shape)

@@ -16,7 +16,7 @@ from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import GuestSize, MegatronModel, load_of
 from everstep.elastic.protocol.gpu_memory import NOTHING, Recomputed
 from everstep.elastic.protocol.interleaving import Interleaving
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.padding import Sizes, padded
 from everstep.ntp.padded.pipelines import fastest_chunks
@@ -44,7 +44,7 @@ def guest_size(shape: JobShape, replicas: int, degree: int, stages: int = 0) -> 
     return GuestSize(replicas, degree, stages, chunks)
 
 
-def size_of(shape: JobShape, plan: Plan, guest: Guest) -> GuestSize:
+def size_of(shape: JobShape, plan: MegatronPlan, guest: Guest) -> GuestSize:
     """Return the size of one of a plan's guests."""
     stages = guest.stages or plan.stages
     degree = len(plan.rows[guest.replicas[0]]) // stages

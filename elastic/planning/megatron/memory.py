@@ -29,7 +29,7 @@ from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import interleaving_of, size_of
 from everstep.elastic.planning.megatron_model import GuestSize, Load, load_of
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, MemoryReading, Recomputed
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 
 STAGING_BYTES = 256 * 2**20
 """The buffer through which a guest's rank passes its messages."""
@@ -346,7 +346,7 @@ def _profile(shape: JobShape) -> MemoryProfile:
 # Measurements.
 
 
-def profile_of(shape: JobShape, plan: Plan, reading: MemoryReading) -> MemoryProfile:
+def profile_of(shape: JobShape, plan: MegatronPlan, reading: MemoryReading) -> MemoryProfile:
     """Return the corrections with which the estimate for `plan` equals a full replica's reading."""
     whole = len(plan.full_tp_replicas)
     guests = len(plan.guests)
@@ -364,20 +364,19 @@ def profile_of(shape: JobShape, plan: Plan, reading: MemoryReading) -> MemoryPro
     )
 
 
-def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
+def allocations(shape: JobShape, plan: MegatronPlan) -> tuple[int, int, int]:
     """Return what torch can allocate under `plan`, and its peak in a full replica and in a guest.
 
     The peaks predict `torch.cuda.max_memory_allocated`. The shape must have a measurement.
     """
     profile = _profile(shape)
     guests = len(plan.guests)
-    megatron_plan = plan.megatron
-    assert megatron_plan is not None
+    megatron_part = plan.megatron
     # A repeated step may be larger than the plan's others.
     caught_up = max(
-        [megatron_plan.caught_up, *(more for _, _, more in megatron_plan.deferred_before)]
+        [megatron_part.caught_up, *(more for _, _, more in megatron_part.deferred_before)]
     )
-    samples = sum(plan.batch_split) + (megatron_plan.deferred + caught_up) * shape.micro_batch_size
+    samples = sum(plan.batch_split) + (megatron_part.deferred + caught_up) * shape.micro_batch_size
     schedule = _fullest_schedule(shape, plan, samples)
     outside = round(profile.outside) + _link_bytes(guests)
     of_whole = whole_peak(shape, len(plan.full_tp_replicas), guests, schedule) - outside
@@ -391,16 +390,15 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
     return round(profile.total) - outside, of_whole, of_guests
 
 
-def _fullest_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
+def _fullest_schedule(shape: JobShape, plan: MegatronPlan, samples: int) -> Schedule:
     """Return the schedule with the highest peak among the steps of up to `samples` under `plan`."""
     sizes = samples, min(samples, sum(plan.batch_split))
     schedules = (_planned_schedule(shape, plan, size) for size in sizes)
     return max(schedules, key=partial(_activations, shape))
 
 
-def _planned_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
+def _planned_schedule(shape: JobShape, plan: MegatronPlan, samples: int) -> Schedule:
     """Return how the full replicas of `plan` run a step of `samples`, even if it planned others."""
-    assert plan.megatron is not None
     planned = sum(plan.batch_split)
     size = shape.micro_batch_size
     of_guests = sum(len(guest.replicas) * guest.microbatches for guest in plan.guests)

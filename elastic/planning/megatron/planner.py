@@ -47,13 +47,13 @@ from everstep.elastic.planning.placement import Choice, Row, layout_of
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.gpu_memory import Recomputed
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import AgentRecord
-from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
-from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, MegatronPlan, SnapshotId
+from everstep.elastic.protocol.plan import Action, NoPlan, StateSource
+from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, MegatronPart, SnapshotId
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout
-from everstep.ntp.layout.reshard_plan import ReshardPlan
 
 Holders = tuple[tuple[int, ...], ...]
 """The nodes that hold each rank's shard of a snapshot."""
@@ -199,7 +199,7 @@ class Restart:
     """The older snapshot that the agents keep as a fallback (`fallback_for`)."""
 
 
-class MegatronPlanner(Planner):
+class MegatronPlanner(Planner[MegatronPlan]):
     """The planner's predictions for a job whose ranks restart for every plan."""
 
     @property
@@ -219,7 +219,7 @@ class MegatronPlanner(Planner):
         """Return whether the NVLink domains leave some of the `preferred` GPUs unusable."""
         return bool(rules_of(self.shape).fabrics) and needs_spares(self.shape, preferred)
 
-    def roles(self, plan: Plan) -> Sequence[Hashable]:
+    def roles(self, plan: MegatronPlan) -> Sequence[Hashable]:
         """Label each replica by its MIMO module, or by its experts."""
         rules = rules_of(self.shape)
         if rules.modules:
@@ -238,7 +238,7 @@ class MegatronPlanner(Planner):
         """Estimate the time per sample. Slow GPUs do not change the split of the batch."""
         return slowed_time(self.shape, rows, slowness)
 
-    def throughputs(self, situation: PlannerInput, present: Plan) -> tuple[float, float]:
+    def throughputs(self, situation: PlannerInput, present: MegatronPlan) -> tuple[float, float]:
         """Return the throughput of the running plan, and that of a plan with the idle workers."""
         shape = self.shape
         # The speed of guests may have been calibrated since the plan was made.
@@ -249,7 +249,7 @@ class MegatronPlanner(Planner):
     def _choose_now(
         self,
         situation: PlannerInput,
-        present: Plan,
+        present: MegatronPlan,
         idle: Sequence[Member],
         leaving: Sequence[RankPlacement],
     ) -> MegatronChoice | NoPlan:
@@ -260,19 +260,21 @@ class MegatronPlanner(Planner):
         return choose_replicas(shape, present.rows, workers, situation.preferred, refused)
 
     def _choose_growth(
-        self, situation: PlannerInput, present: Plan, idle: Sequence[Member]
+        self, situation: PlannerInput, present: MegatronPlan, idle: Sequence[Member]
     ) -> Choice | NoPlan:
         choice = self._choose_now(situation, present, idle, ())
         if isinstance(choice, NoPlan) or is_worth_a_restart(self.shape, choice, present):
             return choice
         return NoPlan("the gain is not worth a restart")
 
-    def _has_one_copy(self, plan: Plan) -> bool:
+    def _has_one_copy(self, plan: MegatronPlan) -> bool:
         # The in-memory snapshot is a second copy.
         return False
 
 
-def plan_restart(shape: JobShape, situation: PlannerInput, restart: Restart) -> Plan | NoPlan:
+def plan_restart(
+    shape: JobShape, situation: PlannerInput, restart: Restart
+) -> MegatronPlan | NoPlan:
     """Plan the restart of all ranks, without GPUs that are quarantined or leaving if possible.
 
     The plan also leaves damaged nodes if that costs nothing, so that their repair needs no pause.
@@ -286,7 +288,7 @@ def plan_restart(shape: JobShape, situation: PlannerInput, restart: Restart) -> 
         spared = (situation.damaged_nodes - used).union(nodes)
         workers = {gpu: it for gpu, it in situation.workers.items() if gpu.node not in spared}
         other = best_plan(replace(situation, workers=workers))
-        if isinstance(other, Plan) and _costs_nothing(shape, situation, plan, other):
+        if isinstance(other, MegatronPlan) and _costs_nothing(shape, situation, plan, other):
             names = ", ".join(few(f"node{node}" for node in nodes))
             why = f"nodes that need a repair are spares ({names})"
             return structs.replace(other, reason=f"{other.reason}; {why}")
@@ -295,7 +297,7 @@ def plan_restart(shape: JobShape, situation: PlannerInput, restart: Restart) -> 
     return plan
 
 
-def _dispensable(situation: PlannerInput, plan: Plan, damaged: Iterable[int]) -> list[int]:
+def _dispensable(situation: PlannerInput, plan: MegatronPlan, damaged: Iterable[int]) -> list[int]:
     """Return as many `damaged` nodes as the idle GPUs of undamaged ones could replace."""
     ranks = per_node(member.device for member in plan.members)
     idle = sum(
@@ -309,7 +311,9 @@ def _dispensable(situation: PlannerInput, plan: Plan, damaged: Iterable[int]) ->
     return nodes
 
 
-def _costs_nothing(shape: JobShape, situation: PlannerInput, plan: Plan, other: Plan) -> bool:
+def _costs_nothing(
+    shape: JobShape, situation: PlannerInput, plan: MegatronPlan, other: MegatronPlan
+) -> bool:
     """Return whether `other` is as fast as `plan`, and takes no GPU that should be avoided."""
     added = (member.device for member in other.members - plan.members)
     if is_better(plan, other) or not situation.avoided.isdisjoint(added):
@@ -320,7 +324,7 @@ def _costs_nothing(shape: JobShape, situation: PlannerInput, plan: Plan, other: 
     return all(_pieces(other, size, domains) <= _pieces(plan, size, domains) for size in sizes)
 
 
-def _pieces(plan: Plan, replicas: int, domains: Domains) -> int:
+def _pieces(plan: MegatronPlan, replicas: int, domains: Domains) -> int:
     """Count the pieces into which NVLink domains cut the stages of groups of `replicas`."""
     pieces = {
         (place.replica // replicas, place.stage, domains.of(member.device.node))
@@ -364,7 +368,7 @@ def _as_allowed(shape: JobShape, situation: PlannerInput) -> JobShape:
     return shape
 
 
-def _plan(shape: JobShape, situation: PlannerInput, restart: Restart) -> Plan | NoPlan:
+def _plan(shape: JobShape, situation: PlannerInput, restart: Restart) -> MegatronPlan | NoPlan:
     workers = situation.admitted
     previous = situation.previous
     state = restart.state
@@ -393,24 +397,15 @@ def _plan(shape: JobShape, situation: PlannerInput, restart: Restart) -> Plan | 
     changes += filter(None, [choice.warning])
     resumption = _resumption(restart, situation.rollback)
     nodes = {member.device.node for _, member in placement}
-    megatron_plan = _megatron_plan(shape, restart, nodes, choice, refused)
-    return Plan(
+    megatron_part = _megatron_part(shape, restart, nodes, choice, refused)
+    return MegatronPlan(
         generation=situation.generation,
         action=action,
         placement=placement,
-        donors=(),
-        movers=(),
-        newcomers=(),
         stages=shape.stages,
         layout=layout,
-        source_layout=None,
-        source_generation=0,
-        kept_replicas=(),
-        moves=(ReshardPlan(()),),
-        moves_of_stages=(0,) * shape.stages,
-        batch_split=split_samples(shape, rows, choice.guests, megatron_plan.deferred),
+        batch_split=split_samples(shape, rows, choice.guests, megatron_part.deferred),
         resume_step=state.step + 1,
-        apply_vote=None,
         redone=restart.redone and not restart.saves_first,
         state_source=state.source,
         rendezvous=situation.rendezvous,
@@ -419,17 +414,17 @@ def _plan(shape: JobShape, situation: PlannerInput, restart: Restart) -> Plan | 
         reason="; ".join((*changes, *_guests(shape, choice), resumption, _batch(shape, choice))),
         checkpoint=state.checkpoint,
         left_out=situation.left_out,
-        megatron=megatron_plan,
+        megatron=megatron_part,
     )
 
 
-def _megatron_plan(
+def _megatron_part(
     shape: JobShape,
     restart: Restart,
     nodes: Collection[int],
     choice: MegatronChoice,
     refused: str,
-) -> MegatronPlan:
+) -> MegatronPart:
     state = restart.state
     fallback = restart.fallback
     agents = restart.agents
@@ -437,7 +432,7 @@ def _megatron_plan(
     staying = () if rules_of(shape).why_new_processes else sorted(nodes)
     usual = choice.step.whole if choice.step else Run()
     larger = choice.step.catch_up.whole if choice.step and choice.step.catch_up else Run()
-    return MegatronPlan(
+    return MegatronPart(
         servers={node: agents[node].snapshots for node in sorted(needed)},
         buddies=buddy_ring({node: agents[node].rack for node in nodes}, rules_of(shape).fabrics),
         restore=state.snapshot,

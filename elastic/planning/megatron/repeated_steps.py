@@ -12,21 +12,19 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import allocations
 from everstep.elastic.protocol.deferral import Deferral
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 
 
-def repeating(plan: Plan, earlier: Deferral, last: int) -> Plan:
+def repeating(plan: MegatronPlan, earlier: Deferral, last: int) -> MegatronPlan:
     """Give the steps of `plan` up to `last` the batches that they had in an `earlier` plan."""
-    megatron_plan = plan.megatron
-    assert megatron_plan is not None
-    before = Deferral.of(megatron_plan).repeating(earlier, plan.resume_step, last).before
+    megatron_part = plan.megatron
+    before = Deferral.of(megatron_part).repeating(earlier, plan.resume_step, last).before
     flat = tuple((end, *sizes) for end, sizes in before)
-    return replace(plan, megatron=replace(megatron_plan, deferred_before=flat))
+    return replace(plan, megatron=replace(megatron_part, deferred_before=flat))
 
 
-def has_room_to_repeat(shape: JobShape, plan: Plan, earlier: Deferral, step: int) -> bool:
+def has_room_to_repeat(shape: JobShape, plan: MegatronPlan, earlier: Deferral, step: int) -> bool:
     """Return whether `step` fits into the GPUs of `plan` with its `earlier` batch."""
-    assert plan.megatron is not None
     profile = rules_of(shape).memory
     if profile is None or earlier.at(step).caught_up <= plan.megatron.caught_up:
         return True

@@ -40,7 +40,7 @@ from everstep.elastic.planning.megatron.timing import (
 )
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.placement import Row, stages_in
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.health.events import DeviceId
 
@@ -147,11 +147,10 @@ def tolerance_hint(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> 
     )
 
 
-def running_step(shape: JobShape, plan: Plan) -> Step:
+def running_step(shape: JobShape, plan: MegatronPlan) -> Step:
     """Estimate the steps of `plan` as it has split them, with the current speed of its guests."""
-    megatron_plan = plan.megatron
+    megatron_part = plan.megatron
     whole = len(plan.full_tp_replicas)
-    assert megatron_plan is not None
 
     def runner(guest: Guest) -> Runner:
         fit = Fit(guest.recomputed, guest.microbatches)
@@ -161,12 +160,12 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
     counts = [guest.microbatches for guest in plan.guests]
 
     def with_deferred(deferred: int) -> Step:
-        group, recomputed = megatron_plan.schedule_for(-deferred)
+        group, recomputed = megatron_part.schedule_for(-deferred)
         world = whole_runner(shape, whole, [Fit(recomputed, group)])
         return _timed(shape, world, runners, counts, deferred)
 
-    catch_up = with_deferred(-megatron_plan.caught_up) if megatron_plan.caught_up else None
-    step = replace(with_deferred(megatron_plan.deferred), catch_up=catch_up)
+    catch_up = with_deferred(-megatron_part.caught_up) if megatron_part.caught_up else None
+    step = replace(with_deferred(megatron_part.deferred), catch_up=catch_up)
     return _with_lost_graphs(shape, whole, step)
 
 

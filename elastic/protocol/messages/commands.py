@@ -8,8 +8,9 @@ from __future__ import annotations
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord, Tier
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages.requests import Relaunch, StoppedBy
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import FaultKind
@@ -47,13 +48,13 @@ class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
     Most plans are published as a `PlanChange` instead.
     """
 
-    plan: Plan
+    plan: MegatronPlan | OwnLoopPlan
 
 
 class WholePlan(msgspec.Struct, frozen=True, tag="WholePlan", array_like=True):
     """The complete plan to which later plan changes are applied. Key ``whole``."""
 
-    plan: Plan
+    plan: MegatronPlan | OwnLoopPlan
 
 
 class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
@@ -158,7 +159,7 @@ class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
     """The step with a suspicious result that must be rerun on other GPUs, if the job ends with this
     checkpoint for that reason."""
     next_sample: int | None = None
-    """The index of the first sample of the next step, as in `Plan.first_sample`."""
+    """The index of the first sample of the next step, as in `OwnLoopPlan.first_sample`."""
 
 
 class RemoveOld(msgspec.Struct, frozen=True, tag="RemoveOld", array_like=True):

@@ -163,7 +163,11 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
-    """A report that a worker has committed `step`."""
+    """A report that a worker has committed `step`.
+
+    This is also a stored format, since snapshots on disk hold such reports. So a new field goes
+    last and has a default, and none is removed, even if `PROTOCOL` rises.
+    """
 
     generation: int
     member: Member
@@ -189,7 +193,7 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     data_seconds: float = 0.0
     """The time that training waited for data."""
     mirror_digests: tuple[int, ...] = ()
-    """An unused field that keeps its position in the encoding."""
+    """An unused field that keeps its position in stored snapshots."""
     valid_seconds: float = 0.0
     """The time spent on validation."""
     own_seconds: float = 0.0

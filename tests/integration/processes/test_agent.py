@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from builders import job_clock, job_shape, step_done
+from builders import job_clock, job_shape, on_megatron, step_done
 from clusters import start
 
 from everstep.elastic.agent import agent, hardware, progress, snapshot_keeper
@@ -54,7 +54,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import publication
-from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
+from everstep.elastic.protocol.snapshots import MegatronPart, SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files import own_errors
 from everstep.elastic.snapshots import files
@@ -485,7 +485,7 @@ def test_snapshots_are_fenced_when_reported_and_outlive_the_registration(
         key = agent_key("job", 0)
         record = decode("job", key, await node.store.get(key))
         assert record.rack == "r1"
-        plan = MegatronPlan(servers={0: record.snapshots}, buddies={})
+        plan = MegatronPart(servers={0: record.snapshots}, buddies={})
         token = node.spawner.workers[node.devices[0]].spec.token
         with closing(SnapshotWriter(plan, 0, token, 1, 0, 1)) as writer:
             await node.command(Quiesce(2, False, (), "because"))
@@ -503,11 +503,10 @@ def test_snapshots_are_fenced_when_reported_and_outlive_the_registration(
                 writer.release(1)
 
         restore = SnapshotId(1, 1)
-        megatron_plan = msgspec.structs.replace(plan, restore=restore, holders=((0,),))
-        planned = start(job_shape()).plan
-        await node.command(
-            Adopt(msgspec.structs.replace(planned, generation=2, megatron=megatron_plan))
+        planned = on_megatron(
+            start(job_shape()).plan, servers=plan.servers, restore=restore, holders=((0,),)
         )
+        await node.command(Adopt(msgspec.structs.replace(planned, generation=2)))
         await node.received(node.devices[0])
         for snapshot in (SnapshotId(1, 0), restore):
             await node.command(WriteSnapshot(snapshot, (0,), snapshot.folder_in(str(tmp_path))))
@@ -548,7 +547,7 @@ def test_an_agent_saves_its_snapshots_before_it_exits_and_retries_a_failed_write
         node = Node(tmp_path, health, has_snapshots=True, save=str(tmp_path), save_seconds=seconds)
         serving = asyncio.create_task(node.agent.run())
         record = await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
-        plan = MegatronPlan(servers={0: record.snapshots}, buddies={})
+        plan = MegatronPart(servers={0: record.snapshots}, buddies={})
         token = node.spawner.workers[node.devices[0]].spec.token
         with closing(SnapshotWriter(plan, 0, token, 1, 0, 1)) as writer:
             for step in (0, 1):

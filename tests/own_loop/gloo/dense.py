@@ -16,7 +16,8 @@ from torch import Tensor, nn
 
 from benchmarks.lib.layouts import places
 from benchmarks.lib.shapes import ModelShape, atom_counts
-from everstep.elastic.protocol.plan import Action, Plan, StateSource
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.plan import Action, StateSource
 from everstep.elastic.protocol.topology import RankPlacement
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import (
@@ -53,9 +54,9 @@ def layout_of(shape: ModelShape, tp_base: int, *active: tuple[int, ...]) -> Para
     )
 
 
-def plan_of(layout: ParallelLayout, holders: Holders = ()) -> Plan:
+def plan_of(layout: ParallelLayout, holders: Holders = ()) -> OwnLoopPlan:
     """A first plan with this layout and these holders, whatever the planner would choose."""
-    return Plan(
+    return OwnLoopPlan(
         generation=1,
         action=Action.CONTINUE,
         donors=(),

@@ -11,6 +11,7 @@ from sim_process import Process
 from sim_store import SimChange
 from sim_worker import SimWorker
 
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.keys import leader_key
 from everstep.elastic.protocol.messages import (
@@ -227,7 +228,8 @@ class LeaderOracle(OracleState):
                     len(owners) == whole and set(owners.values()) <= {1},
                     f"{axis} of replica {replica.replica}: {owners}",
                 )
-        for each in plan.kept_gradients.kept if plan.kept_gradients else ():
+        kept_gradients = plan.kept_gradients if isinstance(plan, OwnLoopPlan) else None
+        for each in kept_gradients.kept if kept_gradients else ():
             ep_group, then = plan.ep_group_of(each.replica), self.plans[each.generation]
             check(
                 plan.ep_group_row(ep_group) == then.ep_group_row(ep_group)

@@ -125,7 +125,7 @@ class SavesOracle:
         check, checkpoint = self._clock.check, plan.checkpoint
         if checkpoint is None or (may_forget and (plan.tier, checkpoint) in self._refused):
             return
-        known = [checkpoint] if plan.sources else self._location.complete()
+        known = [checkpoint] if plan.tier is Tier.LOCAL else self._location.complete()
         usable = checkpoint in self._usable(known, plan.tier)
         check(usable, "%s is of no use: %s", checkpoint, plan.reason)
 

@@ -282,10 +282,10 @@ class SimRank:
         self._votes, self._is_voting = 0, False
         self._unreported: list[StepDone] = []
         self._saved = self._attempted = -1
-        megatron_plan, node = plan.megatron, worker.member.device.node
-        self._memory = self._world.memories[megatron_plan.servers[node]]
-        buddy = megatron_plan.buddies.get(node)
-        self._buddy = None if buddy is None else self._world.memories[megatron_plan.servers[buddy]]
+        megatron_part, node = plan.megatron, worker.member.device.node
+        self._memory = self._world.memories[megatron_part.servers[node]]
+        buddy = megatron_part.buddies.get(node)
+        self._buddy = None if buddy is None else self._world.memories[megatron_part.servers[buddy]]
         self._requests = Mailbox()
         self._on_two_nodes: set[int] = set()
         self._copy_error: ConnectionError | None = None
@@ -399,9 +399,9 @@ class SimRank:
         return [self._read(snapshot, rank) for rank in needed]
 
     def _read(self, snapshot: SnapshotId, rank: int) -> Shard:
-        megatron_plan, node = self.plan.megatron, self.member.device.node
-        for holder in sorted(megatron_plan.holders[rank], key=lambda each: each != node):
-            memory = self._world.memories[megatron_plan.servers[holder]]
+        megatron_part, node = self.plan.megatron, self.member.device.node
+        for holder in sorted(megatron_part.holders[rank], key=lambda each: each != node):
+            memory = self._world.memories[megatron_part.servers[holder]]
             if self._reaches(memory) and (shard := memory.read(snapshot, rank)) is not None:
                 return shard
         raise ConnectionError(f"no node gives the shard of rank {rank}")

@@ -41,6 +41,7 @@ from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.keys import job_prefix
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -188,7 +189,10 @@ class World:
             finished.outcome,
             finished.reason,
             max(self.oracle.plans, default=0),
-            sum(plan.kept_gradients is not None for plan in self.oracle.plans.values()),
+            sum(
+                isinstance(plan, OwnLoopPlan) and plan.kept_gradients is not None
+                for plan in self.oracle.plans.values()
+            ),
             self._terms,
             self.oracle.saves.finalized_ones,
             self.oracle.restores,

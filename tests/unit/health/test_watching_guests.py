@@ -3,9 +3,8 @@
 import dataclasses
 from dataclasses import replace
 
-import msgspec
 import pytest
-from builders import job_shape, step_done
+from builders import job_shape, on_megatron, step_done
 from clusters import start
 
 from everstep.elastic.config.health import HealthConfig
@@ -13,7 +12,7 @@ from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.planning.job_shape import MegatronRules
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
-from everstep.elastic.protocol.snapshots import Guest, MegatronPlan
+from everstep.elastic.protocol.snapshots import Guest
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
@@ -123,8 +122,7 @@ def test_a_guest_that_is_too_busy_for_heartbeats_has_not_ignored_its_order():
 def slow_slots(seconds):
     """Which places are found slow at TP4 x DP2, where replica 1 is a guest without slot 0."""
     cluster = start(job_shape(tensor=4, replicas=2))
-    guests = MegatronPlan(servers={}, buddies={}, guests=(Guest((1,), 2),))
-    plan = msgspec.structs.replace(cluster.without_places((1, 0, 0)).next_plan(), megatron=guests)
+    plan = on_megatron(cluster.without_places((1, 0, 0)).next_plan(), guests=(Guest((1,), 2),))
     found = SlowDevices(
         MegatronPlanner(dataclasses.replace(cluster.shape, megatron=MegatronRules())), 60.0
     )

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, SaveRequested
-from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import Guest, MegatronPlan
+from everstep.elastic.protocol.snapshots import Guest, MegatronPart
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink, Assigned
 from everstep.ntp.layout.groups import Coordinate
@@ -38,7 +38,7 @@ class RankContext:
 
     spec: WorkerSpec
     config: RunConfig
-    plan: Plan
+    plan: MegatronPlan
     place: Coordinate
     save_request: SaveRequested | None = None
     """A checkpoint request that the worker received before the rank started."""
@@ -63,10 +63,10 @@ class RankContext:
     @property
     def needs_hooks(self) -> bool:
         """Whether the plain command would train something else than this plan does."""
-        megatron_plan = self.megatron
-        resumes = self.plan.checkpoint is not None or megatron_plan.restore is not None
+        megatron_part = self.megatron
+        resumes = self.plan.checkpoint is not None or megatron_part.restore is not None
         return bool(
-            resumes or self.plan.left_out or megatron_plan.abandoned or megatron_plan.update
+            resumes or self.plan.left_out or megatron_part.abandoned or megatron_part.update
         )
 
     @property
@@ -110,9 +110,8 @@ class RankContext:
         return self.spec.member.device.node
 
     @property
-    def megatron(self) -> MegatronPlan:
+    def megatron(self) -> MegatronPart:
         """The plan's fields for Megatron's loop, such as its guests and the snapshot to load."""
-        assert self.plan.megatron is not None, "the plan is for everstep's own loop"
         return self.plan.megatron
 
     @property

@@ -167,7 +167,7 @@ def move_skipped(
     """
     plan = assignment.plan
     config = assignment.config
-    megatron_plan = assignment.megatron
+    megatron_part = assignment.megatron
     if assignment.rank:
         return
     if plan.left_out:
@@ -175,9 +175,9 @@ def move_skipped(
     if not config.checkpoint.is_on:
         return
     abandoned = (
-        Range(iteration, megatron_plan.abandoned) if megatron_plan.abandoned > iteration else None
+        Range(iteration, megatron_part.abandoned) if megatron_part.abandoned > iteration else None
     )
-    if megatron_plan.holders and not (plan.rolls_back or abandoned):
+    if megatron_part.holders and not (plan.rolls_back or abandoned):
         # Nothing is skipped, and a recovery from memory must not depend on storage.
         return
     save = config.checkpoint.location

@@ -53,13 +53,13 @@ RECORD_FRAME_BYTES = 16
 def attempt_of(assignment: RankContext) -> Attempt:
     """Return the attempt that a plan begins or continues."""
     config = assignment.config
-    megatron_plan = assignment.megatron
+    megatron_part = assignment.megatron
     generation = assignment.plan.generation
     first = 0
-    if megatron_plan.abandoned:
-        causes = (it for it in megatron_plan.rollbacks if it.generation == generation - 1)
+    if megatron_part.abandoned:
+        causes = (it for it in megatron_part.rollbacks if it.generation == generation - 1)
         first = 0 if any(cause.only_skips for cause in causes) else generation
-    elif config.checkpoint.is_on and not megatron_plan.holders:
+    elif config.checkpoint.is_on and not megatron_part.holders:
         # The run may have gone back while it was stopped, or in a job that logged nothing.
         try:
             first = read_record(config.checkpoint.location).went_back_in

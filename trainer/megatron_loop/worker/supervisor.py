@@ -36,6 +36,7 @@ from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.linux.threads import Threads
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
@@ -376,7 +377,6 @@ class Supervisor:
         self._serve_plan(self._assignment)
 
     def _context_of(self, start: restarts.StartRank) -> RankContext:
-        assert start.plan.megatron is not None
         config = updated(self._config, start.plan.megatron.command)
         why_cold = self._restarts.why_cold
         return RankContext(self._spec, config, start.plan, start.place, why_cold=why_cold)
@@ -450,7 +450,7 @@ class Supervisor:
         plan = self._plans.newest()
         code = code_archive.current()
         assert code is not None, "Every script has a snapshot."
-        files = plan.megatron.changed_files if plan and plan.megatron else b""
+        files = plan.megatron.changed_files if isinstance(plan, MegatronPlan) else b""
         wrapper = config.script.wrapper
         return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
 

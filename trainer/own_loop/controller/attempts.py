@@ -20,10 +20,10 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import ErrorKind
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import ConnectionLost, Failed
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.trainer.own_loop.controller.same_error import ATTEMPTS, MEMORY_STEPS, SameError
@@ -40,7 +40,7 @@ class _Error(NamedTuple):
 class Attempts:
     """The errors of the latest plan of `job`, and the GPUs that the next should avoid."""
 
-    def __init__(self, job: Job, workers: int) -> None:
+    def __init__(self, job: Job[OwnLoopPlan], workers: int) -> None:
         self._job, self._plans = job, job.plans
         self._history = SameError(workers, job.scaling.nodes_at_start)
         self._errors: list[_Error] = []
@@ -111,7 +111,7 @@ class Attempts:
             if self.latest is None and is_used:
                 self.acquit()
 
-    def close(self, plan: Plan, step: int, full_gpus: int) -> list[Effect]:
+    def close(self, plan: OwnLoopPlan, step: int, full_gpus: int) -> list[Effect]:
         """Judge the latest `plan`, whose workers have stopped before they committed `step`."""
         if not self._errors or self.latest is not None:
             return []
@@ -186,7 +186,7 @@ class Attempts:
             degraded=situation.degraded - avoided,
         )
 
-    def is_hopeless(self, plan: Plan) -> bool:
+    def is_hopeless(self, plan: OwnLoopPlan) -> bool:
         """Return whether the next `plan` would only repeat the error of the latest one."""
         if not self.repeated:
             return False

@@ -37,10 +37,11 @@ from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
-from everstep.elastic.planning.situation import PlannerInput
+from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import ErrorKind
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -53,7 +54,7 @@ from everstep.elastic.protocol.messages import (
     StepDone,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan, StateSource
+from everstep.elastic.protocol.plan import NoPlan, PendingRerun, StateSource
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId, Severity
@@ -61,7 +62,7 @@ from everstep.health.formatting import duration
 from everstep.health.hangs import Cause
 from everstep.trainer.own_loop.controller.attempts import Attempts
 from everstep.trainer.own_loop.controller.ending import advance_ending, finish_ending
-from everstep.trainer.own_loop.controller.journal_entries import plan_entry
+from everstep.trainer.own_loop.controller.journal_entries import groups_not_kept, plan_entry
 from everstep.trainer.own_loop.controller.read_retries import ReadRetries
 from everstep.trainer.own_loop.controller.recoveries import Recoveries
 from everstep.trainer.own_loop.controller.skipped_updates import SkippedUpdates
@@ -93,7 +94,7 @@ class OwnLoopFactory:
         return OwnLoopJob(inputs, self.staging, now)
 
 
-class OwnLoopJob(Job):
+class OwnLoopJob(Job[OwnLoopPlan]):
     """The controller's state of a job on everstep's loop."""
 
     updates: StageUpdates
@@ -123,7 +124,7 @@ class OwnLoopJob(Job):
         self._save_is_due = False
 
     @property
-    def planner(self) -> Planner:
+    def planner(self) -> Planner[OwnLoopPlan]:
         """The planner for the job's present shape."""
         return OwnLoopPlanner(self.shape)
 
@@ -144,7 +145,7 @@ class OwnLoopJob(Job):
         updated = self.updates.record_commit(self.commits.newest)
         return updated + effects + self._quarantine_culprits(now)
 
-    def _resume(self, plan: Plan, at: float) -> list[Effect]:
+    def _resume(self, plan: OwnLoopPlan, at: float) -> list[Effect]:
         if plan.source_generation:
             self._change_seconds = max(0.0, at - self.planned_at)
         self._read_retries.reset()
@@ -453,7 +454,7 @@ class OwnLoopJob(Job):
             return [DisksAwaitedEntry(step=newest.step, resume_step=resume_step, seconds=seconds)]
         return [] if now < self._short_since + seconds else None
 
-    def _publish_unless_hopeless(self, plan: Plan, now: float) -> list[Effect]:
+    def _publish_unless_hopeless(self, plan: OwnLoopPlan, now: float) -> list[Effect]:
         """Publish `plan`. If it would only repeat an error, have it save the state, or halt."""
         attempts, before = self.attempts, self.plan
         if attempts.latest in attempts.unfit() and before is not None:
@@ -477,7 +478,7 @@ class OwnLoopJob(Job):
         attempts.begin()
         return self._publish(plan, now)
 
-    def _reported(self, plan: Plan) -> int:
+    def _reported(self, plan: OwnLoopPlan) -> int:
         """Return the last step committed before the new `plan`, in order to count lost steps.
 
         If training resumes at or before that step without a rollback, only the commits of surviving
@@ -488,11 +489,27 @@ class OwnLoopJob(Job):
         alive, steps = self.members.alive(), self.commits.steps
         return max((steps[member] for member in alive & steps.keys()), default=-1)
 
-    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+    def plan_entry(
+        self, plan: OwnLoopPlan, before: OwnLoopPlan | None, lost_steps: int
+    ) -> PlanEntry:
         """Return the journal entry for `plan`."""
         return plan_entry(plan, before, self.shape.sizes, lost_steps)
 
-    def _restored_entry(self, plan: Plan) -> JournalEntry:
+    def _plan_notes(
+        self, plan: OwnLoopPlan, before: OwnLoopPlan | None, answers: Answers
+    ) -> list[JournalEntry]:
+        return groups_not_kept(plan, before, answers) if before else []
+
+    def _steps_held(
+        self, plan: OwnLoopPlan, answers: Answers, took_part: frozenset[Member]
+    ) -> dict[Member, int]:
+        # The answers' steps are not needed again, so their mapping is reused.
+        held = answers.committed if plan.source_layout else {}
+        for member in (took_part - self.placed).union(plan.newcomers):
+            held.pop(member, None)
+        return held
+
+    def _restored_entry(self, plan: OwnLoopPlan) -> JournalEntry:
         return restored_entry(plan)
 
     # Changes while the job trains.
@@ -610,7 +627,7 @@ class OwnLoopJob(Job):
     def _update_problem(self, update: Update, now: float) -> str:
         return TOO_LATE if self.step_in_flight() >= self.shape.steps - 1 else ""
 
-    def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
+    def _with_update(self, plan: OwnLoopPlan, cause: str) -> tuple[OwnLoopPlan, list[Effect]]:
         entries = self.updates.record_commit(max(self.commits.newest, plan.resume_step - 1))
         # A rerun must repeat its step unchanged.
         trial = None if self.pending_reruns.open else self._next_trial
@@ -671,7 +688,7 @@ class OwnLoopJob(Job):
         if self.plan is not None and self.plan.only_saves:
             self._end_with(self.plan, self.planned_at)
 
-    def _end_with(self, plan: Plan, now: float) -> None:
+    def _end_with(self, plan: OwnLoopPlan, now: float) -> None:
         """Halt once the state that `plan` gathers is saved. An earlier deadline still applies."""
         seconds = self.checkpoint_settings.timeout_seconds
         deadline = self.ending.deadline if self.ending else now + seconds

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.updates import Updates
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked
 
 TOO_LATE = "the job has no steps left to apply the update to"
@@ -47,19 +47,21 @@ class Staging:
 NO_STAGING = Staging()
 
 
-class StageUpdates(Updates):
+class StageUpdates(Updates[OwnLoopPlan]):
     """The handling of `everstep update` for the training stages of a job on everstep's loop."""
 
     loop = "everstep"
 
-    def __init__(self, plans: Mapping[int, Plan], staging: Staging) -> None:
+    def __init__(self, plans: Mapping[int, OwnLoopPlan], staging: Staging) -> None:
         super().__init__(plans, staging.first)
         self._restaged = staging.restaged
 
-    def _updates_in(self, plan: Plan) -> Plan:
+    def _updates_in(self, plan: OwnLoopPlan) -> OwnLoopPlan:
         return plan
 
-    def _with_updates(self, plan: Plan, update: Update | None, trial: Update | None) -> Plan:
+    def _with_updates(
+        self, plan: OwnLoopPlan, update: Update | None, trial: Update | None
+    ) -> OwnLoopPlan:
         if update or trial:
             plan = replace(plan, update=update, trial=trial)
         made_under = (self._plans[generation] for generation in _keeps(plan))
@@ -68,7 +70,9 @@ class StageUpdates(Updates):
             plan = replace(plan, kept_gradients=None)
         return plan
 
-    def restage(self, update: Update, plan: Plan, steps: int) -> tuple[Update | None, list[Effect]]:
+    def restage(
+        self, update: Update, plan: OwnLoopPlan, steps: int
+    ) -> tuple[Update | None, list[Effect]]:
         """Recompute `update` for the first step of `plan`, in a job of this many `steps`.
 
         Returns no update if it is refused, or has to wait for another plan.
@@ -82,7 +86,7 @@ class StageUpdates(Updates):
         return checked.update, self.refuse(checked.problem) if checked.update is None else []
 
 
-def _keeps(plan: Plan) -> set[int]:
+def _keeps(plan: OwnLoopPlan) -> set[int]:
     """Return the numbers of the earlier plans from which `plan` reuses accumulated gradients.
 
     After a failure, healthy replicas may keep the gradients of the interrupted step.

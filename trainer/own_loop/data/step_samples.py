@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from everstep.elastic.protocol.data_order import data_parts
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.trainer.config.ramp import deferred_samples
 from everstep.trainer.config.stages import largest_batch
 from everstep.trainer.config.train import TrainConfig
@@ -28,7 +28,7 @@ class StepSamples:
     """
 
     train: TrainConfig
-    plan: Plan
+    plan: OwnLoopPlan
     data: Samples
     bad_samples: Callable[[int, Collection[int]], Mapping[int, float]]
 

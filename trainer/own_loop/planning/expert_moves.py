@@ -15,7 +15,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from itertools import chain, groupby
 
-from everstep.elastic.protocol.plan import Plan, StateSource
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.plan import StateSource
 from everstep.ntp.layout.expert_parallel import ExpertMap
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
@@ -26,7 +27,7 @@ from everstep.trainer.own_loop.planning.senders import NoHolder
 Holdings = Mapping[SlotRef, tuple[Range, ...]]
 
 
-def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
+def expert_moves(plan: OwnLoopPlan, stage: int) -> tuple[Move, ...]:
     """Return the transfers of expert state between the workers of a pipeline stage.
 
     Each transfer lies within one contiguous range of both the sender and the receiver.
@@ -58,7 +59,7 @@ def expert_moves(plan: Plan, stage: int) -> tuple[Move, ...]:
     return tuple(sorted(moves, key=move_order))
 
 
-def moved_atoms(plan: Plan, stage: int) -> Iterator[tuple[int, int, int]]:
+def moved_atoms(plan: OwnLoopPlan, stage: int) -> Iterator[tuple[int, int, int]]:
     """Yield (sending rank, receiving rank, size) for each transfer of experts between two ranks.
 
     The size counts atoms, the smallest units into which expert weights are sharded.
@@ -68,7 +69,9 @@ def moved_atoms(plan: Plan, stage: int) -> Iterator[tuple[int, int, int]]:
             yield move.source.replica, move.target.replica, len(move.atoms)
 
 
-def lost_experts(source: Plan, lost: Collection[Coordinate], stage: int) -> tuple[Range, ...]:
+def lost_experts(
+    source: OwnLoopPlan, lost: Collection[Coordinate], stage: int
+) -> tuple[Range, ...]:
     """Return the ranges of a pipeline stage's expert weights that no surviving worker holds.
 
     `source` is the plan that the job ran, and `lost` has the positions of its failed workers.

@@ -20,9 +20,10 @@ from msgspec.structs import replace
 from everstep.elastic.planning.job_shape import ElementBytes, JobShape, preferred_devices
 from everstep.elastic.planning.pace import slot_work
 from everstep.elastic.planning.situation import Answers, PlannerInput
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.kept_gradients import count
 from everstep.elastic.protocol.messages import Quiesced
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomSizes
@@ -86,9 +87,9 @@ class Plans(NamedTuple):
     consolidation gains nothing.
     """
 
-    before: Plan
-    after: Plan
-    consolidated: Plan
+    before: OwnLoopPlan
+    after: OwnLoopPlan
+    consolidated: OwnLoopPlan
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,9 +103,9 @@ class Forecast:
 
     shape: JobShape
     failed: tuple[Coordinate, ...]
-    before: Plan
-    after: Plan
-    consolidated: Plan
+    before: OwnLoopPlan
+    after: OwnLoopPlan
+    consolidated: OwnLoopPlan
     alike: tuple[ReplicasAlike, ...]
     transfers: tuple[Transfer, ...]
     least: int
@@ -129,7 +130,7 @@ class Forecast:
             sizes = micro_batch_sizes(samples, most, *grid)
             return min(samples, sizes[0] * in_flight(len(sizes), *grid))
 
-        def fullest(plan: Plan) -> float:
+        def fullest(plan: OwnLoopPlan) -> float:
             """Return the most samples whose activations one rank holds at once under `plan`.
 
             With context parallelism, only the rank's fraction of each sample counts.
@@ -203,12 +204,12 @@ def plans_after(
     if not gain_of_consolidation(shape, later, after):
         return Plans(before, after, after)
     consolidated = _next_plan(shape, dataclasses.replace(later, consolidates=True))
-    assert isinstance(consolidated, Plan), "no worker was lost"
+    assert isinstance(consolidated, OwnLoopPlan), "no worker was lost"
     return Plans(before, after, consolidated)
 
 
 def stopped(
-    plan: Plan, workers: Mapping[DeviceId, Member], preferred: Mapping[Coordinate, DeviceId]
+    plan: OwnLoopPlan, workers: Mapping[DeviceId, Member], preferred: Mapping[Coordinate, DeviceId]
 ) -> PlannerInput:
     """Build the planner's input as if `workers` had run one step of `plan` and then stopped."""
     now, session = plan.generation, Session(plan.resume_step)
@@ -220,7 +221,7 @@ def stopped(
     return PlannerInput(now + 1, workers, answers, {now: plan}, "", preferred)
 
 
-def _next_plan(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
+def _next_plan(shape: JobShape, situation: PlannerInput) -> OwnLoopPlan | NoPlan:
     plan = plan_generation(shape, situation)
     if isinstance(plan, NoPlan):
         return plan
@@ -231,7 +232,7 @@ def _next_plan(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
     return replace(plan, reason=plan.reason.replace(f"{state.resume.reason}; ", ""))
 
 
-def absorbing_batch(shape: JobShape, plan: Plan) -> int:
+def absorbing_batch(shape: JobShape, plan: OwnLoopPlan) -> int:
     """Return the largest global batch that `plan` can run without a slower step than normal.
 
     Normal is the step time with no GPU lost. The result is at most the configured global batch.
@@ -247,12 +248,12 @@ def imbalance(loads: Sequence[int]) -> float:
     return max(loads) * len(loads) / sum(loads)
 
 
-def stage_moves(plan: Plan) -> tuple[tuple[Move, ...], ...]:
+def stage_moves(plan: OwnLoopPlan) -> tuple[tuple[Move, ...], ...]:
     """Return the resharding moves of each pipeline stage."""
     return tuple(plan.moves_of(stage).moves for stage in range(plan.stages))
 
 
-def _most_positions(plan: Plan, group: Sequence[ReplicaLayout]) -> float:
+def _most_positions(plan: OwnLoopPlan, group: Sequence[ReplicaLayout]) -> float:
     """Return the largest fraction of a sequence that one replica of a CP group holds."""
     speeds = [plan.ep_groups.speeds[replica.degree] for replica in group] if plan.ep_groups else [1]
     return max(speeds) / sum(speeds)
@@ -265,7 +266,7 @@ def _totals(amounts: Iterable[tuple[SlotRef, int]]) -> dict[SlotRef, int]:
     return dict(sorted(totals.items()))
 
 
-def _transfers(sizes: Sequence[AtomSizes], plan: Plan) -> tuple[Transfer, ...]:
+def _transfers(sizes: Sequence[AtomSizes], plan: OwnLoopPlan) -> tuple[Transfer, ...]:
     amounts: defaultdict[tuple[SlotRef, SlotRef], int] = defaultdict(int)
     for stage, (stage_sizes, moves) in enumerate(zip(sizes, stage_moves(plan), strict=True)):
         ranks = plan.reshard_ranks(stage)
@@ -288,7 +289,7 @@ def _transfers(sizes: Sequence[AtomSizes], plan: Plan) -> tuple[Transfer, ...]:
     )
 
 
-def _alike(before: Plan, after: Plan) -> tuple[ReplicasAlike, ...]:
+def _alike(before: OwnLoopPlan, after: OwnLoopPlan) -> tuple[ReplicasAlike, ...]:
     """Group the replicas by tensor-parallel layout, ordered by the first replica of each group."""
     members: defaultdict[tuple[tuple[int, ...], ShardMap | None], list[int]] = defaultdict(list)
     layouts = {replica.replica: replica for replica in after.layout.replicas}
@@ -305,7 +306,7 @@ def _alike(before: Plan, after: Plan) -> tuple[ReplicasAlike, ...]:
     )
 
 
-def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
+def _least(sizes: Sequence[AtomSizes], before: OwnLoopPlan, after: OwnLoopPlan) -> int:
     kept = {replica.replica for replica in after.layout.replicas}
     now = dict(after.placement)
     least = 0
@@ -325,7 +326,7 @@ def _least(sizes: Sequence[AtomSizes], before: Plan, after: Plan) -> int:
     return least
 
 
-def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotRef, int]:
+def slot_bytes(shape: JobShape, plan: OwnLoopPlan, element: ElementBytes) -> dict[SlotRef, int]:
     """Return the bytes of training state that each TP rank holds in its largest pipeline stage."""
     parts, experts, found = parts_by_replica(plan.layout, plan.holders), plan.experts, {}
     known: dict[tuple[int, int, int, float | None], int] = {}
@@ -354,7 +355,7 @@ def slot_bytes(shape: JobShape, plan: Plan, element: ElementBytes) -> dict[SlotR
     return found
 
 
-def _throughput(shape: JobShape, after: Plan) -> Throughput:
+def _throughput(shape: JobShape, after: OwnLoopPlan) -> Throughput:
     model, replicas = throughput_model(shape, {}), after.layout.replicas
     groups = sum(len(after.context_groups(ep_group)) for ep_group in after.by_ep_group)
     equal = by_replica(shape, after.layout, apportion(shape.global_batch_size, (1,) * groups))

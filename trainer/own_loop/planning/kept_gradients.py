@@ -25,8 +25,8 @@ from operator import itemgetter
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.planning.situation import Answers, PlannerInput
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients, count
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.expert_parallel import together
@@ -35,7 +35,7 @@ from everstep.ntp.layout.ranges import Range, merged
 from everstep.trainer.own_loop.planning.batch_split import apportion, sample_costs
 from everstep.trainer.own_loop.planning.ep_group_pace import by_replica
 from everstep.trainer.own_loop.planning.pipeline_pace import Pipeline
-from everstep.trainer.own_loop.planning.recoverable_state import RecoverableState
+from everstep.trainer.own_loop.planning.recoverable_state import RecoverableState, own_plans
 
 
 def plan_kept_gradients(
@@ -54,7 +54,7 @@ def plan_kept_gradients(
     """
     if state.source is None:
         return None
-    step, answers, history = state.resume.resume_step, situation.answers, situation.history
+    step, answers, history = state.resume.resume_step, situation.answers, own_plans(situation)
     kept = kept_gradients(step, state.source, layout, rows, answers, history)
     size = state.source.size_of(step)
     if not kept and size == batch:
@@ -68,11 +68,11 @@ def plan_kept_gradients(
 
 def kept_gradients(
     step: int,
-    source: Plan,
+    source: OwnLoopPlan,
     layout: ParallelLayout,
     rows: Mapping[int, Row],
     answers: Answers,
-    history: Mapping[int, Plan],
+    history: Mapping[int, OwnLoopPlan],
 ) -> tuple[Kept, ...]:
     """Return the gradients of the interrupted `step` that replicas can reuse, ordered by replica.
 
@@ -109,7 +109,7 @@ def kept_gradients(
     return tuple(kept)
 
 
-def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
+def _samples(plan: OwnLoopPlan, step: int) -> dict[int, tuple[Range, ...]]:
     """Return the samples of each replica in a step."""
     return {
         number: merged(share.kept + share.fresh) if share.kept else share.fresh
@@ -117,7 +117,7 @@ def _samples(plan: Plan, step: int) -> dict[int, tuple[Range, ...]]:
     }
 
 
-def _counts(held: StepProgress, step: int, source: Plan) -> bool:
+def _counts(held: StepProgress, step: int, source: OwnLoopPlan) -> bool:
     """Return whether a worker's next step is `step`, and it has the plan `source`'s shards."""
     layouts = (held.layout_generation, held.pending_generation)
     return held.committed == step - 1 and source.generation in layouts

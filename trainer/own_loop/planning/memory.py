@@ -24,7 +24,7 @@ from math import ceil
 
 from everstep.elastic.planning.job_shape import ElementBytes, JobShape
 from everstep.elastic.planning.pace import fullest_slot
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.trainer.own_loop.planning.shard_holders import shard_count
 from everstep.trainer.own_loop.planning.shard_moves import parts_by_replica, shard_fraction
@@ -169,7 +169,7 @@ def _shard_fraction(shape: JobShape, replicas: int) -> float:
     return 1 / (shard_count(replicas, shape.optimizer_copies) or 1)
 
 
-def plan_warning(shape: JobShape, plan: Plan) -> str | None:
+def plan_warning(shape: JobShape, plan: OwnLoopPlan) -> str | None:
     """Return a warning if a worker exceeds the memory limit under `plan` or while resharding."""
     if not shape.rules.device_memory_bytes or not shape.optimizer_copies:
         return None
@@ -178,7 +178,7 @@ def plan_warning(shape: JobShape, plan: Plan) -> str | None:
     return problem and f"{problem}; {_remedy(shape, 'raise')}"
 
 
-def _needs(shape: JobShape, plan: Plan) -> Iterator[tuple[int, float, int, int]]:
+def _needs(shape: JobShape, plan: OwnLoopPlan) -> Iterator[tuple[int, float, int, int]]:
     """Yield the memory needs of each replica, and of each worker that moves to another rank.
 
     Each item is a tuple of:

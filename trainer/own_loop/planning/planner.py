@@ -44,7 +44,8 @@ from everstep.elastic.planning.placement import Choice, Placement, Row, layout_o
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
 from everstep.elastic.planning.situation import Answers, PlannerInput
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
-from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.plan import Action, NoPlan, StateSource
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
@@ -81,7 +82,7 @@ from everstep.trainer.own_loop.planning.shard_holders import choose_holders, exp
 from everstep.trainer.own_loop.planning.throughput import relative_slowness, throughput_model
 
 
-class OwnLoopPlanner(Planner):
+class OwnLoopPlanner(Planner[OwnLoopPlan]):
     """The planner's predictions for a job whose workers reshard in place."""
 
     @property
@@ -95,7 +96,7 @@ class OwnLoopPlanner(Planner):
         """Explain why the optimizer shards of this number of replicas do not fit, or return ""."""
         return whole_problem(dataclasses.replace(self.shape, replicas=replicas), replicas) or ""
 
-    def roles(self, plan: Plan) -> Sequence[Hashable]:
+    def roles(self, plan: OwnLoopPlan) -> Sequence[Hashable]:
         """Label each replica by its local batch size, or by its EP group and its experts."""
         ep_groups = plan.ep_groups
         if ep_groups is None:
@@ -132,7 +133,7 @@ class OwnLoopPlanner(Planner):
     def _choose_now(
         self,
         situation: PlannerInput,
-        present: Plan,
+        present: OwnLoopPlan,
         idle: Sequence[Member],
         leaving: Sequence[RankPlacement],
     ) -> Choice | NoPlan:
@@ -141,23 +142,23 @@ class OwnLoopPlanner(Planner):
         return choose(shape, available, relative_slowness(shape, situation.replica_speeds))
 
     def _choose_growth(
-        self, situation: PlannerInput, present: Plan, idle: Sequence[Member]
+        self, situation: PlannerInput, present: OwnLoopPlan, idle: Sequence[Member]
     ) -> Choice | NoPlan:
         return self._choose_now(situation, present, idle, ())
 
-    def _has_one_copy(self, plan: Plan) -> bool:
+    def _has_one_copy(self, plan: OwnLoopPlan) -> bool:
         shape = self.shape
         return shape.copies_in(plan.rows) == 1 < shape.copies_in(range(shape.replicas))
 
 
-def plan_generation(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
+def plan_generation(shape: JobShape, situation: PlannerInput) -> OwnLoopPlan | NoPlan:
     """Make the job's next plan, or explain why the job cannot continue."""
     planner = OwnLoopPlanner(shape)
     if situation.rollback is not None:
-        plan: Plan | NoPlan = NoPlan(situation.rollback, lacks_state=True)
+        plan: OwnLoopPlan | NoPlan = NoPlan(situation.rollback, lacks_state=True)
     else:
         plan = planner.plan_with_best(situation, _plan_from_memory)
-    if isinstance(plan, Plan) or not plan.lacks_state:
+    if isinstance(plan, OwnLoopPlan) or not plan.lacks_state:
         return plan
     if situation.checkpoint is None:
         return NoPlan(f"{plan.reason}, and there are no checkpoints")
@@ -165,7 +166,7 @@ def plan_generation(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
     return planner.plan_with_best(situation, partial(_plan, state=state))
 
 
-def _plan_from_memory(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan:
+def _plan_from_memory(shape: JobShape, situation: PlannerInput) -> OwnLoopPlan | NoPlan:
     """Make a plan from the state in the workers' memory, without quarantined or departing GPUs."""
     if not situation.admitted:
         return NoPlan("no worker is left")
@@ -182,7 +183,7 @@ def _plan_from_memory(shape: JobShape, situation: PlannerInput) -> Plan | NoPlan
     return NoPlan(f"no surviving worker holds {missing}", lacks_state=True)
 
 
-def gain_of_consolidation(shape: JobShape, situation: PlannerInput, present: Plan) -> float:
+def gain_of_consolidation(shape: JobShape, situation: PlannerInput, present: OwnLoopPlan) -> float:
     """Return the job's relative speedup from concentrating the lost GPUs in fewer replicas.
 
     Returns 0 if the planner would not make that change. From `situation`, only the workers, the
@@ -196,7 +197,9 @@ def gain_of_consolidation(shape: JobShape, situation: PlannerInput, present: Pla
     return found.gain if found else 0.0
 
 
-def _plan(shape: JobShape, situation: PlannerInput, state: RecoverableState) -> Plan | NoPlan:
+def _plan(
+    shape: JobShape, situation: PlannerInput, state: RecoverableState
+) -> OwnLoopPlan | NoPlan:
     """Make the plan that continues from `state`. Raises NoHolder if no survivor has some shard."""
     shape = shape.from_step(state.resume.resume_step)
     workers = situation.admitted
@@ -242,7 +245,7 @@ def _plan(shape: JobShape, situation: PlannerInput, state: RecoverableState) -> 
         tuple(leaving_donor(shape, e) if _is_filled(choice.placement, e) else e for e in some)
         for some in (donors, movers)
     )
-    plan = Plan(
+    plan = OwnLoopPlan(
         generation=situation.generation,
         action=action,
         placement=placement,
@@ -339,7 +342,7 @@ def _first_sample(
     """Return the index of the first sample that a new plan trains on, or None if it is implied.
 
     As long as every step has had the full global batch, the index follows from the step number (see
-    `Plan.first_sample`). `batch` is the new plan's number of samples per step.
+    `OwnLoopPlan.first_sample`). `batch` is the new plan's number of samples per step.
     """
     step, first = state.resume.resume_step, None
     if state.source is not None:

@@ -21,13 +21,15 @@ from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from itertools import chain
 from operator import itemgetter
+from typing import cast
 
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId
 from everstep.elastic.planning.situation import Answers, PlannerInput
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import Quiesced
-from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
+from everstep.elastic.protocol.plan import NoPlan, StateSource
 from everstep.elastic.protocol.plan_history import newest_return
 from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member, RankPlacement
@@ -45,7 +47,7 @@ class RecoverableState:
 
     kind: StateSource
     resume: Resume
-    source: Plan | None = None
+    source: OwnLoopPlan | None = None
     """The plan whose workers hold the training state, or None if no worker holds it."""
     lost: tuple[RankPlacement, ...] = ()
     """The rank assignments of the plan `source` whose shards are not available."""
@@ -67,7 +69,7 @@ def find_state(situation: PlannerInput) -> RecoverableState | NoPlan:
         resume = decide_resume([held for held, _ in survivors], [n for _, n in survivors])
     except UnrecoverableStep as error:
         return NoPlan(str(error), lacks_state=True)
-    source = situation.history.get(resume.layout_generation)
+    source = own_plans(situation).get(resume.layout_generation)
     if source is None:
         reason = f"survivors hold generation {resume.layout_generation}, which has no plan"
         return NoPlan(reason, lacks_state=True)
@@ -138,7 +140,7 @@ def free_workers(
     return free
 
 
-def missing_state(source: Plan, lost: Collection[Coordinate]) -> str:
+def missing_state(source: OwnLoopPlan, lost: Collection[Coordinate]) -> str:
     """Name the optimizer state or experts that no surviving worker holds, or return "".
 
     `source` is the plan that the job ran, and `lost` has the positions of its failed workers.
@@ -146,7 +148,7 @@ def missing_state(source: Plan, lost: Collection[Coordinate]) -> str:
     return lost_shard(source, lost) or _missing_experts(source, lost)
 
 
-def lost_shard(source: Plan, lost: Collection[Coordinate]) -> str:
+def lost_shard(source: OwnLoopPlan, lost: Collection[Coordinate]) -> str:
     """Name the optimizer state that no surviving worker holds, or return "" if nothing is lost.
 
     `source` is the plan that the job ran, and `lost` has the positions of its failed workers. Only
@@ -170,7 +172,7 @@ def lost_shard(source: Plan, lost: Collection[Coordinate]) -> str:
     return ""
 
 
-def _missing_experts(source: Plan, lost: Collection[Coordinate]) -> str:
+def _missing_experts(source: OwnLoopPlan, lost: Collection[Coordinate]) -> str:
     if source.ep_groups is None:
         return ""
     return ", ".join(
@@ -180,11 +182,16 @@ def _missing_experts(source: Plan, lost: Collection[Coordinate]) -> str:
     )
 
 
-def _missing(source: Plan, held: Collection[Coordinate]) -> str:
+def _missing(source: OwnLoopPlan, held: Collection[Coordinate]) -> str:
     stages = [_missing_in_stage(source, held, stage) for stage in range(source.stages)]
     if len(set(stages)) == 1:
         return stages[0]
     return "; ".join(f"{what} of stage {stage}" for stage, what in enumerate(stages) if what)
+
+
+def own_plans(situation: PlannerInput) -> Mapping[int, OwnLoopPlan]:
+    """Return the plans of the run, which are all of this loop."""
+    return cast(Mapping[int, OwnLoopPlan], situation.history)
 
 
 def _survivors(situation: PlannerInput) -> tuple[list[tuple[StepProgress, int]], set[Member]]:
@@ -209,7 +216,7 @@ def _survivors(situation: PlannerInput) -> tuple[list[tuple[StepProgress, int]],
     generations = {step_progress.layout_generation for step_progress, _ in held}
     newest = max(generations, default=0)
     if newest in situation.history and generations - {0, newest}:
-        bound = _must_hold(newest, situation.history)
+        bound = _must_hold(newest, own_plans(situation))
         outdated = {
             answer.member
             for step_progress, group in held
@@ -226,7 +233,7 @@ def _survivors(situation: PlannerInput) -> tuple[list[tuple[StepProgress, int]],
     return [(step_progress, len(group)) for step_progress, group in held if group], empty
 
 
-def _must_hold(layout: int, history: Mapping[int, Plan]) -> set[Member]:
+def _must_hold(layout: int, history: Mapping[int, OwnLoopPlan]) -> set[Member]:
     """Return the workers that must still have the shards that plan number `layout` assigned them.
 
     Call this only if some workers have finished resharding for that plan, and so hold no other
@@ -274,7 +281,9 @@ def _without_layout(layout: int, situation: PlannerInput) -> set[Member]:
     }
 
 
-def _lost(source: Plan, situation: PlannerInput, empty: Set[Member]) -> tuple[RankPlacement, ...]:
+def _lost(
+    source: OwnLoopPlan, situation: PlannerInput, empty: Set[Member]
+) -> tuple[RankPlacement, ...]:
     """Return the workers of the plan `source` that cannot provide their shards, with their ranks.
 
     Such a worker did not answer the controller's order to stop, holds no training state, or is on a
@@ -299,7 +308,7 @@ def _lost(source: Plan, situation: PlannerInput, empty: Set[Member]) -> tuple[Ra
 
 
 def _leaving(
-    source: Plan, situation: PlannerInput, lost: Sequence[RankPlacement]
+    source: OwnLoopPlan, situation: PlannerInput, lost: Sequence[RankPlacement]
 ) -> tuple[RankPlacement, ...]:
     """Return the workers that must hand over their shards and leave the job, with their ranks.
 
@@ -327,7 +336,7 @@ def _with_layout_alone(layout: int, answer: Quiesced) -> Quiesced:
     return msgspec.structs.replace(answer, step_progress=held)
 
 
-def _missing_in_stage(source: Plan, held: Collection[Coordinate], stage: int) -> str:
+def _missing_in_stage(source: OwnLoopPlan, held: Collection[Coordinate], stage: int) -> str:
     places = [place for place in held if place.stage == stage]
     if not places:
         return "anything"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
@@ -17,7 +17,7 @@ from everstep.trainer.own_loop.planning.shard_moves import Recut, parts_by_repli
 
 
 def recut_transfers(
-    plan: Plan, stage: int, sizes: AtomSizes
+    plan: OwnLoopPlan, stage: int, sizes: AtomSizes
 ) -> Iterator[tuple[SlotRef, SlotRef, int]]:
     """Yield the sender, receiver and element count of each optimizer state transfer in a stage."""
     if not plan.recuts:
@@ -33,7 +33,7 @@ def recut_transfers(
                 yield places[source.rank], plan.placement[rank].coordinate.slot_ref, elements
 
 
-def recut_elements(plan: Plan, sizes: Sequence[AtomSizes]) -> int:
+def recut_elements(plan: OwnLoopPlan, sizes: Sequence[AtomSizes]) -> int:
     """Return the number of parameters whose state is sent when the optimizer is resharded.
 
     `sizes` has the parameter counts of each pipeline stage. A worker that moves to another rank is

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import StepDone
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.trainer.own_loop.planning.pipeline_pace import NO_PIPELINE, Pipeline
@@ -31,7 +31,7 @@ class ReplicaSpeeds:
     generation, and may grow.
     """
 
-    def __init__(self, plans: Mapping[int, Plan], pipeline: Pipeline = NO_PIPELINE) -> None:
+    def __init__(self, plans: Mapping[int, OwnLoopPlan], pipeline: Pipeline = NO_PIPELINE) -> None:
         self._plans = plans
         self._pipeline = pipeline
         self._seconds: dict[int, dict[tuple[int, int], dict[Member, float]]] = {}
@@ -57,7 +57,7 @@ class ReplicaSpeeds:
         self._seconds[report.replica] = {key: steps[key] for key in steps if key > attempt}
         self._average(report.replica, max(seconds.values()) / self._pipeline.span(samples), layout)
 
-    def _batches_of(self, plan: Plan) -> Mapping[int, tuple[ReplicaLayout, int]]:
+    def _batches_of(self, plan: OwnLoopPlan) -> Mapping[int, tuple[ReplicaLayout, int]]:
         """Return each replica's layout and local batch size.
 
         The result is cached, because thousands of reports arrive, mostly from one generation.

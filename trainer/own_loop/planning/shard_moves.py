@@ -1,4 +1,4 @@
-"""The transfers of optimizer state between workers when a plan reshards it (`Plan.recuts`).
+"""The transfers of optimizer state between workers when a plan reshards it (`recuts`).
 
 When the number of optimizer shards changes, every worker that holds one needs state from other
 workers, so a list of all moves would grow quadratically with the job. Instead, each worker derives
@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from typing import NamedTuple
 
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.geometry import ParallelLayout, ShardMap, SlotRef
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
@@ -51,7 +51,7 @@ class ShardMove(NamedTuple):
     atoms: Atoms
 
 
-def shard_moves(plan: Plan, stage: int, rank: int) -> list[ShardMove]:
+def shard_moves(plan: OwnLoopPlan, stage: int, rank: int) -> list[ShardMove]:
     """Return the optimizer state transfers of a pipeline stage that `rank` sends or receives.
 
     Each pair of ranks has at most one transfer, and both ranks derive the same one. A worker whose
@@ -92,7 +92,7 @@ the same sharding units (atoms)."""
 class Recut:
     """The state that each rank of a pipeline stage holds before and after optimizer resharding."""
 
-    def __init__(self, plan: Plan, stage: int) -> None:
+    def __init__(self, plan: OwnLoopPlan, stage: int) -> None:
         assert plan.source_layout is not None
         # Equal maps become one object with a number, because comparing and hashing them is slow.
         self._maps: list[ShardMap] = []

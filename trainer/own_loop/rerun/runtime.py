@@ -30,7 +30,7 @@ from torch import Tensor
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.comm.partial_sums import PartialSums, Trace
@@ -58,7 +58,7 @@ class Reruns:
         settings: RerunConfig,
         patience: int,
         rounding: float,
-        plan: Plan,
+        plan: OwnLoopPlan,
         place: Coordinate,
         groups: ProcessGroups,
         device: torch.device,

@@ -23,7 +23,7 @@ from itertools import chain
 import torch
 import torch.distributed as dist
 
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders
@@ -61,7 +61,7 @@ class StateCheck:
         states: Sequence[Sequence[Compared]],
         gradients: Compared | None,
         parameters: Compared | None,
-        plan: Plan,
+        plan: OwnLoopPlan,
         place: Coordinate,
         groups: ProcessGroups,
         device: torch.device,

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.own_loop.rerun.machine import Finding
@@ -43,7 +43,7 @@ class BatchGroup(NamedTuple):
     places: tuple[Coordinate, ...]
 
 
-def batch_groups(plan: Plan) -> list[BatchGroup]:
+def batch_groups(plan: OwnLoopPlan) -> list[BatchGroup]:
     """Partition the job's ranks into the groups of TP, PP and CP ranks that read the same batch."""
     return [
         BatchGroup(
@@ -74,7 +74,7 @@ class Attempt:
         """The ranks on which user code failed in any way."""
         return self.raised | self.differing
 
-    def first_group(self, plan: Plan) -> BatchGroup:
+    def first_group(self, plan: OwnLoopPlan) -> BatchGroup:
         """Return the ranks that share the first local batch on which the user's code failed.
 
         All replicas then retry that batch to diagnose the error.
@@ -82,7 +82,7 @@ class Attempt:
         groups = batch_groups(plan)
         return next((group for group in groups if self.failed & {*group.places}), groups[0])
 
-    def failed_everywhere(self, plan: Plan) -> bool:
+    def failed_everywhere(self, plan: OwnLoopPlan) -> bool:
         """Return whether the user code failed on every rank that ran it.
 
         All ranks read the samples, but only the last pipeline stage completes the loss function.
@@ -92,7 +92,7 @@ class Attempt:
 
 
 def judge(
-    plan: Plan, step: int, first: Attempt, second: Attempt, round_: int
+    plan: OwnLoopPlan, step: int, first: Attempt, second: Attempt, round_: int
 ) -> tuple[Finding, tuple[Member, ...]]:
     """Diagnose a user code error from two runs of a step, and name the workers to replace.
 
@@ -119,7 +119,7 @@ def callback_warning(step: int, what: str) -> Finding:
 
 
 def judge_callback(
-    plan: Plan, step: int, repeated: Attempt, in_a_row: int
+    plan: OwnLoopPlan, step: int, repeated: Attempt, in_a_row: int
 ) -> tuple[Finding, tuple[Member, ...]] | None:
     """Diagnose an error in the `on_step` callback, after the last rank has retried the call.
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from torch import nn
 
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.ntp.common.send_recv import Message
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.groups import Coordinate
@@ -25,7 +25,7 @@ from everstep.trainer.own_loop.step.optim import Optimizer
 
 
 def connect(
-    plan: Plan,
+    plan: OwnLoopPlan,
     place: Coordinate,
     groups: ProcessGroups,
     held: Sequence[Optimizer],
@@ -95,7 +95,7 @@ def _replicated(bucket: DdpBucket, groups: ProcessGroups, is_first_slot: bool) -
 
 
 def _experts(
-    plan: Plan, place: Coordinate, groups: ProcessGroups, held: Sequence[Optimizer]
+    plan: OwnLoopPlan, place: Coordinate, groups: ProcessGroups, held: Sequence[Optimizer]
 ) -> list[BucketSync]:
     """Build the syncs of the expert buckets, in which EP groups act as the replicas.
 

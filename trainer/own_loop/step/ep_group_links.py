@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.ntp.layout.atoms import KV_GROUP
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
 from everstep.ntp.layout.groups import Coordinate
@@ -20,7 +20,7 @@ from everstep.trainer.config.run import RunConfig
 
 def link_to_ep_group(
     slot: Slot,
-    plan: Plan,
+    plan: OwnLoopPlan,
     place: Coordinate,
     groups: ProcessGroups,
     config: RunConfig,

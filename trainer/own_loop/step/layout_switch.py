@@ -22,7 +22,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from everstep.elastic.checkpoint.manifest import saved_tensors
-from everstep.elastic.protocol.plan import Plan, StateSource
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.plan import StateSource
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import EMBEDDING
@@ -138,12 +139,12 @@ class LayoutSwitch:
     def _has_loss_scale(self) -> bool:
         return self._config.train.dtype == "float16"
 
-    def donate(self, plan: Plan, place: Coordinate) -> None:
+    def donate(self, plan: OwnLoopPlan, place: Coordinate) -> None:
         """Send this worker's weights and optimizer state to its peers before it leaves the job."""
         self._resharding.exchange(plan, self._had, None)
         self._agree_on_loss_scale(self.loss_scale)
 
-    def reshard(self, plan: Plan, place: Coordinate) -> None:
+    def reshard(self, plan: OwnLoopPlan, place: Coordinate) -> None:
         """Receive the shards that this rank needs for `plan`. Its current shards stay valid."""
         if plan.state_source is StateSource.PEERS:
             self._next = self._from_peers(plan, place)
@@ -167,7 +168,9 @@ class LayoutSwitch:
             return None
         return StageStates(current.place.stage, [optimizer.state for optimizer in current.held])
 
-    def _initialize(self, plan: Plan, place: Coordinate, states: Sequence[ShardState]) -> None:
+    def _initialize(
+        self, plan: OwnLoopPlan, place: Coordinate, states: Sequence[ShardState]
+    ) -> None:
         seed, model = self._config.train.seed, self._definition.config
         # A layer of a hybrid model adds to the residual stream once, not twice.
         layers = model.num_layers / (2 if model.is_hybrid_model else 1)
@@ -178,7 +181,7 @@ class LayoutSwitch:
             given = self._config, model_metadata(self._config).tensors, states
             self._restoring.read_initial(plan, place, partial(read_initial, *given))
 
-    def _from_peers(self, plan: Plan, place: Coordinate) -> NextState:
+    def _from_peers(self, plan: OwnLoopPlan, place: Coordinate) -> NextState:
         current, states = self._current, self._states_of(plan, place, ())
         changes = self._resharding.exchange(plan, self._had, StageStates(place.stage, states))
         scale = self._agree_on_loss_scale(self.loss_scale if current else None)
@@ -191,7 +194,7 @@ class LayoutSwitch:
             return NextState(plan, place, states, changes, current.chunks, scale)
         return NextState(plan, place, states, changes, self._built(plan, place), scale)
 
-    def _built(self, plan: Plan, place: Coordinate) -> tuple[nn.Module, ...]:
+    def _built(self, plan: OwnLoopPlan, place: Coordinate) -> tuple[nn.Module, ...]:
         """Build this rank's model chunks for a new layout, without allocating their parameters."""
         slot = Slot.of(plan.layout.replica(place.replica).shards, place.slot, self._groups.tensor)
         slot.blocks = expert_blocks(self._config)
@@ -289,7 +292,7 @@ class LayoutSwitch:
 
     def _joined(
         self,
-        plan: Plan,
+        plan: OwnLoopPlan,
         place: Coordinate,
         held: tuple[Optimizer, ...],
         totals: Totals,
@@ -329,7 +332,7 @@ class LayoutSwitch:
             check=self._state_check(plan, place, held),
         )
 
-    def _link(self, plan: Plan, place: Coordinate, chunks: Sequence[nn.Module]) -> None:
+    def _link(self, plan: OwnLoopPlan, place: Coordinate, chunks: Sequence[nn.Module]) -> None:
         """Set up the model's expert and context parallelism, and set its current rotary base."""
         slot, model = cast(Slot, chunks[0].slot), self._definition.config
         config = self._config.model_copy(update={"train": self.stage.train})
@@ -337,7 +340,9 @@ class LayoutSwitch:
         for chunk in chunks:
             set_rotary_base(chunk, self.stage.rotary_base)
 
-    def _state_check(self, plan: Plan, place: Coordinate, held: Sequence[Optimizer]) -> StateCheck:
+    def _state_check(
+        self, plan: OwnLoopPlan, place: Coordinate, held: Sequence[Optimizer]
+    ) -> StateCheck:
         sdc, buckets = self._config.sdc, held[0].buckets
         kinds = [
             [bucket for bucket in buckets if bucket.is_replicated == is_replicated]
@@ -369,7 +374,7 @@ class LayoutSwitch:
         return is_trained and self._model.shares_embedding and self._config.parallel.pipeline > 1
 
     def _states_of(
-        self, plan: Plan, place: Coordinate, buffers: Sequence[Tensor] | None
+        self, plan: OwnLoopPlan, place: Coordinate, buffers: Sequence[Tensor] | None
     ) -> list[ShardState]:
         """Create the optimizer states of the rank at `place`.
 

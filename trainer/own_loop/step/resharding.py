@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import torch
 
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.ntp.uneven.layout.buckets import (
     Boxes,
@@ -55,7 +55,7 @@ class Resharding:
     device: torch.device
 
     def exchange(
-        self, plan: Plan, had: StageStates | None, wanted: StageStates | None
+        self, plan: OwnLoopPlan, had: StageStates | None, wanted: StageStates | None
     ) -> list[LayoutChange]:
         """Exchange weights and optimizer state with other ranks to reach the layout of `plan`.
 
@@ -106,7 +106,9 @@ class Resharding:
         return None
 
 
-def _moves(plan: Plan, stage: int, me: int, states: Sequence[ShardState]) -> Iterator[BoxMove]:
+def _moves(
+    plan: OwnLoopPlan, stage: int, me: int, states: Sequence[ShardState]
+) -> Iterator[BoxMove]:
     """Yield the resharding transfers that the rank `me` sends or receives in a pipeline stage.
 
     `states` are the weights and optimizer state that this rank holds or will hold in that stage.

@@ -41,7 +41,7 @@ from everstep.elastic.checkpoint.manifest import (
 from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.checkpoint.served_files import served_checkpoint
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.health.formatting import duration
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
@@ -77,7 +77,7 @@ class Restoring:
 
     def read(
         self,
-        plan: Plan,
+        plan: OwnLoopPlan,
         place: Coordinate,
         states: Sequence[ShardState],
         experts: Sequence[ShardState] = (),
@@ -111,7 +111,7 @@ class Restoring:
             )
         return manifest
 
-    def read_initial(self, plan: Plan, place: Coordinate, read: _Read) -> None:
+    def read_initial(self, plan: OwnLoopPlan, place: Coordinate, read: _Read) -> None:
         """Load the weights of `checkpoint.initial` by calling `read`, and wait for all ranks.
 
         Raises ValueError on failure, because there is no older checkpoint to fall back to.
@@ -178,7 +178,7 @@ class _Reading(threading.Thread):
     def __init__(
         self,
         job: Restoring,
-        plan: Plan,
+        plan: OwnLoopPlan,
         place: Coordinate,
         states: Sequence[ShardState],
         experts: Sequence[ShardState] = (),
@@ -281,7 +281,7 @@ class _Reading(threading.Thread):
 class _InitialReading(_Reading):
     """The thread that reads the weights that checkpoint.initial names."""
 
-    def __init__(self, job: Restoring, plan: Plan, place: Coordinate, read: _Read) -> None:
+    def __init__(self, job: Restoring, plan: OwnLoopPlan, place: Coordinate, read: _Read) -> None:
         super().__init__(job, plan, place, ())
         self.source, self._read_initial = "checkpoint.initial", read
 

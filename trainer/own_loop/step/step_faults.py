@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import RECOVERY_PHASES, Fault, FaultInjection, FaultPhase
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.store.job_clock import JobClock
 from everstep.ntp.uneven.model.slot import Slot
 from everstep.trainer.own_loop.step.numerical_faults import NumericalFaults
@@ -73,7 +73,7 @@ class StepFaults:
         self.hook.forget(machine.fired)
         return self.hook.take(kinds, machine.coordinate, step, self._clock.now())
 
-    def _had_predecessor(self, plan: Plan, step: int) -> bool:
+    def _had_predecessor(self, plan: OwnLoopPlan, step: int) -> bool:
         """Return whether this worker has taken over another worker's rank and is redoing `step`.
 
         In that case, the faults injected for this rank and step have already fired.

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from everstep.elastic.protocol.data_order import data_step
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.kept_gradients import LocalBatch
-from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import Update
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.model.pipeline import ForwardBackward
@@ -47,7 +47,7 @@ class TrainState:
     This is the model, the optimizers, the gradient sync, and the checks for numerical faults.
     """
 
-    plan: Plan
+    plan: OwnLoopPlan
     place: Coordinate
     train: TrainConfig
     """The `train` settings, with the training stages of the controller's current plan."""
@@ -178,7 +178,7 @@ class NextState:
     yet, unless the current chunks are reused.
     """
 
-    plan: Plan
+    plan: OwnLoopPlan
     place: Coordinate
     states: Sequence[ShardState]
     changes: Sequence[LayoutChange]

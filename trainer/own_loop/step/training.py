@@ -15,8 +15,8 @@ from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.data_order import data_step
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import Finalize, StepMetrics
-from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.trainer.config.ramp import batch_size, deferred_samples
@@ -217,7 +217,7 @@ class Training(LayoutSwitch):
         if self._saver is not None:
             self._saver.drop()
 
-    def finalize(self, plan: Plan, finalize: Finalize) -> None:
+    def finalize(self, plan: OwnLoopPlan, finalize: Finalize) -> None:
         """Start writing the manifest that completes a checkpoint saved under `plan`.
 
         Any thread may call this.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from functools import partial
 
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.kept_gradients import dealt
-from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.ranges import EvenParts, Range
 from everstep.trainer.config.train import TrainConfig
 from everstep.trainer.own_loop.rerun.user_errors import BatchGroup
@@ -65,7 +65,9 @@ class Validation:
             self.user_code.record(failure, VALIDATION_REMEDY)
 
 
-def validation_slices(train: TrainConfig, plan: Plan, step: int, ep_group: int) -> list[Range]:
+def validation_slices(
+    train: TrainConfig, plan: OwnLoopPlan, step: int, ep_group: int
+) -> list[Range]:
     """Return the slices of the validation samples that `ep_group` evaluates in `step`, if any.
 
     A slice has at least one microbatch for each pipeline stage, which keeps all stages busy. The EP

@@ -8,7 +8,8 @@ from dataclasses import replace
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.trainer.own_loop.planning.forecast import Forecast, plans_after
@@ -41,7 +42,7 @@ def ep_group_rows(
         yield f"cluster.placement={name}" + " (set)" * (placed == shape), _placed(placed, devices)
 
 
-def _ep_group(plan: Plan, ep_group: int, length: int) -> str:
+def _ep_group(plan: OwnLoopPlan, ep_group: int, length: int) -> str:
     ep_groups, experts = plan.ep_groups, plan.experts
     assert ep_groups is not None
     words = [counted(sum(replica.degree for replica in plan.by_ep_group[ep_group]), "slot")]

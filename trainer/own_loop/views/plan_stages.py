@@ -17,7 +17,8 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.trainer.config.run import RunConfig
@@ -59,7 +60,7 @@ def stage_report(
     the memory after a failure. That is the failure in the forecast `ahead`, or else the loss of one
     GPU without a spare.
     """
-    after: Plan | None = ahead.after
+    after: OwnLoopPlan | None = ahead.after
     if not ahead.failed:
         first = ahead.before.placement[0].coordinate
         plans = plans_after(ahead.shape, devices[: ahead.shape.workers], [first])
@@ -96,7 +97,7 @@ def stage_report(
 class _Gpus:
     """Estimates the memory use of a job's GPUs in the parallel layout of `plan`."""
 
-    def __init__(self, config: RunConfig, shape: JobShape, plan: Plan) -> None:
+    def __init__(self, config: RunConfig, shape: JobShape, plan: OwnLoopPlan) -> None:
         self._model, self._places = sharded(config), sum(plan.batch_split)
         # The largest state for each pipeline stage, TP degree and local batch.
         self._state: defaultdict[tuple[int, int, int], int] = defaultdict(int)

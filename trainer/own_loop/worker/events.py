@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
@@ -19,7 +20,6 @@ from everstep.elastic.protocol.messages import (
     SaveRequested,
     WorkerMessage,
 )
-from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.groups import Coordinate, GroupKey
 from everstep.trainer.own_loop.worker.trainable import StepOutcome
 
@@ -167,7 +167,7 @@ class BuildGroups:
     The existing groups in `kept` are reused. The next event is GROUPS_BUILT.
     """
 
-    plan: Plan
+    plan: OwnLoopPlan
     rank: int
     kept: frozenset[GroupKey]
 
@@ -181,7 +181,7 @@ class Exchange:
     CheckpointUnusable.
     """
 
-    plan: Plan
+    plan: OwnLoopPlan
     place: Coordinate
     donates: bool
 
@@ -214,7 +214,7 @@ class Save:
 class WriteManifest:
     """Finalize a checkpoint that was saved under `plan`, and whose shards are all written."""
 
-    plan: Plan
+    plan: OwnLoopPlan
     finalize: Finalize
 
 

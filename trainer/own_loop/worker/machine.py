@@ -52,6 +52,7 @@ from typing import Any, Protocol
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.anomalies import Remedy
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import (
     Adopt,
     CheckpointRefused,
@@ -66,7 +67,6 @@ from everstep.elastic.protocol.messages import (
     SaveSkipped,
     StepDone,
 )
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupKey
@@ -107,7 +107,7 @@ class WorkerMachine:
         self.member = member
         self.activity = Activity.AWAITING_PLAN
         self.session = Session()
-        self.plan: Plan | None = None
+        self.plan: OwnLoopPlan | None = None
         self.coordinate = Coordinate(0, 0, 0)
         self.announcement: Quiesce | None = None
         self.save_requests: dict[Tier, SaveRequested] = {}
@@ -221,7 +221,7 @@ class WorkerMachine:
                     return [events.AbortGroups(keep)]
         return []
 
-    def _finalizes(self, plan: Plan, tier: Tier) -> bool:
+    def _finalizes(self, plan: OwnLoopPlan, tier: Tier) -> bool:
         """Return whether this worker writes the manifest of a checkpoint.
 
         The job's first worker does, or each node's first worker for a node-local checkpoint.
@@ -268,6 +268,7 @@ class WorkerMachine:
         plan = adopt.plan
         if plan.generation <= self.generation:
             return []
+        assert isinstance(plan, OwnLoopPlan)
         ranks = (
             rank
             for rank, assignment in enumerate(plan.participants)
@@ -287,7 +288,7 @@ class WorkerMachine:
         self._adopting = True
         return self._settle(plan)
 
-    def may_adopt(self, plan: Plan) -> bool:
+    def may_adopt(self, plan: OwnLoopPlan) -> bool:
         """Return whether `plan` is still valid, which it is unless a later recovery has begun."""
         return plan.generation >= self._answered
 
@@ -296,7 +297,7 @@ class WorkerMachine:
 
     # The adoption of a plan.
 
-    def _settle(self, plan: Plan) -> list[Effect]:
+    def _settle(self, plan: OwnLoopPlan) -> list[Effect]:
         """Finish or discard the step and the resharding that a failure interrupted, per `plan`."""
         effects: list[Effect] = [Order.DROP_SAVE]
         if plan.source_generation and plan.source_generation == self.pending_generation:
@@ -322,7 +323,7 @@ class WorkerMachine:
             return [*effects, events.Apply(self.session.step, plan.apply_vote)]
         return [*effects, *self._rebuild(plan)]
 
-    def _rebuild(self, plan: Plan) -> list[Effect]:
+    def _rebuild(self, plan: OwnLoopPlan) -> list[Effect]:
         has_state = self.layout_generation > 0
         keeps = plan.kept_from(self.coordinate.replica) if has_state else 0
         assert keeps in (0, self.session.kept), f"kept {self.session.kept}, the plan keeps {keeps}"
@@ -543,7 +544,7 @@ class WorkerMachine:
         return [Order.DROP_SAVE, Order.RELEASE]
 
 
-def replica_mates(plan: Plan, member: Member) -> tuple[RankPlacement, ...]:
+def replica_mates(plan: OwnLoopPlan, member: Member) -> tuple[RankPlacement, ...]:
     """Return all workers of `member`'s expert-parallel group, or of its replica if it has none.
 
     The result is () if `member` does not train.
@@ -552,7 +553,7 @@ def replica_mates(plan: Plan, member: Member) -> tuple[RankPlacement, ...]:
     return () if place is None else plan.ep_group_row(plan.ep_group_of(place.replica))
 
 
-def replica_groups(plan: Plan, member: Member) -> dict[GroupKey, tuple[str, ...]]:
+def replica_groups(plan: OwnLoopPlan, member: Member) -> dict[GroupKey, tuple[str, ...]]:
     """Return a worker's TP, pipeline and expert-parallel groups, with the members of each."""
     ep_group = replica_mates(plan, member)
     place = next((a.coordinate for a in ep_group if a.member == member), None)

@@ -27,6 +27,7 @@ from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, FaultPhase
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     FaultFired,
@@ -36,7 +37,6 @@ from everstep.elastic.protocol.messages import (
     SnapshotRequested,
     Stop,
 )
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.store.job_clock import JobClock
@@ -425,7 +425,7 @@ class Worker:
         if announcement is not None and self.machine.stop_requested:
             raise StepAborted(announcement.reason)
 
-    def _compare_digests(self, plan: Plan) -> None:
+    def _compare_digests(self, plan: OwnLoopPlan) -> None:
         mine = int.from_bytes(hashlib.sha256(plan.digest.encode()).digest()[:6], "big")
         both = torch.tensor([mine, -mine], dtype=torch.float64, device=self._device)
         dist.all_reduce(both, op=dist.ReduceOp.MAX, group=self.groups.reshard_group)

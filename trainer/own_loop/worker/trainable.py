@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import Finalize, StepMetrics
-from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.groups import Coordinate
 
 
@@ -42,14 +42,14 @@ class Trainable(Protocol):
     def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
         """Return the metrics and the state checksums of `step`, after its optimizer update."""
 
-    def reshard(self, plan: Plan, place: Coordinate) -> None:
+    def reshard(self, plan: OwnLoopPlan, place: Coordinate) -> None:
         """Receive this rank's weights and optimizer state for the new parallel layout in `plan`.
 
         The rank's current shards stay valid. Raises CheckpointUnusable if the new shards come from
         a checkpoint that is damaged.
         """
 
-    def donate(self, plan: Plan, place: Coordinate) -> None:
+    def donate(self, plan: OwnLoopPlan, place: Coordinate) -> None:
         """Send this rank's shards to the ranks that need them, before this rank stops training.
 
         `plan` has the new parallel layout, which omits this rank. `place` is this rank's replica,
@@ -75,7 +75,7 @@ class Trainable(Protocol):
     def drop_save(self) -> None:
         """Abandon any running checkpoint save. The shards may change once this call returns."""
 
-    def finalize(self, plan: Plan, finalize: Finalize) -> None:
+    def finalize(self, plan: OwnLoopPlan, finalize: Finalize) -> None:
         """Write a checkpoint's manifest, the file that marks the checkpoint as complete.
 
         `plan` has the parallel layout in which the checkpoint was saved. Another thread may call

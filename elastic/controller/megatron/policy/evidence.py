@@ -32,6 +32,7 @@ from everstep.elastic.protocol.attempts import Attempt, Error, ErrorKind
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -84,7 +85,7 @@ def outage_in(cause: ErrorCause, *, has_run: bool) -> ErrorKind | None:
 class FailureEvidence:
     """What has gone wrong under the latest plan of `job`. `earlier` returns the failed plans."""
 
-    def __init__(self, job: Job, earlier: Callable[[], Sequence[Attempt]]) -> None:
+    def __init__(self, job: Job[MegatronPlan], earlier: Callable[[], Sequence[Attempt]]) -> None:
         self._job = job
         self._earlier = earlier
         self._journaled: set[tuple[int, str]] = set()
@@ -160,7 +161,7 @@ class FailureEvidence:
         """Return whether the ranks' progress shows that loading a snapshot has led to `error`."""
         job = self._job
         plan = job.plan
-        if plan is None or plan.megatron is None or plan.megatron.restore is None:
+        if plan is None or plan.megatron.restore is None:
             return False
         if job.has_trained or error.kind not in _OF_LOADS or error.member in plan.guest_members:
             return False

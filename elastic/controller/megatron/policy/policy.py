@@ -48,8 +48,8 @@ from everstep.elastic.protocol.journal.failures import (
 )
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
 from everstep.elastic.protocol.journal.training import ErrorCountedEntry
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.pair_tests import PairTested
-from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 from everstep.health.pair_test import PairTestOutcome, PairTestVerdict
 
@@ -60,7 +60,10 @@ class FailurePolicy:
     """The stored `record` of `job`. `findings` returns the bans that its other parts impose."""
 
     def __init__(
-        self, job: Job, record: FailureRecord, findings: Callable[[], Iterable[Ban]] = tuple
+        self,
+        job: Job[MegatronPlan],
+        record: FailureRecord,
+        findings: Callable[[], Iterable[Ban]] = tuple,
     ) -> None:
         self._job = job
         self._findings = findings
@@ -234,7 +237,7 @@ class FailurePolicy:
     def _attempt(self, error: Error, committed: int) -> Attempt:
         job = self._job
         plan = self._job.plan
-        assert plan is not None and plan.megatron is not None
+        assert plan is not None
         is_new_size = job.scaling.size_before(job.shape) is not None and job.ending is None
         size = plan.full_replicas or job.shape.replicas
         return Attempt(
@@ -257,7 +260,7 @@ class FailurePolicy:
     def _circumstances(self, now: float) -> Circumstances:
         job = self._job
         rules = rules_of(self._job.shape)
-        assert job.plan is not None and job.plan.megatron is not None
+        assert job.plan is not None
         restore = job.plan.megatron.restore
         verdict = self._verdict
         is_new_run = rules.is_new_run and not rules.only_restarts
@@ -432,15 +435,14 @@ class FailurePolicy:
         """Return the features that the ranks must not use, with the reasons."""
         return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
 
-    def annotate_plan(self, plan: Plan) -> Plan:
+    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
         """Tell the ranks of `plan` which features they must not use, and which copies to read."""
-        assert plan.megatron is not None
         error = self.evidence.first
         before = self._job.plan.megatron if self._job.plan else None
         switches = bool(error and error.is_in_load and before and not before.reads_other_copies)
         banned = self.banned_features()
-        megatron_plan = replace(plan.megatron, banned_features=banned, reads_other_copies=switches)
-        return replace(plan, megatron=megatron_plan)
+        megatron_part = replace(plan.megatron, banned_features=banned, reads_other_copies=switches)
+        return replace(plan, megatron=megatron_part)
 
     def ban(self, ban: Ban) -> None:
         """Put a ban into force, in place of those that it covers."""
@@ -489,7 +491,7 @@ class FailurePolicy:
     def release(self, now: float) -> None:
         """End the bans whose time is up. Call this only once the job has trained under them."""
         plan = self._job.plan
-        if plan is not None and plan.megatron is not None and plan.megatron.trial is not None:
+        if plan is not None and plan.megatron.trial is not None:
             # The update may be the very remedy, such as smaller microbatches.
             self._forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
         timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
@@ -528,9 +530,8 @@ class FailurePolicy:
                 yield replace(ban, devices=tuple(names), until=until)
 
 
-def _errors_without_outage(plan: Plan, verdict: PairTestVerdict) -> tuple[ErrorKind, ...]:
+def _errors_without_outage(plan: MegatronPlan, verdict: PairTestVerdict) -> tuple[ErrorKind, ...]:
     """Return the `OUTAGES` that cannot be outages, if they come while `plan` loads its snapshot."""
-    assert plan.megatron is not None
     if not plan.megatron.holders:
         # No test covers the storage.
         return ()

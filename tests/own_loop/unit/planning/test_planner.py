@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from journals import fields_of
 from msgspec import structs
 
-from everstep.elastic.controller.journal_entries import plan_entries, plan_entry
 from everstep.elastic.planning.job_shape import JobShape, SplitBatchBy, preferred_devices
 from everstep.elastic.planning.placement import Choice, Placement
 from everstep.elastic.planning.replica_speed import ReplicaSpeed
@@ -24,6 +23,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.own_loop.controller.journal_entries import groups_not_kept
 from everstep.trainer.own_loop.planning import planner
 from everstep.trainer.own_loop.planning.batch_split import split_batch
 from everstep.trainer.own_loop.planning.forecast import stage_moves
@@ -133,9 +133,7 @@ def test_a_group_that_a_member_calls_broken_is_not_kept_and_the_journal_says_whe
     }
     plan = plan_generation(SHAPE, situation(there, answers, first))
     assert isinstance(plan, Plan) and plan.kept_replicas == ()
-    entries = plan_entries(
-        plan_entry(plan, first, SHAPE.sizes, 0), plan, first, Answers(answers.values())
-    )
+    entries = groups_not_kept(plan, first, Answers(answers.values()))
     fields = [fields_of(entry) for entry in entries if entry.event == "groups_not_kept"]
     assert fields == [{"generation": 2, "workers": [f"{there[broken]} {where}"]}]
 

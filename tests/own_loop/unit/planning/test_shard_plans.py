@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-import msgspec
 import pytest
 from builders import DEMO, devices_of, job_shape, member_on
 from hypothesis import given, settings
@@ -279,12 +278,3 @@ def test_everstep_plan_warns_of_a_loss_that_would_not_fit():
     # In float64 an element takes 28 bytes at full strength, and 44 during the recut.
     tight = output(parameters // 2 * 36)
     assert "WARNING After the loss of one GPU without a spare, a full replica needs" in tight
-
-
-def test_a_plan_of_protocol_3_with_moves_of_parts_can_be_read():
-    fields = Plan.__struct_fields__.index
-    old = [*msgspec.to_builtins(after(sharded(4), (0, 0), spares=1))][: fields("most_replicas")]
-    old[fields("moves")] *= 2
-    old[fields("part_moves")] = [[0, [1]]]
-    plan = msgspec.msgpack.decode(msgspec.msgpack.encode(old), type=Plan)
-    assert plan.holders == ((0, 2), (1, 3)) and plan.source_holders == ()

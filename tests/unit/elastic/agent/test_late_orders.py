@@ -5,7 +5,7 @@ from typing import get_args
 from unittest.mock import Mock
 
 import pytest
-from builders import job_shape
+from builders import job_shape, on_megatron
 from clusters import start
 from msgspec.structs import replace
 
@@ -19,14 +19,14 @@ from everstep.elastic.protocol.pair_tests import NodePair, RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory, publication
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
+from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.elastic.worker.restarts import KillRank, RankEnded, Restarts
 from everstep.health.events import FaultKind
 from everstep.trainer.own_loop.worker.machine import WorkerMachine
 
 HEALTH = HealthConfig()
-PLAN = replace(start(job_shape(), per_node=2).plan, megatron=MegatronPlan(servers={}, buddies={}))
+PLAN = on_megatron(start(job_shape(), per_node=2).plan)
 FIRST, SECOND = WORKERS = tuple(assignment.member for assignment in PLAN.placement[:2])
 ORDERS = m.Order | m.AgentMessage
 

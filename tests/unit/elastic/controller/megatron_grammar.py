@@ -498,22 +498,22 @@ ROUTINE_REASONS = re.compile(r"; training runs from [^;]+|; \d+ microbatches per
 
 def _plan_text(plan: Plan) -> str:
     """The GPUs of each replica as node/index, the processes, and the state that they load."""
-    megatron_plan = plan.megatron
+    megatron_part = plan.megatron
     replicas = (
         " ".join(f"{it.device.node}/{it.device.index}" for _, it in row)
         for row in plan.rows.values()
     )
     parts = [f"[{' | '.join(replicas)}]", "in place" if plan.is_in_place else "in new processes"]
-    if megatron_plan.restore:
-        parts.append(f"from snapshot {megatron_plan.restore.step}")
+    if megatron_part.restore:
+        parts.append(f"from snapshot {megatron_part.restore.step}")
     if plan.checkpoint:
         parts.append(f"from checkpoint {plan.checkpoint.step}")
-    if megatron_plan.saves_first:
+    if megatron_part.saves_first:
         parts.append("only to save")
     elif plan.pending_rerun:
         parts.append(f"to rerun step {plan.pending_rerun.step}")
-    if megatron_plan.command:
-        parts.append(f"with update {megatron_plan.command.id}")
+    if megatron_part.command:
+        parts.append(f"with update {megatron_part.command.id}")
     return f"plan {plan.generation} {' '.join(parts)}"
 
 

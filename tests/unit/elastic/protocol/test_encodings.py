@@ -3,23 +3,28 @@
 `encodings.txt` lists the tags, keys and enum values of every message and stored record, and leaves
 out the names that exist only in Python. EVERSTEP_REWRITE=1 rewrites that file. Keep the result only
 if older versions can still read it, or if `PROTOCOL` or the record's format number rises.
+
+`RECORDS` outlive a job, so raising `PROTOCOL` is never enough for them. That includes `StepDone`,
+which is a message too.
 """
 
 import os
 from pathlib import Path
 
-from msgspec import inspect, json
+from msgspec import inspect
 
 from everstep.elastic.allocation.node_membership import NodeInfo, NodeMembership
 from everstep.elastic.checkpoint.manifest import Manifest, ShardIndex
 from everstep.elastic.checkpoint.served_files import Answer
-from everstep.elastic.protocol.messages import AgentMessage, StoreMessage, WorkerMessage
-from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
-from everstep.elastic.protocol.snapshots import MegatronPlan
+from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.protocol.frozen_plan_delta import OwnLoopChange
+from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.messages import AgentMessage, StepDone, StoreMessage, WorkerMessage
+from everstep.elastic.protocol.snapshots import MegatronPart
 from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
+from everstep.trainer.megatron_loop.state.snapshot_layout import Entry, Index
 from everstep.trainer.own_loop.model.stage_record import StageRecord
 from everstep.trainer.script.code_archive import CodeSnapshot
 
@@ -33,7 +38,9 @@ RECORDS = {
     "data set record": SetRecord,
     "stage record": StageRecord,
     "code snapshot": CodeSnapshot,
-    "plan": Plan,
+    "snapshot index": Index,
+    "snapshot entry": Entry,
+    "step in a snapshot": StepDone,
 }
 
 
@@ -57,27 +64,20 @@ def encoding(kind):
 
 
 def nested(kind):
-    """Plans and tagged messages have lines of their own."""
-    if getattr(kind, "cls", None) is Plan:
-        return "plan"
+    """Tagged types have lines of their own."""
     return getattr(kind, "tag", None) or encoding(kind)
 
 
 def test_messages_and_stored_records_keep_their_encodings():
     unions = inspect.multi_type_info([StoreMessage, WorkerMessage, AgentMessage, Answer])
     messages = [message for union in unions for message in union.types]
+    messages += inspect.multi_type_info([MegatronPlan, MegatronPart, OwnLoopPlan, OwnLoopChange])
     snapshot_messages = inspect.multi_type_info(channel.Message.__subclasses__())
     lines = {
         *(f"message {message.tag}: {encoding(message)}" for message in messages),
         *(f"snapshot message {message.tag}: {encoding(message)}" for message in snapshot_messages),
         *(f"{name}: {encoding(inspect.type_info(kind))}" for name, kind in RECORDS.items()),
-        f"keys of a plan's digest: {' '.join(Plan.__struct_encode_fields__)}",
     }
     if os.environ.get("EVERSTEP_REWRITE") == "1":
         PINNED.write_text("".join(f"{line}\n" for line in sorted(lines)))
     assert sorted(lines) == PINNED.read_text().splitlines()
-
-
-def test_a_check_without_a_dispute_keeps_its_released_digest():
-    plan = MegatronPlan(servers={}, buddies={}, check=Check(RecoveryKind.SAME_LAYOUT))
-    assert b'["same_layout",null,false,null,false]' in json.encode(plan.digested)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -174,14 +175,15 @@ def test_a_field_added_to_the_decision_is_published_by_itself(
     """Shown by the product's own text, with one more line in `Decision`."""
     package = tmp_path / "longer"
     package.mkdir()
-    for name in ("plan", "plan_delta"):
+    names = "plan", "megatron_plan", "frozen_plan", "frozen_plan_delta", "plan_delta"
+    for name in names:
         text = (PROTOCOL / f"{name}.py").read_text()
-        text = text.replace("    unbroken: bool", "    budget: int\n    unbroken: bool")
-        text = text.replace("everstep.elastic.protocol.plan import", "longer.plan import")
+        text = text.replace("    redone: bool", "    budget: int\n    redone: bool")
+        text = re.sub(rf"everstep.elastic.protocol.({'|'.join(names)}) ", r"longer.\1 ", text)
         (package / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
-    plan, plan_delta = map(importlib.import_module, ("longer.plan", "longer.plan_delta"))
-    first, second = (plan.Plan(**structs.asdict(each), budget=7) for each in two_plans())
+    plan, plan_delta = map(importlib.import_module, ("longer.frozen_plan", "longer.plan_delta"))
+    first, second = (plan.OwnLoopPlan(**structs.asdict(each), budget=7) for each in two_plans())
     change = plan_delta.difference(first, second)
     value = msgspec.msgpack.encode(change)
     assert len(value) == len(encode(publication({1: two_plans()[0]}, two_plans()[1]))) + 1
@@ -195,9 +197,14 @@ def test_a_field_added_to_the_decision_is_published_by_itself(
 def test_a_change_that_lacks_a_part_is_refused(field: str) -> None:
     first, second = two_plans()
     change = difference(first, second)
-    assert change is not None and getattr(change, field)
+    assert change is not None
+    if field == "rebuilt":
+        lacking = structs.replace(change, of_loop=structs.replace(change.of_loop, rebuilt=()))
+    else:
+        lacking = structs.replace(change, **{field: ()})
+    assert lacking != change
     with pytest.raises(ValueError):
-        changed(first, structs.replace(change, **{field: ()}))
+        changed(first, lacking)
 
 
 def test_a_plan_whose_source_the_base_does_not_know_is_published_whole() -> None:

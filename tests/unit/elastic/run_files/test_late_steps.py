@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from builders import STEP_METRICS, step_done
+from builders import STEP_METRICS, on_megatron, step_done
 from journals import entry_of, typed
 from msgspec.structs import replace
 from rich.console import Console
@@ -20,7 +20,6 @@ from stage import running
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.protocol.messages import NodeProgress, StepTrained
-from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.job_stats import Condition, JobStats
 from everstep.elastic.run_files.journal import Recorder
@@ -141,11 +140,8 @@ def test_such_steps_get_their_lines_though_their_plan_is_unknown() -> None:
     (known,) = stage.controller.plans.values()
     loads = replace(known, generation=9, resume_step=5)
     reports = [step_done(3, member, 4, 10.0) for member in stage.placed]
-    for megatron_plan, lines in (
-        (MegatronPlan(servers={}, buddies={}), [(4, 3, None)]),
-        (None, []),
-    ):
-        log = StepAssembler({9: replace(loads, megatron=megatron_plan)})
+    for plan, lines in (on_megatron(loads), [(4, 3, None)]), (loads, []):
+        log = StepAssembler({9: plan})
         due = [each.line for report in reports for each in log.add_report(report)]
         assert [(line.step, line.generation, line.slowest) for line in due] == lines
 

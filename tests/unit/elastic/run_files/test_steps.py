@@ -10,7 +10,8 @@ from stage import Stage, running
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.run_files.steps import DIGEST_MODULUS, CommittedStep, StepAssembler
+from everstep.elastic.run_files.steps import CommittedStep, StepAssembler
+from everstep.elastic.run_files.weight_digests import DIGEST_MODULUS
 from everstep.trainer.own_loop.planning.forecast import plans_after
 
 

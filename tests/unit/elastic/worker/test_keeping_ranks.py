@@ -46,9 +46,9 @@ PAUSED = Quiesced(1, ME, None, False, 0.0)
 
 
 def plan(generation, *, in_place=True, member=ME):
-    megatron_plan = Mock(command=None, stage_seconds=100.0)
+    megatron_part = Mock(command=None, stage_seconds=100.0)
     fields = {"is_in_place": in_place, "resume_step": 5, "placement": [(None, member)]}
-    return Adopt(Mock(generation=generation, megatron=megatron_plan, **fields))
+    return Adopt(Mock(generation=generation, megatron=megatron_part, **fields))
 
 
 def stop(generation=2, *, urgent=True, in_place=True, **kwargs):

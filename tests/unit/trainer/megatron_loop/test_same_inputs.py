@@ -8,7 +8,7 @@ import pytest
 
 from everstep.elastic.controller.megatron.policy import table
 from everstep.elastic.protocol.attempts import Response
-from everstep.elastic.protocol.snapshots import MegatronPlan
+from everstep.elastic.protocol.snapshots import MegatronPart
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import ErrorCause
 from everstep.trainer.megatron_loop.adapter import library
@@ -29,8 +29,8 @@ def run(tmp_path, monkeypatch):
         (tmp_path / f"{name}.bin").write_text(content)
 
     def run_script(data="web", *, late=(), as_rank=0, token="first", plan=(), **flags):
-        megatron_plan = MegatronPlan(servers={}, buddies={}, **dict(plan))
-        assignment = Mock(rank=as_rank, logs=tmp_path, megatron=megatron_plan)
+        megatron_part = MegatronPart(servers={}, buddies={}, **dict(plan))
+        assignment = Mock(rank=as_rank, logs=tmp_path, megatron=megatron_part)
         assignment.spec.token = token
         inputs, args = SameInputs(Baseline(assignment, store)), Namespace(world_size=2, **flags)
         monkeypatch.setattr(library.Library, "arguments", lambda _: args)

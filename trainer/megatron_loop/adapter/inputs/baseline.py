@@ -98,13 +98,13 @@ class Baseline:
             _warn_of_record(path, error)
 
     def _read(self) -> dict[str, Values]:
-        megatron_plan = self._assignment.megatron
-        path = self._path(megatron_plan.update)
+        megatron_part = self._assignment.megatron
+        path = self._path(megatron_part.update)
         try:
             return msgspec.json.decode(_in_time(path.read_bytes), type=dict[str, Values])
         except (FileNotFoundError, msgspec.DecodeError) as error:
             self._must_write = True
-            if megatron_plan.holders:
+            if megatron_part.holders:
                 _warn_of_record(path, error)
         except OSError as error:
             _warn_of_record(path, error)

@@ -106,8 +106,8 @@ def test_a_guest_that_is_ready_does_not_make_the_loaded_snapshot_committed():
     guest = stage.ranks[GUEST_RANK]
     stage.report(0, *(PhaseDone(2, guest, phase, 0.0) for phase in RecoveryPhase))
     restart(stage, GUEST_RANK)
-    megatron_plan = stage.plan.megatron
-    assert (megatron_plan.restore, megatron_plan.fallback) == (SnapshotId(1, 5), SnapshotId(1, 4))
+    megatron_part = stage.plan.megatron
+    assert (megatron_part.restore, megatron_part.fallback) == (SnapshotId(1, 5), SnapshotId(1, 4))
 
 
 def test_only_whole_replicas_end_the_job(start):

@@ -280,8 +280,8 @@ def test_a_node_that_drains_stays_while_it_holds_the_fallback_snapshot(start):
     stage.snapshot(5, copied=False)
     stage.replace(stage.kill(stage.ranks[0].device, starting=True))
     stage.answer()
-    megatron_plan = stage.plan.megatron
-    assert (megatron_plan.restore, megatron_plan.fallback) == (SnapshotId(2, 5), SnapshotId(1, 4))
+    megatron_part = stage.plan.megatron
+    assert (megatron_part.restore, megatron_part.fallback) == (SnapshotId(2, 5), SnapshotId(1, 4))
     stage.run()
     assert not stage.sent(Leave)
     stage.commit(6)
