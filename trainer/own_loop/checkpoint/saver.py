@@ -49,7 +49,6 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.config.updated import sources_of, with_update
 from everstep.trainer.own_loop.checkpoint.faults import SaveFaults
 from everstep.trainer.own_loop.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.own_loop.checkpoint.staging import Staging, drop_up_to
@@ -62,6 +61,7 @@ from everstep.trainer.own_loop.checkpoint.writer import (
     Written,
     not_written,
 )
+from everstep.trainer.own_loop.config.updated import sources_of, with_update
 
 SHARED = frozenset({Tier.SHARED})
 

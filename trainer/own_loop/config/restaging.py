@@ -33,7 +33,6 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import schema_at
 from everstep.trainer.config.stages import stage_at, stages_of
 from everstep.trainer.config.train import SCHEDULE_SETTINGS, TrainConfig
-from everstep.trainer.config.updated import SOURCES, sources_of, with_update
 from everstep.trainer.own_loop.config.changes import (
     DEFERRED,
     STAGED,
@@ -44,6 +43,7 @@ from everstep.trainer.own_loop.config.changes import (
     staged_settings,
     tokens_before,
 )
+from everstep.trainer.own_loop.config.updated import SOURCES, sources_of, with_update
 
 STAGES: Final = "train.stages"
 BY_UPDATE: Final = tuple(name for name in STAGED if name not in ("data.kind", "train.steps"))

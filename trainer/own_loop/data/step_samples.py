@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from everstep.elastic.protocol.data_order import data_parts
 from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
-from everstep.trainer.config.ramp import deferred_samples
 from everstep.trainer.config.stages import largest_batch
 from everstep.trainer.config.train import TrainConfig
+from everstep.trainer.own_loop.config.ramp import deferred_samples
 from everstep.trainer.own_loop.data.read_ahead import Request
 from everstep.trainer.own_loop.data.sample import Sample
 from everstep.trainer.own_loop.data.samples import Samples

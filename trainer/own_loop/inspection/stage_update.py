@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.updated import SOURCES, sources_of, with_update
 from everstep.trainer.own_loop.config.changes import paths_of
 from everstep.trainer.own_loop.config.restaging import restaged
+from everstep.trainer.own_loop.config.updated import SOURCES, sources_of, with_update
 from everstep.trainer.own_loop.data.identity import fingerprints
 from everstep.trainer.own_loop.launch.run_spec import checked_data
 from everstep.trainer.own_loop.model.fit import validated_metadata

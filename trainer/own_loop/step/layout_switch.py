@@ -46,8 +46,8 @@ from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.ntp.uneven.reshard.layout_change import free
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stage_at
-from everstep.trainer.config.updated import train_under
 from everstep.trainer.numerics.spike import SpikeDetector
+from everstep.trainer.own_loop.config.updated import train_under
 from everstep.trainer.own_loop.model.metadata import expert_blocks, model_metadata, sharded
 from everstep.trainer.own_loop.model.provider import definition_of
 from everstep.trainer.own_loop.model.request import request_of

@@ -15,9 +15,10 @@ from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.protocol.kept_gradients import LocalBatch, count, dealt
 from everstep.elastic.protocol.messages import Anomaly
 from everstep.health.heartbeat import Activity
-from everstep.trainer.config.ramp import deferred_samples, samples_before
+from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.checkpoint.saver import Saver
+from everstep.trainer.own_loop.config.ramp import deferred_samples
 from everstep.trainer.own_loop.data.read_ahead import DataThread
 from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch
 from everstep.trainer.own_loop.data.step_samples import StepSamples

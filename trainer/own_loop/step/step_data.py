@@ -12,7 +12,7 @@ import torch
 from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import TrainingStage, data_order, stage_at
-from everstep.trainer.config.updated import sources_of
+from everstep.trainer.own_loop.config.updated import sources_of
 from everstep.trainer.own_loop.data.read_ahead import DataThread, ReadAhead
 from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch, indices_of
 from everstep.trainer.own_loop.data.samples import Samples, copies_of

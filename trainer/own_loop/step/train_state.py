@@ -18,9 +18,9 @@ from everstep.ntp.uneven.model.pipeline import ForwardBackward
 from everstep.ntp.uneven.reshard.layout_change import LayoutChange
 from everstep.ntp.uneven.sync.ddp import DdpBucket
 from everstep.ntp.uneven.sync.grad_sync import GradientSync
-from everstep.trainer.config.ramp import thinned
 from everstep.trainer.config.stages import in_data_steps
 from everstep.trainer.config.train import TrainConfig
+from everstep.trainer.own_loop.config.ramp import thinned
 from everstep.trainer.own_loop.rerun.runtime import Reruns
 from everstep.trainer.own_loop.rerun.state_check import StateCheck
 from everstep.trainer.own_loop.step.loss_scale import LossScale

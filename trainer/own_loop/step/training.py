@@ -19,12 +19,13 @@ from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.messages import Finalize, StepMetrics
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
-from everstep.trainer.config.ramp import batch_size, deferred_samples
+from everstep.trainer.config.ramp import batch_size
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import rates_of, schedule_at
 from everstep.trainer.config.stages import stage_at
 from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
 from everstep.trainer.own_loop.checkpoint.saver import Saver
+from everstep.trainer.own_loop.config.ramp import deferred_samples
 from everstep.trainer.own_loop.data.sampling import format_digest
 from everstep.trainer.own_loop.script.task import Task
 from everstep.trainer.own_loop.step.layout_switch import LayoutSwitch

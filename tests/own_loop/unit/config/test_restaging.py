@@ -12,9 +12,9 @@ from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.ramp import batch_size
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.config.stages import stages_of
-from everstep.trainer.config.updated import with_update
 from everstep.trainer.own_loop.config.changes import blend_at, first_difference
 from everstep.trainer.own_loop.config.restaging import restaged
+from everstep.trainer.own_loop.config.updated import with_update
 from everstep.trainer.own_loop.launch.update_file import overrides_of
 
 JOB = {

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load
-from everstep.trainer.config.ramp import thinned
 from everstep.trainer.config.schedule import rates_of
+from everstep.trainer.own_loop.config.ramp import thinned
 from everstep.trainer.own_loop.data.replica_batch import ReplicaBatch, indices_of
 from everstep.trainer.own_loop.data.samples import open_samples
 from everstep.trainer.own_loop.model.resume_invariants import (

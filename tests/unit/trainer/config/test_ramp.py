@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load
-from everstep.trainer.config.ramp import samples_before, thinned
+from everstep.trainer.config.ramp import samples_before
+from everstep.trainer.own_loop.config.ramp import thinned
 from everstep.trainer.own_loop.data.replica_batch import indices_of
 from everstep.trainer.own_loop.model.resume_invariants import changes, resume_invariants
 
