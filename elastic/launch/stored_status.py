@@ -104,6 +104,10 @@ async def stored_status(
     newest = trained or last
     slow = max((note for note in reports if isinstance(note, UserCodeSlow)), key=at, default=None)
     condition, reason = _condition(snapshot, planned, leader is not None, newest, now)
+    lost_gpus = _lost_gpus(snapshot)
+    if unread and lost_gpus and condition is Condition.STEPPING:
+        # Only the plan would tell whether spares have replaced them.
+        condition = Condition.DEGRADED
     loop = "megatron" if obstacles or isinstance(plan, MegatronPlan) else "everstep"
     is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
@@ -134,7 +138,7 @@ async def stored_status(
         vacant=_vacant(plan) if plan is not None else (),
         spares=() if unread else tuple(str(member) for member in ready if member not in placed),
         quarantined=(),
-        lost_gpus=_lost_gpus(snapshot),
+        lost_gpus=lost_gpus,
         nvlink_domains={f"node{it.node}": it.fabric for it in snapshot.nodes if it.fabric},
         failures=tuple(
             {

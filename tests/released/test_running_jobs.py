@@ -10,12 +10,14 @@ import json
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from everstep.elastic.launch.stored_job import end_job, latest_stop_request
 from everstep.elastic.launch.stored_status import OTHER_RELEASE, stored_status
-from everstep.elastic.protocol.keys import encode, key_of
+from everstep.elastic.protocol.keys import agent_key, decode, encode, key_of
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.store.memory import MemoryStore
+from everstep.health.events import DeviceId
 
 HERE = Path(__file__).parent
 RUNNING_JOB = HERE / "5db56e1/store.json"
@@ -42,6 +44,12 @@ def test_status_shows_the_progress_and_says_why_it_lacks_the_layout():
     assert (status.condition, status.reason, status.generation) == ("stepping", OTHER_RELEASE, 2)
     assert status.step > 4 and len(status.incidents) == 1
     assert status.degrees == status.spares == ()
+
+
+def test_status_does_not_say_that_a_job_with_an_absent_gpu_has_all():
+    key = agent_key("job", 0)
+    node = decode("job", key, base64.b64decode(json.loads(RUNNING_JOB.read_text())[key]))
+    assert status_of(RUNNING_JOB, replace(node, absent=(DeviceId(0, 7),))).condition == "degraded"
 
 
 def test_status_shows_a_recovery_and_a_job_that_has_fallen_silent():
