@@ -19,8 +19,8 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.uneven.model import measure
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.inspection import model as examination
 from everstep.trainer.own_loop.inspection import check
+from everstep.trainer.own_loop.inspection.model import checked
 from everstep.trainer.own_loop.model.metadata import inspect_model
 from everstep.trainer.own_loop.model.provider import definition_of
 from everstep.trainer.own_loop.model.request import request_of
@@ -189,7 +189,7 @@ def test_a_job_checks_its_model_first(tmp_path):
 def unsummed_rank(_rank):
     measure._partial = lambda *_: set()
     request = {"options": {"vocab_size": 256}} | FAMILIES["own_module"]
-    return examination.checked(json.dumps(request).encode()).refusal
+    return checked(json.dumps(request).encode()).refusal
 
 
 def test_a_partial_gradient_that_is_not_summed_is_named(cluster):
