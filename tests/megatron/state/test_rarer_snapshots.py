@@ -130,7 +130,7 @@ def refuse_buffer(on_node, number):
     from everstep.elastic.snapshots import server
 
     def allocate(slot, size, node, plain=server._allocate):
-        is_refused = (node, slot.rank, slot.number) == (on_node, 0, number)
+        is_refused = (node, slot.rank) == (on_node, 0) and slot.number >= number
         return plain(slot, 1 << 60 if is_refused else size, node)
 
     server._allocate = allocate
@@ -140,8 +140,10 @@ def refuse_buffer(on_node, number):
     "node", [pytest.param(0, marks=pytest.mark.chaos), 1], ids=["own", "buddy"]
 )
 def test_a_refused_buffer_ends_the_snapshots_but_not_the_job(stock, tmp_path, node):
-    job = run_job(tmp_path, *TINY, gpus=1, nodes=2, patches=[partial(refuse_buffer, node, 1)])
-    check_same_bits(job, stock(*TINY, ranks=2))
+    # The first refusal costs only the third buffer, so the job must last until the next.
+    flags = *TINY, "--train-iters 18"
+    job = run_job(tmp_path, *flags, gpus=1, nodes=2, patches=[partial(refuse_buffer, node, 1)])
+    check_same_bits(job, stock(*flags, ranks=2))
     assert len(job.entries("plan")) == 1
     assert f"because host memory has run out (Node {node} " in job.run.output
 
