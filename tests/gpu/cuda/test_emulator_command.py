@@ -66,6 +66,17 @@ def test_a_report_fails_the_tests_command():
     assert "CONTEXT: this process also uses GPU 1" in ended.stderr
 
 
+def test_the_launcher_of_an_earlier_release_finds_the_gpus(tmp_path):
+    launch = tmp_path / "everstep/trainer/launch"
+    launch.mkdir(parents=True)
+    (tmp_path / "everstep/__init__.py").touch()
+    (launch / "preflight.py").write_text("count_accelerators = _is_installed = None")
+    counts = "import everstep.trainer.launch.preflight as it; print(it.count_accelerators())"
+    command = "env", "-C", tmp_path, sys.executable, "-c", counts
+    ended = emulate("--gpus", "2", "--", *command)
+    assert ended.stdout == "2\n", ended.stderr
+
+
 def test_a_users_command_has_transformer_engine_and_keeps_its_code_after_a_report(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     # Transformer Engine imports triton, which .venv has only beside Megatron.
