@@ -90,7 +90,8 @@ def _patch_torch(variables: Mapping[str, str]) -> None:
 
     @wraps(plain_count)
     def device_count() -> int:
-        if wrong_guesses() and _CHOICE_OF_GPU.search(_calling_line()):
+        # RANK is read last, because a module whose import reads it rules out recovery in place.
+        if MOVED in variables and _CHOICE_OF_GPU.search(_calling_line()) and wrong_guesses():
             count = _GpuCount(plain_count())
             count.rank = int(variables["RANK"])
             count.gpu = local_rank(variables)
