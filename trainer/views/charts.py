@@ -229,7 +229,7 @@ def slot_chart(
 
 
 def _marks(marks: Sequence[Mark], x: Callable[[float], float], floor: float) -> Iterator[str]:
-    """Yield a line for each incident, with its number on top if there is room."""
+    """Yield a line for each incident, with its number on top if it fits."""
     taken = -math.inf
     for mark in sorted(marks):
         across = x(mark.place)

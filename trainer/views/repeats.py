@@ -58,7 +58,7 @@ class Repeats:
             case TakenBackEntry() if self._of_plans:
                 last = max(self._of_plans[-1].last, entry.step + entry.steps - 1)
                 self._of_plans[-1] = self._of_plans[-1]._replace(last=last)
-                # A start has gone back if it passed over a checkpoint.
+                # A start is a rollback if it ignores a newer checkpoint.
                 if self._restarted_at is not None and entry.step <= self._saved:
                     self._abandon(entry.generation, Steps(entry.step, last, self._restarted_at))
                 self._restarted_at = None

@@ -28,7 +28,7 @@ from everstep.elastic.protocol.plan import NoPlan
 
 
 class PlanChoice:
-    """The choice of the layout with which `job` goes on, and of the time for it."""
+    """The choice of the layout with which `job` continues, and of the time for it."""
 
     def __init__(
         self,

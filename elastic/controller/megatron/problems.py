@@ -206,7 +206,7 @@ class Problems:
     # Stopping the ranks.
 
     def stop_ranks_if_due(self, now: float) -> list[Effect]:
-        """Stop ranks that have had no such order yet, if they cannot go on."""
+        """Stop ranks that have had no such order yet, if they cannot continue."""
         ban = self._policy.ban_of(Subject.REDUCED_TP)
         if ban and self._has_guests:
             self._stop_for(f"guests cannot run: {ban.reason}", now)

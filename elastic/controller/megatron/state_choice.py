@@ -21,7 +21,7 @@ from everstep.elastic.protocol.plan import NoPlan
 
 
 class StateChoice:
-    """The choice of the snapshot or checkpoint from which `job` goes on."""
+    """The choice of the snapshot or checkpoint from which `job` resumes."""
 
     def __init__(
         self,
