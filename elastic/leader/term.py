@@ -217,12 +217,16 @@ class Term:
         self._recorder.record(self._clock.now(), finish)
 
     async def _work(self) -> Finish:
+        is_first = self._handled == self._begins_at
         for record in self._agents:
-            if record.ready and self._handled == self._begins_at:
+            if record.ready and is_first:
                 # The first leader replays nothing, so it would miss the workers that preceded it.
                 self._recorder.record(self._clock.now(), record)
         begun = self._controller.begin(self._recorder.journaled, self._clock.now())
         finish = await self._perform(begun)
+        if is_first and finish is None:
+            # Without a position, a successor would take itself for the first leader.
+            await self._note_position()
         while finish is None:
             revision, event = await self._events.get()
             if self._leadership.lease.lasts_until <= self._monotonic():

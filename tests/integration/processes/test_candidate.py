@@ -189,6 +189,26 @@ def unconnected(store: MemoryStore, run_dir: Path) -> Standby:
     return Standby(store, run_dir, agent_refuses=lambda _: asyncio.Future())
 
 
+def test_a_step_is_written_although_the_first_leader_fails_on_it_at_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(term, "POSITION_SECONDS", 600)
+    plant_bug(monkeypatch, Controller, "_record_step")
+    reports = NodeProgress(0, tuple(step_done(1, each, 0, 10.0) for each in running().placed))
+
+    async def main():
+        store = await store_of_running_job()
+        standby = unconnected(store, tmp_path)
+        leading = asyncio.create_task(standby.candidate.run())
+        await standby.until("took_over")
+        await store.put(key_of("job", reports), encode(reports))
+        await standby.until("controller_error")
+        await standby.until("took_over")
+        standby.candidate.stop(StopRequested("enough"))
+        await asyncio.wait_for(leading, TIMEOUT_SECONDS)
+
+    asyncio.run(main())
+    assert [json.loads(line)["step"] for line in (tmp_path / "steps.jsonl").open()] == [0]
+
+
 def plant_bug(monkeypatch, owner, name, times=sys.maxsize):
     sound, left = getattr(owner, name), iter(range(times))
 
