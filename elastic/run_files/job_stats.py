@@ -86,7 +86,7 @@ from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.step_seconds import StepSeconds
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown, goodput
-from everstep.health.events import FaultKind, Severity
+from everstep.health.events import FaultKind
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry
 """The journal entries that describe failures and their recoveries."""
@@ -349,7 +349,8 @@ class JobStats:
                 ready = self.ready.get(node, ())
                 self.ready[node] = tuple(member for member in ready if member != entry.member)
                 if entry.device is not None:
-                    self._note_loss(entry.member.partition("#")[0], entry)
+                    self.lost[gpu := entry.member.partition("#")[0]] = entry
+                    self.slowest.pop(gpu, None)
             case CheckpointEntry():
                 self.saved[entry.tier] = entry
                 self.failed_saves.pop(entry.tier, None)
@@ -548,14 +549,6 @@ class JobStats:
                 self.injected.pop(entry.device, None)
             case FaultHealedEntry() | FailureEntry(member=str()):
                 self.injected = {gpu: it for gpu, it in self.injected.items() if it != entry.fault}
-
-    def _note_loss(self, gpu: str, entry: FailureEntry) -> None:
-        cause = self.lost.get(gpu)
-        is_silent = isinstance(cause, FailureEntry) and cause.kind == FaultKind.NODE_LOST
-        # A node that was cut off reports its workers' exits when it returns, and may then leave.
-        if not (is_silent and entry.severity == Severity.TRANSIENT):
-            self.lost[gpu] = entry
-        self.slowest.pop(gpu, None)
 
     def _update_lost(self, entry: WorkersReadyEntry) -> None:
         for member in entry.ready:

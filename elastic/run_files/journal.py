@@ -91,6 +91,7 @@ from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile, notice_of
 from everstep.elastic.run_files.user_requests import entry_of_request
 from everstep.elastic.run_files.writer import Dropped, LineWriter, WaitingCut, WaitingLine
+from everstep.health.events import Severity
 
 OF_A_START = (
     FailureEntry,
@@ -197,6 +198,10 @@ class Recorder:
         """
         self._revision = revision or self._revision
         match seen:
+            case FailureEntry(severity=Severity.TRANSIENT):
+                # A node that was cut off reports its workers' exits when it returns. They were
+                # written off with the node, and must not count against it again.
+                self._add_once(at, seen)
             case JournalEntry():
                 self.add_entry(at, seen)
             case Finish(outcome) if self.has_recorded(seen):

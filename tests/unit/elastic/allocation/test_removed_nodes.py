@@ -7,10 +7,7 @@ import pytest
 from everstep.elastic.allocation import slurm
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.requeues import Partition
-from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob, node_health
-from everstep.elastic.protocol.journal.failures import FailureEntry
-from everstep.elastic.protocol.journal.job import WorkersReadyEntry
-from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.store.job_clock import HostClocks
 
 ENVIRONMENT = {
@@ -119,23 +116,6 @@ def test_job_grows_onto_a_returned_node_only_after_slurms_last_kill(monkeypatch,
     assert job.expects_kill(back)
     now = 1080.0
     assert not job.expects_kill(back)
-
-
-@pytest.mark.parametrize(
-    ("kind", "severity", "broken"), [("process_exit", "transient", set()), ("xid", "fatal", {"n0"})]
-)
-def test_late_report_of_a_lost_node_counts_against_it_only_if_hardware_failed(
-    kind, severity, broken
-):
-    worker = {"id": "node0/0#1", "member": "node0/0#1", "device": "node0/0", "host": "n0"}
-    other = {"evidence": "", "detected_at": 1.0, "phase": "running", "placed": True}
-    other |= {"at_step": 5, "generation": 1, "fault": None, "fault_at": None, "fault_phase": None}
-    stats = JobStats()
-    stats.add(WorkersReadyEntry(at=0.0, node=0, ready=("node0/0#1",), host="n0"))
-    stats.add(FailureEntry(at=1.0, kind="node_lost", severity="fatal", **worker, **other))
-    stats.add(FailureEntry(at=400.0, kind=kind, severity=severity, **worker, **other))
-    stats.add(WorkersReadyEntry(at=1000.0, node=1, ready=("node1/0#1",), host="n1"))
-    assert node_health(stats, 1).broken == broken
 
 
 def test_requeue_is_recognized_under_another_step_number():

@@ -10,12 +10,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from builders import STEP_METRICS, committed, step_done
+from builders import STEP_METRICS, committed, failed, step_done
 from journals import entry_of, event_of
 from msgspec.structs import astuple, replace
 from stage import Stage, running
 
 from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.journal_entries import failure_entry
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.journal.encoding import entry_to_json
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import QuiesceEntry
@@ -283,6 +285,25 @@ def test_a_leader_lost_before_the_line_of_a_step_loses_nothing_of_it(
     events = [entry["event"] for entry in written(successor, "journal.jsonl")]
     assert events == ["resumed", "non_finite"]
     assert [line["step"] for line in written(successor, "steps.jsonl")] == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "severity", "counts"), [("process_exit", "transient", False), ("xid", "fatal", True)]
+)
+def test_late_report_of_a_lost_node_counts_only_if_hardware_failed(
+    recorder, stage, kind, severity, counts
+):
+    late = failure_entry(
+        failed(stage.placed[0], 400.0),
+        phase=Phase.RUNNING,
+        step_in_flight=5,
+        placed=False,
+        generation=1,
+    )
+    recorder.record(1.0, replace(late, kind="node_lost", severity="fatal"))
+    recorder.record(400.0, replace(late, kind=kind, severity=severity))
+    kinds = [entry["kind"] for entry in written(recorder, "journal.jsonl")]
+    assert kinds == (["node_lost", kind] if counts else ["node_lost"])
 
 
 def test_a_fault_of_a_node_is_noted_for_each_worker_whoever_leads(
