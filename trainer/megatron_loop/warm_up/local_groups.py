@@ -109,7 +109,11 @@ def _collective(answer: Callable[..., None]) -> Any:
     def method(group: LocalGroup, *args: Any, **kwargs: Any) -> Any:
         group._peers.check_alone()
         answer(group, *args, *kwargs.values())
-        (future := torch.futures.Future[Any]()).set_result([])
+        # The caller may wait for the result on another stream, as Megatron-FSDP does.
+        if torch.cuda.is_initialized() and not torch.cuda.is_current_stream_capturing():
+            torch.cuda.current_stream().synchronize()
+        future = torch.futures.Future[Any]()
+        future.set_result([])
         return vars(torch._C._distributed_c10d)["_create_work_from_future"](future)
 
     return method
