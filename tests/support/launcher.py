@@ -99,9 +99,13 @@ class Launch:
         return tuple(map(_describe, self.descendants()))
 
     def worker(self, node: int, index: int) -> int:
-        """Process id of the worker on a device, told by the log it writes to."""
-        # It leads the group in which the writer of its checkpoints is too.
-        return os.getpgid(self.writer(f"node{node}-{index}."))
+        """Process id of the worker on a device, told by its title."""
+        for pid in self.descendants():
+            with contextlib.suppress(OSError):
+                if f" node{node}/{index}#" in Path(f"/proc/{pid}/cmdline").read_text():
+                    # It leads the group in which the writer of its checkpoints is too.
+                    return os.getpgid(pid)
+        raise AssertionError(f"node{node}/{index} has no worker")
 
     def writer(self, log: str) -> int:
         """Process id of somebody whose log has a name that begins so."""

@@ -93,14 +93,14 @@ def test_of_two_agents_for_a_node_the_newer_one_serves_it(
         held.enter_context(launch_forked(agent(0)))
         old = held.enter_context(launch_forked(agent(1)))
         own.wait_for_lines(steps, 5)
-        worker = old.writer("node1-0.")
+        worker = old.worker(1, 0)
         # It is cut off, as its pod's host would be: the agent does nothing, its workers hang.
         for pid in (old.process.pid, worker):
             os.kill(pid, signal.SIGSTOP)
         new = held.enter_context(launch_forked(agent(1)))
         journal = tmp_path / "run" / "journal.jsonl"
         own.wait_for(journal, lambda: journal.read_text().count('"event":"running"') >= 3)
-        assert new.writer("node1-0.") != worker
+        assert new.worker(1, 0) != worker
         for pid in (worker, old.process.pid):
             os.kill(pid, signal.SIGCONT)
         assert wait_until_gone([worker], timeout_seconds=20) == []
