@@ -1,6 +1,6 @@
 # The everstep image for hosts without GPUs. Use Dockerfile.cuda for NVIDIA GPUs.
 #
-#   docker build -f deploy/Dockerfile -t everstep:0.8.0 .
+#   docker build -f deploy/Dockerfile -t everstep:0.9.0 .
 #
 # See docs/kubernetes.md. `make image` builds the image without a registry or a daemon.
 
@@ -66,7 +66,7 @@ USER 10001:10001
 ENTRYPOINT ["everstep"]
 CMD ["--help"]
 
-ARG VERSION=0.8.0
+ARG VERSION=0.9.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="everstep" \
     org.opencontainers.image.description="A fault-tolerant, elastic runtime for large-model pretraining on Megatron-core" \

@@ -9,4 +9,4 @@ from everstep.trainer.script.recipe import train
 from everstep.trainer.script.registered_state import register_state
 
 __all__ = ["register_state", "train"]
-__version__ = "0.8.0"
+__version__ = "0.9.0"

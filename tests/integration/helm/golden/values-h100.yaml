@@ -19,8 +19,8 @@ kind: JobSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -61,8 +61,8 @@ spec:
           template:
             metadata:
               labels:
-                helm.sh/chart: everstep-0.8.0
-                app.kubernetes.io/version: "0.8.0"
+                helm.sh/chart: everstep-0.9.0
+                app.kubernetes.io/version: "0.9.0"
                 app.kubernetes.io/managed-by: Helm
                 app.kubernetes.io/name: everstep
                 app.kubernetes.io/instance: run1
@@ -115,7 +115,7 @@ spec:
                             app.kubernetes.io/component: agent
               containers:
                 - name: agent
-                  image: everstep:0.8.0
+                  image: everstep:0.9.0
                   imagePullPolicy: IfNotPresent
                   command: [everstep, agent, /etc/everstep/job.yaml]
                   args:
@@ -195,8 +195,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -213,8 +213,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -247,7 +247,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.8.0
+          image: everstep:0.9.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -312,8 +312,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -333,8 +333,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -354,8 +354,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -411,8 +411,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-failures
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -427,8 +427,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-fleet
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -443,8 +443,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-job
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -459,8 +459,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-snapshots
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -475,8 +475,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -502,8 +502,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -523,8 +523,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -536,8 +536,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -549,8 +549,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -573,7 +573,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.8.0
+      image: everstep:0.9.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}

@@ -21,8 +21,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -42,8 +42,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -62,8 +62,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -94,7 +94,7 @@ spec:
           tolerationSeconds: 30
       containers:
         - name: agent
-          image: everstep:0.8.0
+          image: everstep:0.9.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -172,8 +172,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -190,8 +190,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -224,7 +224,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.8.0
+          image: everstep:0.9.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -285,8 +285,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -306,8 +306,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -327,8 +327,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -347,8 +347,8 @@ kind: Service
 metadata:
   name: run1-etcd-0
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -367,8 +367,8 @@ kind: Service
 metadata:
   name: run1-etcd-1
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -387,8 +387,8 @@ kind: Service
 metadata:
   name: run1-etcd-2
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -407,8 +407,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -428,8 +428,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -447,8 +447,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -469,8 +469,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -489,8 +489,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -581,8 +581,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -621,8 +621,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -648,8 +648,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -668,8 +668,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -681,8 +681,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -694,8 +694,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -718,7 +718,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.8.0
+      image: everstep:0.9.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}

@@ -23,8 +23,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -44,8 +44,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -64,8 +64,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -188,8 +188,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -206,8 +206,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -311,8 +311,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -332,8 +332,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -353,8 +353,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -373,8 +373,8 @@ kind: Service
 metadata:
   name: run1-etcd-0
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -393,8 +393,8 @@ kind: Service
 metadata:
   name: run1-etcd-1
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -413,8 +413,8 @@ kind: Service
 metadata:
   name: run1-etcd-2
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -433,8 +433,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -454,8 +454,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -473,8 +473,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -495,8 +495,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -515,8 +515,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -607,8 +607,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -645,8 +645,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -672,8 +672,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -701,8 +701,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -716,8 +716,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -729,8 +729,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -742,8 +742,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -804,8 +804,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -817,8 +817,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -831,8 +831,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -847,8 +847,8 @@ metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
   name: run1-upgrade-3835d54d
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -877,8 +877,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.8.0
-        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: 0.9.0
+        helm.sh/chart: everstep-0.9.0
     spec:
       automountServiceAccountToken: true
       containers:

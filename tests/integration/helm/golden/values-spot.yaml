@@ -22,8 +22,8 @@ kind: Job
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -58,8 +58,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -104,7 +104,7 @@ spec:
                   app.kubernetes.io/component: agent
       containers:
         - name: agent
-          image: everstep:0.8.0
+          image: everstep:0.9.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -179,8 +179,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -197,8 +197,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -231,7 +231,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.8.0
+          image: everstep:0.9.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -300,8 +300,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -321,8 +321,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -342,8 +342,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -362,8 +362,8 @@ kind: Service
 metadata:
   name: run1-etcd-0
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -382,8 +382,8 @@ kind: Service
 metadata:
   name: run1-etcd-1
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -402,8 +402,8 @@ kind: Service
 metadata:
   name: run1-etcd-2
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -422,8 +422,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -443,8 +443,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -462,8 +462,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -484,8 +484,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -504,8 +504,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.8.0
-        app.kubernetes.io/version: "0.8.0"
+        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: "0.9.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -596,8 +596,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -651,8 +651,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -679,8 +679,8 @@ metadata:
   # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -693,8 +693,8 @@ kind: ClusterRoleBinding
 metadata:
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -708,8 +708,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -727,8 +727,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -742,8 +742,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -762,8 +762,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -775,8 +775,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -788,8 +788,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.8.0
-    app.kubernetes.io/version: "0.8.0"
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -812,7 +812,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.8.0
+      image: everstep:0.9.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
