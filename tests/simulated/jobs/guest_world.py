@@ -150,7 +150,7 @@ class GuestInjector(MegatronInjector):
     def _stop_rank(self, rank: GuestRank, mishap: str) -> None:
         try:
             if mishap == "raises":
-                rank.raises(rank.state.step + 1, "ValueError: a bad sample")
+                rank.raises(rank.state.step + 1, "IndexError: a bad sample")
             rank.refuse("a guest ran out of memory")
         except Stopped as stopped:
             rank.task.advance(rank.task.token, error=stopped)
