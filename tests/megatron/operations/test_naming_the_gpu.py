@@ -85,9 +85,11 @@ def test_a_finite_error_in_a_guest_removes_only_the_guest(tmp_path):
 
 @pytest.mark.chaos
 def test_a_loss_spike_is_traced_to_the_gpu_with_the_wrong_logits(tmp_path):
-    spike = kill(10, "forward", 0, 1, 1, kind="spike", args={"factor": 100, "persistent": True})
+    # The GPU spoils the control too, so the detector must already judge the step before the spike.
+    spike = kill(11, "forward", 0, 1, 1, kind="spike", args={"factor": 100, "persistent": True})
+    flags = *FLAGS, TP2_PP2, STEADY, "--train-iters 12"
     settings = *SPIKES, "megatron.recovery=restart"
-    job = run_job(tmp_path, *FLAGS, TP2_PP2, STEADY, gpus=8, faults=[spike], settings=settings)
+    job = run_job(tmp_path, *flags, gpus=8, faults=[spike], settings=settings)
 
     assert anomalies(job)[-1] == (10, "persistent", "fence", "node0/5"), job.run.output
 
