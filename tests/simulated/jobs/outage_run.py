@@ -40,6 +40,8 @@ class OutageRun:
         with (
             TemporaryDirectory(prefix="everstep-sim-") as folder,
             patch.object(term, "TICK_SECONDS", TICK_SECONDS),
+            # The simulated checkpoints are empty files, and none that is complete is damaged.
+            patch("everstep.trainer.launch.megatron.resume.looks_whole", return_value=True),
         ):
             self.run_dir = Path(folder, "run")
             self.run_dir.mkdir()

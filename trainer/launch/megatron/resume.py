@@ -220,10 +220,16 @@ def _latest_in(save: str, history: History, *, is_bridge: bool) -> int | None:
         return latest_iteration(save)
     journaled = history.checkpoints.keys() & iterations(save)
     # The tracker is also missing if the run's first save was cut short, at any of its files.
+    ended = _ended_saves(save, is_bridge=is_bridge)
+    return max((*journaled, _newest_whole(save, ended) or 0)) or None
+
+
+def _ended_saves(save: str, *, is_bridge: bool) -> list[int]:
+    """Return the iterations whose checkpoints have the files that are written last."""
     ended = complete_iterations(save)
     if is_bridge:
-        ended = [number for number in ended if (folder_of(save, number) / OWN_TRAIN_STATE).exists()]
-    return max((*journaled, _newest_whole(save, ended) or 0)) or None
+        return [number for number in ended if (folder_of(save, number) / OWN_TRAIN_STATE).exists()]
+    return ended
 
 
 def _newest_whole(save: str, among: list[int]) -> int | None:
@@ -369,6 +375,15 @@ def _resumed(
         found = replace(found, notes=(note,))
         older = history.sound_before(saved)
         sound = [number for number in older if Path(found.save, f"iter_{number:07}").is_dir()]
+        # A save is not in the journal if it ended while no controller could record it.
+        unrecorded = [
+            number
+            for number in _ended_saves(found.save, is_bridge=megatron.bridge)
+            if history.first_iteration < number < saved
+            if number not in history.checkpoints and not history.is_corrupt(number)
+        ]
+        if newest := _newest_whole(found.save, unrecorded):
+            sound.append(newest)
     if sound:
         checkpoint = history.checkpoint_of(max(sound))
         return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)

@@ -224,6 +224,18 @@ def test_a_halt_after_too_many_rollbacks_voids_the_checkpoints_too(job):
     assert job.controlled().plan.resume_step == iteration
 
 
+def test_a_sound_checkpoint_that_the_journal_lacks_replaces_a_corrupt_one(job):
+    stage = job.controlled()
+    while stage.finish is None:
+        stage.run()
+        job.saves(stage, 20)
+        stage.weights_differ(23, sound_before=15)
+    for iteration in 4, 12, 18:
+        shutil.copytree(WHOLE, folder_of(job.save, iteration))
+    (folder_of(job.save, 12) / "__0_0.distcp").unlink()
+    assert job.start(folder=job.save) == (4, True)
+
+
 def test_a_corrupt_checkpoint_is_no_fallback_and_is_not_loaded_by_the_flags(job):
     stage = job.controlled()
     while stage.finish is None:
