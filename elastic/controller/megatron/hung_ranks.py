@@ -20,6 +20,8 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import hang_entry
 from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.protocol.attempts import Error, ErrorKind
+from everstep.elastic.protocol.journal.failures import StalledEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Fence
 from everstep.health.events import DeviceId, FaultKind
@@ -42,6 +44,13 @@ class HungRanks:
             ranks = self._job.stalls.workers if self._job.stalls.is_in_step else ()
             self._suspects = {rank.device: rank for rank in ranks if not rank.is_rare}
         return self._blame(hang, now)
+
+    def recall(self, journaled: Journaled, now: float) -> None:
+        """Count a deadlock for which an earlier leader has stopped the ranks, which then forget."""
+        job = self._job
+        for stall in journaled.of(StalledEntry):
+            if stall.generation == max(job.plans) < job.generation:
+                self._evidence.add(Error(ErrorKind.HANG, stall.reason, now, is_late=True))
 
     def after_aborts(self, now: float) -> list[Effect]:
         """Order the worker of a hung GPU killed, once all ranks have stopped.

@@ -325,6 +325,7 @@ class MegatronJob(Job[MegatronPlan]):
                     result += self.record_report(note, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
                 result += self.record_anomaly(status.anomaly, now)
+        self._hung.recall(journaled, now)
         self._results.recall()
         self.policy.collect(now)
         return result

@@ -244,6 +244,8 @@ class StalledEntry(JournalEntry, frozen=True, kw_only=True, tag="stalled"):
     A recovery with a new plan follows.
     """
 
+    identified_by = ("generation",)
+
     generation: int
     """The recovery generation in which the workers stalled."""
     reason: str

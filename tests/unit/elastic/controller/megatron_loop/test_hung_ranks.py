@@ -69,6 +69,13 @@ def test_otherwise_all_communicators_are_aborted_and_no_gpu_is_blamed(stage, tro
     assert not stage.sent(Fence) and stage.plan.generation == 2
 
 
+def test_a_deadlock_counts_although_the_leader_changes_while_the_ranks_stop(stage):
+    deadlock(stage)
+    stage.succeed()
+    leave(stage)
+    assert [entry["kind"] for entry in stage.entries("attempt_failed")] == ["hang"]
+
+
 def test_a_late_rank_whose_gpu_has_drained_is_replaced_without_blame(stage):
     deadlock(stage)
     leave(stage, stage.ranks[:1], is_gpu_busy=False)
