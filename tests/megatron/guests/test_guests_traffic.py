@@ -66,9 +66,9 @@ def test_one_guest_among_sixteen_replicas_adds_less_than_a_tenth(tmp_path):
     )
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert [sorted(each) for each in degrees(job)] == [[2] * REPLICAS, [1] + [2] * (REPLICAS - 1)]
-    lines = (line for file in tmp_path.glob("bytes-*") for line in file.read_text().splitlines())
-    counts = [json.loads(line) for line in lines]
-    # The first step of a generation gathers no parameters, and step 2 may be redone.
-    calm, beside_guest = (max(size for step, size in counts if step == n) for n in (1, 5))
+    ranks = [[*map(json.loads, it.read_text().splitlines())] for it in tmp_path.glob("bytes-*")]
+    # The job's first step gathers no parameters, and its second may run again after the recovery.
+    calm = max(size for counts in ranks for _, size in counts[1:2])
+    beside_guest = max(size for counts in ranks for step, size in counts if step == 5)
     print(f"the busiest whole rank: {calm:,.0f} bytes, and {beside_guest:,.0f} beside a guest")
     assert calm < beside_guest <= 1.1 * calm
