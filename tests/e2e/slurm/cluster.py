@@ -8,6 +8,7 @@ import subprocess
 import uuid
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from pathlib import Path
 
 import psutil
 import pytest
@@ -88,7 +89,13 @@ class Slurm:
     def before_slurmd(self, node):
         if not self.storage:
             return ()
-        named = "unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', f"n{node}"
+        # As on any cluster, a node's own name has an address.
+        hosts = self.folder / f"n{node}.hosts"
+        hosts.write_text(
+            f"{self.storage.network.address(node)} n{node}\n{Path('/etc/hosts').read_text()}"
+        )
+        setup = f'hostname n{node} && mount --bind "$0" /etc/hosts && exec "$@"'
+        named = "unshare", "--uts", "--mount", "--propagation=slave", "sh", "-c", setup, str(hosts)
         return *self.storage.inside(node, self.folder), *named
 
     def state(self, node):
