@@ -181,8 +181,9 @@ class PacedRank(SimRank):
 
     def _load(self) -> list[Shard]:
         shards, plan = super()._load(), self.plan
-        if self.number == 0 and (plan.rolls_back or not plan.megatron.holders):
-            self._world.save.set_aside_after(plan.resume_step - 1)
+        abandons = plan.megatron.abandoned > plan.resume_step
+        if self.number == 0 and (abandons or plan.rolls_back or not plan.megatron.holders):
+            self._world.save.go_back_for(plan)
         return shards
 
     def _complete_checkpoint(self) -> None:

@@ -11,7 +11,10 @@ from everstep.elastic.checkpoint.megatron_tracker import METADATA, TRACKER, fold
 from everstep.elastic.checkpoint.skipped import set_aside
 from everstep.elastic.controller.events import SnapshotsFound
 from everstep.elastic.leader.checkpoint_location import SaveLocation
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.snapshots.files import remove_up_to, shard_name
+from everstep.ntp.layout.ranges import Range
 
 
 class SaveFiles(SaveDirectory):
@@ -34,9 +37,13 @@ class SaveFiles(SaveDirectory):
         folder.mkdir(parents=True, exist_ok=True)
         (folder / shard_name(rank, files.world_size, str(files.start))).touch()
 
-    def set_aside_after(self, step: int) -> None:
-        """As rank 0 does once it has loaded the state after `step` from disk."""
-        set_aside(self.path, step + 1)
+    def go_back_for(self, plan: Plan) -> None:
+        """As rank 0 does once it has loaded the state of a plan."""
+        first, stop = plan.resume_step, plan.megatron.abandoned
+        abandoned = Range(first, stop) if stop > first else None
+        roll_back(self.path, abandoned, plan.left_out, plan.generation)
+        set_aside(self.path, first)
+        self._forget_removed_snapshots()
         for saved in list(self.checkpoints):
             if not folder_of(self.path, saved + 1).exists():
                 del self.checkpoints[saved]
@@ -44,6 +51,9 @@ class SaveFiles(SaveDirectory):
     def remove_snapshots_up_to(self, step: int) -> None:
         """As rank 0 does once the checkpoint of `step` is complete."""
         remove_up_to(self.path, step)
+        self._forget_removed_snapshots()
+
+    def _forget_removed_snapshots(self) -> None:
         for files in list(self.snapshots):
             if not Path(files.snapshot.folder_in(self.path)).exists():
                 del self.snapshots[files]
