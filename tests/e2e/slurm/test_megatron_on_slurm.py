@@ -98,7 +98,7 @@ def test_the_job_of_everstep_slurm_saves_requeues_and_completes(slurm, tmp_path)
     assert ends(slurm, job, number) == ("COMPLETED", "0:0", "1"), job.logs()
     assert [each["outcome"] for each in job.entries("finish")] == ["saved", "completed"]
     assert [line["step"] for line in job.steps()] == [*range(STEPS)]
-    assert "lm loss" in output.read_text()
+    assert "focal loss" in output.read_text(), "Megatron's log is in the job's output"
 
 
 @pytest.mark.chaos
