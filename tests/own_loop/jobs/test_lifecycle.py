@@ -206,7 +206,7 @@ def test_the_loss_of_every_holder_halts_with_a_reason(tmp_path: Path) -> None:
     run = run_job(tmp_path / "job", both)
     assert run.exit_code == 3, run.output
     assert run.summary["outcome"] == "halted"
-    assert run.output.count("halted") == 1, run.output
+    assert run.output.count("halted: ") == 1, run.output
     assert run.summary["committed_steps"] == 4
     halt = next(entry for entry in run.journal if entry["event"] == "halt")
     before = run.journal[: run.journal.index(halt)]
