@@ -108,7 +108,7 @@ def test_workers_whose_words_get_lost_wait_for_each_other_only_until_all_nodes_s
     with launch(arguments) as started:
         started.wait_for_line("step 20/")
         swallow(started, on=True)
-        started.wait_for_line("stalled: all workers wait for each other")
+        started.wait_for_line("The deadline has passed: all workers wait for each other")
         swallow(started, on=False)
         started.wait_for_line("is running")
         started.wait_for_line("step ")
