@@ -68,7 +68,11 @@ def too_long(where: str) -> DamagedFile:
 
 def lines_forward(file: BinaryIO) -> Iterator[bytes]:
     """Yield the lines from a file's position on. One that is too long comes in pieces."""
-    return iter(lambda: file.readline(MAX_LINE_BYTES), b"")
+    while line := file.readline(MAX_LINE_BYTES):
+        yield line
+        if len(line) < MAX_LINE_BYTES and not line.endswith(b"\n"):
+            # The line is still being written, and its rest would look like a damaged one.
+            return
 
 
 def read_lines(

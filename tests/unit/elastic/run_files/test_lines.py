@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from everstep.elastic.run_files.lines import (
     DamagedFile,
     LineFile,
+    lines_forward,
     open_file,
     read_journal,
     read_lines,
@@ -160,6 +161,16 @@ def test_a_damaged_line_is_refused_by_name_unless_the_reader_goes_on(tmp_path: P
     found = list(read_lines(path, dict[str, Any], lambda each: damage.append(str(each))))
     assert found == [(1, {"number": 1}), (5, {"number": 5})]
     assert len(damage) == 2 and "line 4: Expected a JSON object, but found a list" in damage[1]
+
+
+def test_the_rest_of_a_line_that_is_being_written_is_not_read_as_another(tmp_path):
+    path = tmp_path / "steps.jsonl"
+    path.write_bytes(b'{"step": 0}\n{"st')
+    with path.open("rb") as reader, path.open("ab", buffering=0) as writer:
+        lines = lines_forward(reader)
+        assert [next(lines), next(lines)] == [b'{"step": 0}\n', b'{"st']
+        writer.write(b'ep": 1}\n')
+        assert not list(lines)
 
 
 def test_a_journal_line_with_a_lone_surrogate_in_a_key_is_skipped(tmp_path: Path) -> None:
