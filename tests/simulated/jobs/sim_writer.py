@@ -82,6 +82,9 @@ class SimWriter:
         worker, checkpoint, tier = self._worker, finalize.checkpoint, finalize.tier
 
         def end() -> SaveReport:
+            # A node that was cut off may get the order long after the leader has given it up.
+            if tier is Tier.SHARED and checkpoint not in self._location.folders:
+                return SaveFailed(checkpoint, worker.member, "no such directory", tier)
             folder = self._folder(tier, checkpoint)
             folder.manifest = frozenset(place for place, _ in plan.placement)
             folder.next_sample = finalize.next_sample
