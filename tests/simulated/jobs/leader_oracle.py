@@ -97,7 +97,8 @@ class LeaderOracle(OracleState):
                 for report in value.reports:
                     if isinstance(report, CheckpointRefused):
                         self.saves.refused(report.tier, report.checkpoint)
-                    if isinstance(report, Finalized):
+                    # No leader reads what a node reports after the job's end.
+                    if isinstance(report, Finalized) and not self._has_ended:
                         self.saves.reported(report.checkpoint)
             case NodeReport():
                 for answer in value.workers:
@@ -166,6 +167,7 @@ class LeaderOracle(OracleState):
                         f"everybody is said to wait, but {member} goes on",
                     )
             case Stop():
+                self._has_ended = True
                 self._stopped = {m for m, worker in self._processes.items() if not worker.dead}
             case _:
                 return

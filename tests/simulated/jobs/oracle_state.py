@@ -81,6 +81,7 @@ class OracleState:
         self._processes: dict[Member, SimWorker] = {}
         # Workers that are to be killed although they work, as they do so wrongly.
         self._wrong: set[Member] = set()
+        self._has_ended = False
         self._stopped: set[Member] = set()
         self._lines: dict[int, int] = {}
         self._lost_devices: dict[tuple[DeviceId, int], int | None] = {}
