@@ -9,7 +9,6 @@ from collections import Counter
 from dataclasses import replace
 from random import Random
 
-import pytest
 import world as worlds
 
 from everstep.elastic.planning.job_shape import PlacementRules
@@ -79,10 +78,9 @@ class DamagedWorld(worlds.World):
         self.kill(worker, returns)
 
 
-@pytest.mark.parametrize("half", range(2))
-def test_damage_is_gathered_whatever_fails_and_nothing_flaps(half):
+def test_damage_is_gathered_whatever_fails_and_nothing_flaps():
     seen = Counter()
-    for seed in range(half * SEEDS // 2, (half + 1) * SEEDS // 2):
+    for seed in range(SEEDS):
         ended = (world := DamagedWorld(seed)).run()
         plans = world.oracle.plans
         gathering = [plan for plan in plans.values() if "consolidated" in plan.reason]
@@ -102,5 +100,5 @@ def test_damage_is_gathered_whatever_fails_and_nothing_flaps(half):
         seen["lagged"] += any(plan.first_sample is not None for plan in plans.values())
         seen[ended.outcome] += 1
     print(seen)
-    assert min(seen["gathered"], seen["completed"]) > SEEDS / 8, seen
+    assert min(seen["gathered"], seen["completed"]) > SEEDS / 4, seen
     assert seen["interrupted"] and seen["lagged"] and seen["recut"], seen

@@ -68,7 +68,9 @@ def test_all_invariants_hold_for_all_seeds(half: int) -> None:
 def test_steps_that_a_node_trained_without_its_lease_are_logged(monkeypatch) -> None:
     def play() -> Ended:
         world = MegatronWorld(185)
-        world.injector._faults = [SimFault("voted", 3, Kind.AGENT_CUT, 2, 0.0, 8.0)]
+        world.injector._faults = [SimFault("voted", 3, Kind.AGENT_CUT, 2, 0.0, 5.0)]
+        # The injector would mostly spare a job's only node.
+        world.injector._pick = lambda agents, _: agents[0]
         return world.run()
 
     assert play().outcome == "completed"
