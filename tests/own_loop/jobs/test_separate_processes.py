@@ -91,13 +91,13 @@ def test_of_two_agents_for_a_node_the_newer_one_serves_it(
     with ExitStack() as held:
         own = held.enter_context(launch_forked(part(tmp_path, etcd, TWO_NODES, "controller")))
         held.enter_context(launch_forked(agent(0)))
-        old = held.enter_context(launch_forked(agent(1)))
+        old = held.enter_context(launch(agent(1)))
         own.wait_for_lines(steps, 5)
         worker = old.worker(1, 0)
         # It is cut off, as its pod's host would be: the agent does nothing, its workers hang.
         for pid in (old.process.pid, worker):
             os.kill(pid, signal.SIGSTOP)
-        new = held.enter_context(launch_forked(agent(1)))
+        new = held.enter_context(launch(agent(1)))
         journal = tmp_path / "run" / "journal.jsonl"
         own.wait_for(journal, lambda: journal.read_text().count('"event":"running"') >= 3)
         assert new.worker(1, 0) != worker
