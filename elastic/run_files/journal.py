@@ -55,6 +55,7 @@ from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry, TakenBackEntry
 from everstep.elastic.protocol.journal.requests import DrainedEntry, UserRequestEntry
 from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
     NonFiniteEntry,
     ReplicasDifferEntry,
 )
@@ -198,9 +199,9 @@ class Recorder:
         """
         self._revision = revision or self._revision
         match seen:
-            case FailureEntry(severity=Severity.TRANSIENT):
-                # A node that was cut off reports its workers' exits when it returns. They were
-                # written off with the node, and must not count against it again.
+            case FailureEntry(severity=Severity.TRANSIENT) | AnomalyEntry():
+                # A node that was cut off sends its reports when it returns. By then its workers
+                # were written off with the node, and other ranks have reported the same anomaly.
                 self._add_once(at, seen)
             case JournalEntry():
                 self.add_entry(at, seen)
