@@ -21,7 +21,7 @@ def test_deadlines_that_are_checked_by_a_wall_clock_are_found(
 
     handled = Term._handle
     monkeypatch.setattr(Term, "_handle", handle)
-    assert "is fenced, but works" in first_violation()[0]
+    assert "is fenced, but works" in first_violation(since=8)[0]
 
 
 def test_times_that_are_taken_from_a_wall_clock_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
