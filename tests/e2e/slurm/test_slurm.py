@@ -61,8 +61,9 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
 
     slurm.reset_connection(1)
     job.trains_on(0, 1)
-    # /proc shows the variables that a process was started with: the agent has it, but no child.
-    until(lambda: len(slurm.tasks(1, having="SLURM_PTY_PORT")) == 1 < len(slurm.tasks(1)))
+    # /proc shows the variables that a process was started with. The agent has it, and so does the
+    # copier of its logs, but no worker.
+    until(lambda: len(slurm.tasks(1, having="SLURM_PTY_PORT")) == 2 < len(slurm.tasks(1)))
 
     # The spare replaces n1. None is left for n0, which the job leaves only for a fault.
     slurm("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=new fans")
