@@ -25,7 +25,7 @@ def test_a_write_whose_guard_is_not_checked_is_found(monkeypatch: pytest.MonkeyP
         return True
 
     monkeypatch.setattr(SimStore, "holds", unguarded)
-    found = first_violation()[0]
+    found = first_violation(since=19)[0]
     # Two leaders may write the run's files first.
     assert any(each in found for each in ("not leading", "is written twice", "the files have"))
 
