@@ -54,7 +54,7 @@ def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) ->
         SimFault("computing", 5, Kind.KILL, 1, 0.0, 1.0),
         SimFault("restoring", 1, Kind.AGENT_KILL, 1, 0.0, 5.0),
     )
-    found = first_violation_with(monkeypatch, *faults, kind=MegatronWorld)
+    found = first_violation_with(monkeypatch, *faults, kind=MegatronWorld, since=190)
     assert "was committed, and is lost" in found
 
 

@@ -25,7 +25,9 @@ def first_violation(since: int = 0, seeds: int = SEEDS, world: type[World] = Wor
     raise AssertionError(f"{seeds} seeds did not find it")
 
 
-def first_violation_with(monkeypatch, *faults: SimFault, kind: type[World] = World) -> str:
+def first_violation_with(
+    monkeypatch, *faults: SimFault, kind: type[World] = World, since: int = 0
+) -> str:
     """Find a rare bug in runs with only these faults, and check that the run passes without it."""
     seeds = []
 
@@ -35,7 +37,7 @@ def first_violation_with(monkeypatch, *faults: SimFault, kind: type[World] = Wor
         world.injector._faults = [replace(fault) for fault in faults]
         return world
 
-    found = first_violation(seeds=100, world=world_of)[0]
+    found = first_violation(since, seeds=100, world=world_of)[0]
     monkeypatch.undo()
     world_of(seeds[-1]).run()
     return found
