@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: e98f325581a6df3ff48ba654905f3ee4093f5be432d658b2eacb62e201548807
+    everstep/pods: d73bb240b49540c939e9ec6dbeee91f4ae267eabddc24122c6235a84571da19b
 spec:
   replicatedJobs:
     - name: nodes

@@ -845,7 +845,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-3835d54d
+  name: run1-upgrade-e403db3e
   labels:
     helm.sh/chart: everstep-0.9.0
     app.kubernetes.io/version: "0.9.0"
@@ -889,7 +889,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=f661dcc350cdbd99ab12334471b7291fd106a6e42bef2e7038baebae707e4042
+        - --checksum=6ff0c60a84e1bfe0950be47f35fcb0218a1efa76d88cf41d4386e68c3a0489fa
         command:
         - everstep
         - upgrade

@@ -29,7 +29,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: e2efcd9eb5d1bf39ee042413a8885a9a6ffcbca1a46366d7348f8f4e5c7c0fea
+    everstep/pods: 1541e45b846c4e495f9ab4dc25ce8246f5c6da068a424268ae91a30995b16963
 spec:
   completionMode: Indexed
   completions: 17
