@@ -14,6 +14,7 @@ from builders import CONFIGS, DEMO
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from everstep import __version__
 from everstep.trainer.cli.main import app
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.run_settings import write_settings
@@ -24,7 +25,7 @@ COMMANDS = get_command(app).commands  # type: ignore[attr-defined]
 def test_the_version_names_what_a_report_of_a_bug_needs() -> None:
     ended = CliRunner().invoke(app, ["--version"])
     assert ended.exit_code == 0
-    assert ended.stdout.startswith(f"everstep {version('everstep')} (torch {version('torch')}, ")
+    assert ended.stdout.startswith(f"everstep {__version__} (torch {version('torch')}, ")
 
 
 def with_subcommands(command, *words):
