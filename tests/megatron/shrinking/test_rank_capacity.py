@@ -31,7 +31,7 @@ def test_the_job_continues_without_a_gpu_and_grows_back(stock, tmp_path, factor,
         factor,
         gpus=4,
         faults=[kill(1, "forward", 3, heal_at_step=2)],
-        patches=[partial(wait_for_growth, 4)],
+        patches=[partial(wait_for_growth, 6)],
         settings=[f"megatron.damaged_replicas={damaged}"],
         **SCRIPT,
     )
