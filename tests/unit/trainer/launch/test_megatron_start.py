@@ -78,6 +78,14 @@ def lose_memory(stage):
     return stage.plan.resume_step
 
 
+def roll_back_until_halted(job, stage, sound_before=15):
+    """Each attempt saves iteration 20, and then finds its weights corrupt."""
+    while stage.finish is None:
+        stage.run()
+        job.saves(stage, 20)
+        stage.weights_differ(23, sound_before)
+
+
 def refuse(stage):
     """The ranks cannot load what the plan names."""
     plan = stage.plan
@@ -215,21 +223,14 @@ def test_a_checkpoint_that_was_rolled_back_stays_void_until_it_is_saved_again(jo
 def test_a_halt_after_too_many_rollbacks_voids_the_checkpoints_too(job):
     sound_before, iteration = 15, 10
     stage = job.controlled(10)
-    while stage.finish is None:
-        stage.run()
-        job.saves(stage, 20)
-        stage.weights_differ(23, sound_before)
+    roll_back_until_halted(job, stage, sound_before)
     assert "raise rerun.max_rollbacks" in stage.finish.reason
     assert f"intact after iteration {sound_before}" in stage.finish.reason
     assert job.controlled().plan.resume_step == iteration
 
 
 def test_a_sound_checkpoint_that_the_journal_lacks_replaces_a_corrupt_one(job):
-    stage = job.controlled()
-    while stage.finish is None:
-        stage.run()
-        job.saves(stage, 20)
-        stage.weights_differ(23, sound_before=15)
+    roll_back_until_halted(job, job.controlled())
     for iteration in 4, 12, 18:
         shutil.copytree(WHOLE, folder_of(job.save, iteration))
     (folder_of(job.save, 12) / "__0_0.distcp").unlink()
@@ -238,10 +239,7 @@ def test_a_sound_checkpoint_that_the_journal_lacks_replaces_a_corrupt_one(job):
 
 def test_a_corrupt_checkpoint_is_no_fallback_and_is_not_loaded_by_the_flags(job):
     stage = job.controlled()
-    while stage.finish is None:
-        stage.run()
-        job.saves(stage, 20)
-        stage.weights_differ(23, sound_before=15)
+    roll_back_until_halted(job, stage)
     assert "does not return to its initial weights" in stage.finish.reason
     with pytest.raises(RunRefused, match="may have corrupt weights"):
         job.start(folder=job.save)
