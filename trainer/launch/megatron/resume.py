@@ -363,7 +363,7 @@ def _resumed(
     """Return the iteration and the checkpoint from which a run resumes. Raises OSError.
 
     `saved` is the iteration in Megatron's tracker file. That checkpoint is skipped if a rollback
-    has abandoned it.
+    has abandoned it, or if it may be the one that the run fine-tunes.
     """
     found = replace(found, is_own_save=True)
     sound = [saved]
@@ -373,6 +373,7 @@ def _resumed(
             "abandoned it."
         )
         found = replace(found, notes=(note,))
+    if history.is_corrupt(saved) or _may_be_base(saved, found.save, history, megatron.load):
         older = history.sound_before(saved)
         sound = [number for number in older if Path(found.save, f"iter_{number:07}").is_dir()]
         # A save is not in the journal if it ended while no controller could record it.
@@ -381,6 +382,7 @@ def _resumed(
             for number in _ended_saves(found.save, is_bridge=megatron.bridge)
             if history.first_iteration < number < saved
             if number not in history.checkpoints and not history.is_corrupt(number)
+            if not _may_be_base(number, found.save, history, megatron.load)
         ]
         if newest := _newest_whole(found.save, unrecorded):
             sound.append(newest)
@@ -394,6 +396,20 @@ def _resumed(
         return replace(found, iteration=first, source=source)
     iteration, source = as_flags_say(megatron)
     return replace(found, iteration=iteration, source=source)
+
+
+def _may_be_base(iteration: int, save: str, history: History, load: LoadConfig) -> bool:
+    """Return whether a checkpoint in `save` may be another run's, which this run fine-tunes.
+
+    Megatron's tracker can return to it when a rollback moves the run's own checkpoints away.
+    """
+    if not (load.renumbers and is_same_folder(load.folder, save)) or has_release(save):
+        return False
+    if iteration in history.checkpoints:
+        return False
+    if iteration != tracked_iteration(save):
+        return True
+    return history.is_rolled_back_since(0) and iteration < max(history.checkpoints, default=0)
 
 
 def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:

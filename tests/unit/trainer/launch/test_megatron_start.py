@@ -31,7 +31,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     iterations,
     latest_iteration,
 )
-from everstep.elastic.checkpoint.skipped import SKIPPED
+from everstep.elastic.checkpoint.skipped import SKIPPED, set_aside
 from everstep.elastic.launch.run_spec import record_restart
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.protocol.messages import CheckpointRefused
@@ -235,6 +235,20 @@ def test_a_sound_checkpoint_that_the_journal_lacks_replaces_a_corrupt_one(job):
         shutil.copytree(WHOLE, folder_of(job.save, iteration))
     (folder_of(job.save, 12) / "__0_0.distcp").unlink()
     assert job.start(folder=job.save) == (4, True)
+
+
+@pytest.mark.parametrize("is_moved_away", [False, True])
+@pytest.mark.parametrize("base", [12, 50])
+def test_the_base_of_a_fine_tuning_run_never_replaces_a_corrupt_checkpoint(
+    job, base, is_moved_away
+):
+    shutil.copytree(WHOLE, folder_of(job.save, base))
+    flags = {"folder": saved(job.save, base), "finetune": True}
+    roll_back_until_halted(job, job.trains(**flags))
+    if is_moved_away:
+        set_aside(str(job.save), 15)
+    with pytest.raises(RunRefused, match="may have corrupt weights"):
+        job.start(**flags)
 
 
 def test_a_corrupt_checkpoint_is_no_fallback_and_is_not_loaded_by_the_flags(job):
