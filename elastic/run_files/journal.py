@@ -58,6 +58,7 @@ from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
     NonFiniteEntry,
     ReplicasDifferEntry,
+    ScriptErrorEntry,
 )
 from everstep.elastic.protocol.messages import (
     AgentRecord,
@@ -102,6 +103,7 @@ OF_A_START = (
     NvlinkDomainEntry,
     CheckpointRefusedEntry,
     UserRequestEntry,
+    ScriptErrorEntry,
 )
 """Journal entries that are deduplicated only within one start of the job. In a multi-node job the
 numbers of workers and agents start over, and a checkpoint may be rejected again."""

@@ -105,10 +105,9 @@ class FailureEvidence:
         self._timeout = 0.0
 
     def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
-        """Restore which exceptions the journal already has."""
+        """Restore which exceptions the journal already has since the job's latest start."""
         for entry in journaled.of(ScriptErrorEntry):
-            if entry.generation in self._job.plans:
-                self._journaled.add((entry.step, without_numbers(entry.error)))
+            self._journaled.add((entry.step, without_numbers(entry.error)))
 
     @property
     def is_in_place(self) -> bool:

@@ -408,3 +408,12 @@ def test_a_job_that_begins_again_takes_all_steps_back(
     assert lines == [(0, 2)]
     events = [entry["event"] for entry in written(again, "journal.jsonl")]
     assert events[-5:] == ["restart", "plan", "taken_back", "resumed", "fault_injected"]
+
+
+def test_a_new_start_reports_the_error_of_an_earlier_start_again(recorder: Recorder) -> None:
+    fields = {"step": 6, "generation": 1, "member": "", "error": "KeyError", "traceback": ""}
+    error = entry_of("script_error", fields)
+    recorder.add_entry(1.0, error)
+    assert error in recorder.journaled
+    recorder.add_entry(2.0, entry_of("restart", {}))
+    assert error not in recorder.journaled

@@ -14,6 +14,8 @@ from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -501,6 +503,20 @@ def test_an_error_that_repeats_halts_the_job_after_a_save_and_blames_nobody(star
     (entry,) = stage.entries("script_error")
     assert (entry["step"], entry["generation"], entry["traceback"][:9]) == (6, 1, "Traceback")
     assert not stage.sent(Fence) + stage.entries("failure") + stage.entries("quarantined")
+
+
+def test_a_new_leader_does_not_repeat_the_error_of_a_plan_that_it_lacks():
+    old = {
+        "step": 6,
+        "generation": 99,
+        "member": "",
+        "traceback": "",
+        "error": "KeyError on rank 1",
+    }
+    stage = MegatronStage(journaled=Journaled([ScriptErrorEntry(**old)]))
+    stage.commit(4)
+    stage.raises(6, 2, error="KeyError")
+    assert not stage.entries("script_error")
 
 
 def test_the_agents_write_the_snapshot_if_the_script_cannot_even_save(start):
