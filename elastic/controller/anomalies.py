@@ -11,6 +11,7 @@ from msgspec import UNSET
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RunsComparedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence, StepDone
 from everstep.health.events import FaultKind
@@ -35,6 +36,13 @@ class Anomalies:
         self._rollbacks: list[int] = []
         self._newest_difference = -1
         self._known: set[str] = set()
+
+    def recall(self, journaled: Journaled, generation: int) -> None:
+        """Have a new leader ignore late reports of the faults before the latest plan, `generation`.
+
+        Its predecessor may not have got to the remedy for those of the latest plan.
+        """
+        self._known.update(it.id for it in journaled.of(AnomalyEntry) if it.generation < generation)
 
     def record(self, anomaly: Anomaly) -> list[Effect]:
         """Record a numerical fault, and kill (fence) the workers that are to blame.

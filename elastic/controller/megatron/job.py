@@ -306,6 +306,7 @@ class MegatronJob(Job[MegatronPlan]):
         result = self._rollbacks.recall(journaled)
         if not self.plans:
             return result
+        self.anomalies.recall(journaled, max(self.plans))
         for status in statuses:
             if not self._is_guest(status.member):
                 self._memory.record(status.memory)

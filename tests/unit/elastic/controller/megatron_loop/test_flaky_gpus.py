@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 from megatron_stage import MegatronStage, shape_of
-from msgspec import UNSET, msgpack
+from msgspec import UNSET, msgpack, structs
 
 from everstep.elastic.controller.megatron import flaky_gpus
 from everstep.elastic.controller.megatron.error_counts import blame
@@ -73,6 +73,7 @@ class Job(MegatronStage):
         facts = {"has_stopped": found.stops_ranks, "seen": run.seen, "passed_control": True}
         anomaly = Anomaly(*which, *found, *times, **facts)
         self.report(anomaly.member.device.node, anomaly)
+        self.reported = anomaly
         if not found.stops_ranks:
             self.commit(step)
         self.wait()
@@ -238,3 +239,15 @@ def test_one_spare_stands_in_for_each_gpu_of_the_only_replica(slot):
 def test_a_spike_is_trained_on_if_no_other_gpu_can_repeat_it():
     job = Job(shape_of(replicas=1))
     assert job.diagnose(20, of_data=9.0)[-1] == (2, "undecided", "continue")
+
+
+def test_a_new_leader_does_not_count_an_error_again_that_a_returning_node_reports():
+    job = Job()
+    job.fail_once(20)
+    late = structs.replace(job.reported, member=job.ranks[-1])
+    job.kill(FAULTY)
+    job.answer()
+    job.run()
+    job.succeed()
+    job.report(late.member.device.node, late)
+    assert len(job.entries("error_counted")) == 1
