@@ -100,6 +100,8 @@ class LeaderOracle(OracleState):
                     # No leader reads what a node reports after the job's end.
                     if isinstance(report, Finalized) and not self._has_ended:
                         self.saves.reported(report.checkpoint)
+            case Stop():
+                self._has_ended = True
             case NodeReport():
                 for answer in value.workers:
                     key = value.generation, answer.member
@@ -167,7 +169,6 @@ class LeaderOracle(OracleState):
                         f"everybody is said to wait, but {member} goes on",
                     )
             case Stop():
-                self._has_ended = True
                 self._stopped = {m for m, worker in self._processes.items() if not worker.dead}
             case _:
                 return
