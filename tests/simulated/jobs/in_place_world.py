@@ -105,7 +105,6 @@ class KeepingSupervisor(CheckingSupervisor):
             self.hear(GpuDraining(is_busy=False))
         if mishap == "is stuck" or (self.rank and self.rank.is_stuck):
             self.world.clock.log("the process of %s is stuck", self.member)
-            self.world.oracle.avoidance.is_calm = False
         elif mishap == "crashes":
             self._crash()
         else:
