@@ -67,7 +67,6 @@ from everstep.elastic.protocol.messages import (
     StoreMessage,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
-from everstep.elastic.protocol.plan_history import generation_of
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
@@ -477,15 +476,16 @@ class _Life:
             if not isinstance(unsent, NodeProgress):
                 continue
             steps = tuple(it for it in unsent.reports if isinstance(it, StepDone) and it.awaited)
-            # A newer plan was made without these steps, and may be training them again.
-            if steps and steps[-1].generation == await self._newest_generation():
+            if steps and not await self._is_trained_again(steps[-1]):
                 late = msgspec.structs.replace(unsent, reports=steps, stall=None)
                 await self._store.put(key_of(self._spec.job, late), encode(late))
 
-    async def _newest_generation(self) -> int:
-        plans = await self._store.get_prefix(f"{job_prefix(self._spec.job)}plan/")
-        published = (it for it in self._decoded(plans.values) if isinstance(it, Adopt | PlanChange))
-        return max(map(generation_of, published), default=0)
+    async def _is_trained_again(self, done: StepDone) -> bool:
+        """Return whether a newer plan was made without a step."""
+        stored = await self._store.get_prefix(f"{job_prefix(self._spec.job)}plan/")
+        found = (it for it in self._decoded(stored.values) if isinstance(it, Adopt | PlanChange))
+        plans = (it.plan if isinstance(it, Adopt) else it for it in found)
+        return any(it.generation > done.generation and it.resume_step <= done.step for it in plans)
 
     # Events.
 

@@ -6,7 +6,11 @@ EVERSTEP_SIM_SEED plays one alone.
 
 import os
 from collections import Counter
+from functools import partial
+from unittest.mock import AsyncMock
 
+import pytest
+from clock import Violation
 from in_place_world import WORLDS, InPlaceOutageWorld
 from outage_run import OutageRun
 
@@ -23,6 +27,14 @@ def test_all_invariants_hold_in_place_for_all_seeds():
     if len(SEEDS) >= 32:
         assert seen["kept"] > 0.2 * seen["ranks"], seen
         assert seen["spares"] and seen["failed"] > seen["given_up"] > 0, seen
+
+
+def test_steps_are_logged_that_a_node_reports_after_the_next_plan(monkeypatch):
+    make_world = partial(WORLDS[841 % len(WORLDS)], 841)
+    assert make_world().run().outcome == "completed"
+    monkeypatch.setattr("everstep.elastic.agent.agent._Life._is_trained_again", AsyncMock())
+    with pytest.raises(Violation, match="the files have the steps"):
+        make_world().run()
 
 
 def test_no_state_is_lost_in_place_for_all_seeds(monkeypatch):
