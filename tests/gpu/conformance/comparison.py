@@ -109,6 +109,10 @@ def _check_reference(scenario, seen, folder):
         assert start.is_cut_short or has_failed == start.fails, output_of(record)[-6000:]
         assert start.at or start.fails or "failed (exitcode" not in output_of(record)
         assert len([*record.glob("event-*")]) == len(start.at), output_of(record)[-6000:]
+    # Any two checkpoints that this process cannot read would look equal.
+    checkpoints = [state for (kind, _), state in seen[-1].items() if kind == "checkpoint"]
+    are_unreadable = checkpoints and all(state == UNLOADABLE for state in checkpoints)
+    assert not are_unreadable or scenario.history[-1].is_cut_short
 
 
 def _check_protection(scenario, folder):

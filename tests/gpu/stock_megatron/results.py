@@ -1,9 +1,11 @@
 """The results of a run of Megatron's loop, and the differences between two runs."""
 
+import pickle
 import re
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from torch.distributed import checkpoint
@@ -75,6 +77,8 @@ def read_run(folder, ranks, reports=()):
     return Run(folder, [torch.load(each, weights_only=False) for each in files], list(reports))
 
 
+# Importing Megatron restricts the unpickler, which on Python 3.13 then refuses its own checkpoints.
+@patch.object(checkpoint.filesystem, "pickle", pickle)
 def saved_tensors(save, iteration):
     """The tensors of one of Megatron's checkpoints, by name."""
     reader = checkpoint.FileSystemReader(save / f"iter_{iteration:07}")
