@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 import psutil
@@ -447,10 +447,10 @@ class Supervisor:
 
     def _next_standby(self) -> Standby:
         config = self._config
-        plan = self._plans.newest()
+        plan = cast(MegatronPlan | None, self._plans.newest())
         code = code_archive.current()
         assert code is not None, "Every script has a snapshot."
-        files = plan.megatron.changed_files if isinstance(plan, MegatronPlan) else b""
+        files = b"" if plan is None else plan.megatron.changed_files
         wrapper = config.script.wrapper
         return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
 
