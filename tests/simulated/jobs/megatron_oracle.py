@@ -86,6 +86,11 @@ class MegatronOracle(Oracle):
             case Leave(node, life):
                 self._dismissed.add(self._addresses[node, life])
                 self._check_leaving(node, self._addresses[node, life])
+                # The agent may have run out of time while this order was on its way.
+                for member in [
+                    it for it in self._torn if (it.device.node, it.life) == (node, life)
+                ]:
+                    del self._torn[member]
             case NodeProgress(reports=reports):
                 for note in reports:
                     if isinstance(note, StepDone) and not self._is_void(note.generation, note.step):
