@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -150,3 +151,10 @@ def test_sigterm_ends_the_running_suite_and_starts_no_other(tmp_path: Path) -> N
         # The output ends only once cat, which shares it, has ended too.
         assert "later" not in runner.stdout.read()
     assert runner.returncode == 143
+
+
+def test_test_files_outside_packages_have_unique_names():
+    """Otherwise pytest cannot collect all tests in one run, which CI never tries."""
+    paths = (ROOT / "tests").rglob("test_*.py")
+    names = Counter(path.name for path in paths if not path.with_name("__init__.py").exists())
+    assert [name for name, count in names.items() if count > 1] == []
