@@ -50,6 +50,9 @@ class LastLoad(msgspec.Struct, frozen=True):
     """Whether each replica reads all its weights from a checkpoint, and not just a share."""
     reads_all_optimizer_state: bool = False
     """The same for the optimizer's state, as without the distributed optimizer."""
+    foreign: list[int] = []
+    """The checkpoints that were in --save when the run began to fine-tune one of them. The tracker
+    can return to one when a rollback moves the run's own away."""
 
 
 def read_last_load(save: str) -> LastLoad | None:

@@ -118,7 +118,7 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     order = _order(last, config, history) if is_own else Order()
     found = replace(found, is_alone_in_save=last is not None and not load.renumbers)
     if saved and is_same_job and not (may_be_initial and tracked_iteration(save)):
-        found = _resumed(found, saved, history, config.megatron)
+        found = _resumed(found, saved, history, config.megatron, last.foreign if last else [])
     else:
         iteration, source = as_flags_say(config.megatron)
         found = replace(found, iteration=iteration, source=source)
@@ -358,22 +358,21 @@ def _with_update(
 
 
 def _resumed(
-    found: MegatronStart, saved: int, history: History, megatron: MegatronConfig
+    found: MegatronStart, saved: int, history: History, megatron: MegatronConfig, foreign: list[int]
 ) -> MegatronStart:
     """Return the iteration and the checkpoint from which a run resumes. Raises OSError.
 
     `saved` is the iteration in Megatron's tracker file. That checkpoint is skipped if a rollback
-    has abandoned it, or if it may be the one that the run fine-tunes.
+    has abandoned it, or if it is among the `foreign` ones and the run has not overwritten it.
     """
     found = replace(found, is_own_save=True)
     sound = [saved]
-    if history.is_corrupt(saved):
-        note = (
-            f"The checkpoint of iteration {saved} is not loaded, because a rollback has "
-            "abandoned it."
-        )
+    is_from_save = is_same_folder(megatron.load.folder, found.save)
+    is_foreign = saved in foreign and saved not in history.checkpoints
+    if is_foreign or history.is_corrupt(saved):
+        why = "it is from before the fine-tuning" if is_foreign else "a rollback has abandoned it"
+        note = f"The checkpoint of iteration {saved} is not loaded, because {why}."
         found = replace(found, notes=(note,))
-    if history.is_corrupt(saved) or _may_be_base(saved, found.save, history, megatron.load):
         older = history.sound_before(saved)
         sound = [number for number in older if Path(found.save, f"iter_{number:07}").is_dir()]
         # A save is not in the journal if it ended while no controller could record it.
@@ -382,34 +381,21 @@ def _resumed(
             for number in _ended_saves(found.save, is_bridge=megatron.bridge)
             if history.first_iteration < number < saved
             if number not in history.checkpoints and not history.is_corrupt(number)
-            if not _may_be_base(number, found.save, history, megatron.load)
         ]
-        if newest := _newest_whole(found.save, unrecorded):
+        newest = _newest_whole(found.save, unrecorded)
+        # Beside the base of a fine-tuning run, that would more likely be another run's.
+        if newest and not (is_from_save and megatron.load.renumbers):
             sound.append(newest)
     if sound:
         checkpoint = history.checkpoint_of(max(sound))
         return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)
-    if is_same_folder(megatron.load.folder, found.save):
+    if is_from_save:
         # The ranks then load what they loaded at the run's first start.
         first = history.first_iteration
         source = found.save if first or has_release(found.save) else ""
         return replace(found, iteration=first, source=source)
     iteration, source = as_flags_say(megatron)
     return replace(found, iteration=iteration, source=source)
-
-
-def _may_be_base(iteration: int, save: str, history: History, load: LoadConfig) -> bool:
-    """Return whether a checkpoint in `save` may be another run's, which this run fine-tunes.
-
-    Megatron's tracker can return to it when a rollback moves the run's own checkpoints away.
-    """
-    if not (load.renumbers and is_same_folder(load.folder, save)) or has_release(save):
-        return False
-    if iteration in history.checkpoints:
-        return False
-    if iteration != tracked_iteration(save):
-        return True
-    return history.is_rolled_back_since(0) and iteration < max(history.checkpoints, default=0)
 
 
 def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:

@@ -21,6 +21,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     complete_iterations,
     folder_of,
     has_release,
+    iterations,
     mend_tracker,
     point_tracker_at,
     tracked_iteration,
@@ -219,6 +220,11 @@ def _record_load(assignment: RankContext, iteration: int, in_full: tuple[bool, b
         in_load = config.megatron.load.offered_iteration()
     if in_load is None and before is not None:
         in_load = before.in_load
+    foreign = before.foreign if before else []
+    load = config.megatron.load
+    is_by_flags = plan.checkpoint is None and assignment.megatron.restore is None
+    if is_by_flags and load.renumbers and is_same_folder(load.folder, save):
+        foreign = iterations(save)
     options = attempt_options(config.script.arguments)
     data = training_data(config.script.arguments) if config.megatron.load.step else []
     sizes = parallel_sizes(config)
@@ -237,6 +243,7 @@ def _record_load(assignment: RankContext, iteration: int, in_full: tuple[bool, b
         run_dir=run_dir,
         reads_all_weights=reads_all_weights,
         reads_all_optimizer_state=reads_all_optimizer_state,
+        foreign=foreign,
     )
     try:
         write_last_load(save, record)

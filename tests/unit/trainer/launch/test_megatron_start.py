@@ -238,7 +238,7 @@ def test_a_sound_checkpoint_that_the_journal_lacks_replaces_a_corrupt_one(job):
 
 
 @pytest.mark.parametrize("is_moved_away", [False, True])
-@pytest.mark.parametrize("base", [12, 50])
+@pytest.mark.parametrize("base", [4, 50])
 def test_the_base_of_a_fine_tuning_run_never_replaces_a_corrupt_checkpoint(
     job, base, is_moved_away
 ):
@@ -249,6 +249,16 @@ def test_the_base_of_a_fine_tuning_run_never_replaces_a_corrupt_checkpoint(
         set_aside(str(job.save), 15)
     with pytest.raises(RunRefused, match="may have corrupt weights"):
         job.start(**flags)
+
+
+@pytest.mark.parametrize("tracker", ["20", ""])
+def test_a_fine_tuning_run_resumes_from_its_save_that_the_journal_lacks(job, tracker):
+    shutil.copytree(WHOLE, folder_of(job.save, 5))
+    flags = {"folder": saved(job.save, 5), "finetune": True}
+    job.trains(10, **flags)
+    shutil.copytree(WHOLE, folder_of(job.save, 20))
+    (job.save / TRACKER).write_text(tracker)
+    assert job.start(**flags) == (20, True)
 
 
 def test_a_corrupt_checkpoint_is_no_fallback_and_is_not_loaded_by_the_flags(job):
