@@ -46,6 +46,10 @@ class LoadConfig(Settings):
         """Whether training starts at another iteration than that of the loaded checkpoint."""
         return self.finetune or self.iteration is not None
 
+    def has_base_in(self, save: str) -> bool:
+        """Return whether the weights to fine-tune are in `save`, under another run's iteration."""
+        return self.renumbers and is_same_folder(self.folder, save)
+
     def offered_iteration(self) -> int | None:
         """Return the iteration of the chosen checkpoint in --load, if any. Raises OSError."""
         if self.folder is None:

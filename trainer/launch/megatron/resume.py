@@ -367,7 +367,6 @@ def _resumed(
     """
     found = replace(found, is_own_save=True)
     sound = [saved]
-    is_from_save = is_same_folder(megatron.load.folder, found.save)
     is_foreign = saved in foreign and saved not in history.checkpoints
     if is_foreign or history.is_corrupt(saved):
         why = "it is from before the fine-tuning" if is_foreign else "a rollback has abandoned it"
@@ -384,12 +383,12 @@ def _resumed(
         ]
         newest = _newest_whole(found.save, unrecorded)
         # Beside the base of a fine-tuning run, that would more likely be another run's.
-        if newest and not (is_from_save and megatron.load.renumbers):
+        if newest and not megatron.load.has_base_in(found.save):
             sound.append(newest)
     if sound:
         checkpoint = history.checkpoint_of(max(sound))
         return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)
-    if is_from_save:
+    if is_same_folder(megatron.load.folder, found.save):
         # The ranks then load what they loaded at the run's first start.
         first = history.first_iteration
         source = found.save if first or has_release(found.save) else ""

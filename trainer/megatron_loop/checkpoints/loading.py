@@ -221,9 +221,8 @@ def _record_load(assignment: RankContext, iteration: int, in_full: tuple[bool, b
     if in_load is None and before is not None:
         in_load = before.in_load
     foreign = before.foreign if before else []
-    load = config.megatron.load
     is_by_flags = plan.checkpoint is None and assignment.megatron.restore is None
-    if is_by_flags and load.renumbers and is_same_folder(load.folder, save):
+    if is_by_flags and config.megatron.load.has_base_in(save):
         foreign = iterations(save)
     options = attempt_options(config.script.arguments)
     data = training_data(config.script.arguments) if config.megatron.load.step else []

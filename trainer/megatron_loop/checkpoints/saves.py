@@ -281,8 +281,7 @@ class RankSaver:
             return False
         self._may_repeat_save = False
         config = self._assignment.config
-        load = config.megatron.load
-        has_base = load.renumbers and is_same_folder(load.folder, config.checkpoint.location)
+        has_base = config.megatron.load.has_base_in(config.checkpoint.location)
         is_saved = self._assignment.rank == 0 and self._folder.adopt(step, has_base=has_base)
         if is_saved:
             self._say(f"Iteration {step + 1} was saved before the failure, and is not saved again.")
