@@ -34,13 +34,13 @@ def kills(places: list[tuple[tuple[int, int], str]]) -> list[dict[str, Any]]:
     ]
 
 
-def first_replica_is_slow(step: int) -> list[dict[str, Any]]:
-    """Faults that keep it in its forward pass until it hears of a kill in the other replica.
+def first_replica_is_slow(step: int, phase: str = "forward") -> list[dict[str, Any]]:
+    """Faults that keep it in that phase until it hears of a kill in the other replica.
 
     Each rank is delayed. Over NCCL a host does not wait for a slow peer, so it would launch the
     gradient all-reduce meanwhile.
     """
-    slow = {"at_step": step, "phase": "forward", "kind": "slow", "args": {"seconds": 2.0}}
+    slow = {"at_step": step, "phase": phase, "kind": "slow", "args": {"seconds": 2.0}}
     return [slow | {"target": {"replica": 0, "slot": slot}} for slot in range(4)]
 
 
@@ -66,13 +66,15 @@ def test_reports_that_die_with_their_worker_cost_no_step(
 
 
 @pytest.mark.chaos
-def test_a_healthy_replica_keeps_the_gradients_of_the_step_in_flight(
-    tmp_path: Path, calm_run: Callable[[str], Run]
+@pytest.mark.parametrize("phase", ["gather", "forward"])
+def test_a_healthy_replica_keeps_its_groups_and_the_gradients_of_the_step_in_flight(
+    phase: str, tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:
     (kill,) = kills([((1, 2), "forward")])
-    run = run_job(tmp_path / "killed", [kill, *first_replica_is_slow(FIRST_KILL)])
+    run = run_job(tmp_path / "killed", [kill, *first_replica_is_slow(FIRST_KILL, phase)])
     check_like_calm(run, calm_run("float64"), tolerance=1e-9, failures=1)
     (plan,) = [each for each in run.journal if each["event"] == "plan" and each["redone"]]
+    assert plan["kept_replicas"] == [0]
     assert (plan["resume_step"], plan["kept_samples"], plan["redone_samples"]) == (3, 4, 4)
     assert (run.summary["redone_steps"], run.summary["redone_samples"]) == (1, 4)
 

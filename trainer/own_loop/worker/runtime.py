@@ -156,7 +156,9 @@ class Worker:
     def begin_computing(self, valid_seconds: float = 0.0) -> None:
         """Record the start of the forward pass, after `valid_seconds` of validation."""
         self._valid_seconds = valid_seconds
-        self._check()
+        # Stopping here costs a healthy replica its groups, which only validation justifies.
+        if valid_seconds:
+            self._check()
         self._show(self.machine.activity)
         self.groups.collective_log.begin_step()
         self._compute_began, self._user_seconds = time.perf_counter(), 0.0
