@@ -123,6 +123,17 @@ class History:
         generation = max(self.checkpoints.get(iteration, 0), self._cleared_for)
         return self._corrupt.include(generation, iteration - 1)
 
+    def is_foreign(self, iteration: int, foreign: list[int], tracked: int | None) -> bool:
+        """Return whether a checkpoint is from before the run began to fine-tune in its --save.
+
+        `foreign` has the iterations that were there at that time, and the run may have overwritten
+        any of them. It has if the journal names a save or a resume there, or if the tracker has
+        moved there past all journaled saves, as under torchrun.
+        """
+        is_known = iteration in self.checkpoints or iteration in self._loaded
+        is_new = iteration == tracked and iteration > max(self.checkpoints, default=iteration)
+        return iteration in foreign and not (is_known or is_new)
+
     def sound_before(self, iteration: int) -> list[int]:
         """Return the checkpointed iterations before `iteration` that the job may resume from.
 

@@ -367,7 +367,7 @@ def _resumed(
     """
     found = replace(found, is_own_save=True)
     sound = [saved]
-    is_foreign = saved in foreign and saved not in history.checkpoints
+    is_foreign = history.is_foreign(saved, foreign, tracked_iteration(found.save))
     if is_foreign or history.is_corrupt(saved):
         why = "it is from before the fine-tuning" if is_foreign else "a rollback has abandoned it"
         note = f"The checkpoint of iteration {saved} is not loaded, because {why}."
@@ -379,11 +379,12 @@ def _resumed(
             number
             for number in _ended_saves(found.save, is_bridge=megatron.bridge)
             if history.first_iteration < number < saved
-            if number not in history.checkpoints and not history.is_corrupt(number)
+            if number not in (*history.checkpoints, *foreign) and not history.is_corrupt(number)
         ]
         newest = _newest_whole(found.save, unrecorded)
-        # Beside the base of a fine-tuning run, that would more likely be another run's.
-        if newest and not megatron.load.has_base_in(found.save):
+        # A fine-tuning run that began under 0.8.0 has not recorded which one is its base.
+        may_be_base = megatron.load.has_base_in(found.save) and not has_release(found.save)
+        if newest and (foreign or not may_be_base):
             sound.append(newest)
     if sound:
         checkpoint = history.checkpoint_of(max(sound))

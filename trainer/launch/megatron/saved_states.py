@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import tracked_iteration
 from everstep.elastic.snapshots.files import shards_on_disk
 from everstep.trainer.config.megatron import LoadConfig, is_same_folder
@@ -42,11 +43,12 @@ class SavedStates:
     def checkpoints(self) -> dict[int, Path]:
         """Return the directories of the checkpoints that may be loaded, by iteration."""
         tracked = self._tracked()
+        bases = self._bases(tracked)
         return {
             each.iteration: each.folder
             for each in stored_in(Path(self._save))
             if each.format != SNAPSHOT and each.is_complete and 0 < each.iteration <= tracked
-            if not self._history.is_corrupt(each.iteration)
+            if not self._history.is_corrupt(each.iteration) and each.iteration not in bases
         }
 
     def beginning(self) -> int | None:
@@ -73,6 +75,17 @@ class SavedStates:
         if may_be_base and not self._history.checkpoints:
             return 0
         return tracked_iteration(self._save) or max(self._history.checkpoints, default=0)
+
+    def _bases(self, tracked: int) -> list[int]:
+        """Return the other run's checkpoints that lie before a fine-tuning run's first save.
+
+        Later ones may have been overwritten under torchrun, so the user may choose them.
+        """
+        history = self._history
+        last = read_last_load(self._save) if self._save else None
+        foreign = last.foreign if last else []
+        unsaved = range(history.first_iteration, min(history.checkpoints, default=0))
+        return [it for it in foreign if it in unsaved and history.is_foreign(it, foreign, tracked)]
 
     def _snapshots(self) -> set[int]:
         return {

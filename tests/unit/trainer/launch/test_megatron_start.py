@@ -21,7 +21,7 @@ from failing_storage import failing_reads
 from journals import complete
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.checkpoint.last_load import LAST_LOAD
+from everstep.elastic.checkpoint.last_load import LAST_LOAD, read_last_load, write_last_load
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.megatron_tracker import (
     METADATA,
@@ -52,6 +52,8 @@ from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.flags import read_flags
+from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.megatron.saved_states import SavedStates
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.megatron_loop.checkpoints import loading
@@ -242,8 +244,7 @@ def test_a_sound_checkpoint_that_the_journal_lacks_replaces_a_corrupt_one(job):
 def test_the_base_of_a_fine_tuning_run_never_replaces_a_corrupt_checkpoint(
     job, base, is_moved_away
 ):
-    shutil.copytree(WHOLE, folder_of(job.save, base))
-    flags = {"folder": saved(job.save, base), "finetune": True}
+    flags = fine_tuning_flags(job, base)
     roll_back_until_halted(job, job.trains(**flags))
     if is_moved_away:
         set_aside(str(job.save), 15)
@@ -253,12 +254,67 @@ def test_the_base_of_a_fine_tuning_run_never_replaces_a_corrupt_checkpoint(
 
 @pytest.mark.parametrize("tracker", ["20", ""])
 def test_a_fine_tuning_run_resumes_from_its_save_that_the_journal_lacks(job, tracker):
-    shutil.copytree(WHOLE, folder_of(job.save, 5))
-    flags = {"folder": saved(job.save, 5), "finetune": True}
+    flags = fine_tuning_flags(job, 5)
     job.trains(10, **flags)
     shutil.copytree(WHOLE, folder_of(job.save, 20))
     (job.save / TRACKER).write_text(tracker)
     assert job.start(**flags) == (20, True)
+
+
+def fine_tuning_flags(job, *earlier):
+    """Fill --save with another run's checkpoints, and return the flags to fine-tune the last."""
+    for iteration in earlier:
+        shutil.copytree(WHOLE, folder_of(job.save, iteration))
+        # Only Megatron Bridge has this file, which would override the tracker after a rollback.
+        (folder_of(job.save, iteration) / "train_state.pt").unlink()
+    return {"folder": saved(job.save, earlier[-1]), "finetune": True}
+
+
+@pytest.mark.parametrize("finetune", [True, False])
+def test_a_save_that_the_journal_lacks_may_overwrite_one_from_before_the_fine_tuning(job, finetune):
+    job.trains(10, **fine_tuning_flags(job, 10, 20, 30))
+    assert job.start(folder=saved(job.save, 20), finetune=finetune) == (20, True)
+
+
+@pytest.mark.parametrize("base", [4, 50])
+def test_a_fine_tuning_run_falls_back_to_its_sound_save_that_the_journal_lacks(job, base):
+    flags = fine_tuning_flags(job, base)
+    roll_back_until_halted(job, job.trains(**flags))
+    shutil.copytree(WHOLE, folder_of(job.save, 12))
+    assert job.start(**flags) == (12, True)
+
+
+def test_the_base_is_no_fallback_after_finetune_has_left_the_command(job):
+    roll_back_until_halted(job, job.trains(**fine_tuning_flags(job, 4)))
+    with pytest.raises(RunRefused, match="may have corrupt weights"):
+        job.start(folder=job.save)
+
+
+def test_the_base_is_no_fallback_for_a_run_that_did_not_record_it(job):
+    flags = fine_tuning_flags(job, 4)
+    roll_back_until_halted(job, job.trains(**flags))
+    last = read_last_load(str(job.save))
+    write_last_load(str(job.save), msgspec.structs.replace(last, foreign=[]))
+    with pytest.raises(RunRefused, match="may have corrupt weights"):
+        job.start(**flags)
+
+
+def test_a_checkpoint_from_which_a_fine_tuning_run_has_resumed_stays_its_own(job):
+    flags = fine_tuning_flags(job, 10, 20, 30)
+    job.trains(10, **flags)
+    saved(job.save, 20)
+    stage = job.trains(30, **flags)
+    stage.weights_differ(33, 25)
+    set_aside(str(job.save), stage.plan.resume_step)
+    assert job.start(**flags) == (20, True)
+
+
+def test_rollback_offers_what_torchrun_saved_for_a_fine_tuning_run_but_not_the_base(job):
+    job.trains(10, **fine_tuning_flags(job, 4, 10, 20, 30, 40))
+    saved(job.save, 30)
+    history = History(job.run_dir, str(job.save))
+    states = SavedStates(str(job.save), job.started_with.megatron.load, history)
+    assert states.choices() == "Iterations to return to: 10, 20, 30."
 
 
 def test_a_corrupt_checkpoint_is_no_fallback_and_is_not_loaded_by_the_flags(job):
