@@ -217,23 +217,15 @@ def test_two_workers_lost_in_a_save_cost_it_and_it_is_saved_again_at_once(tmp_pa
 
 
 @contextlib.contextmanager
-def disk(folder: Path, size: str) -> Iterator[Callable[[str], None]]:
-    """A small disk at `folder`; gives a function that mounts it again with other options."""
-
-    def mount(options: str) -> None:
-        arguments = ["mount", "-t", "tmpfs", "-o", options, "none", str(folder)]
-        done = subprocess.run(arguments, capture_output=True, text=True, check=False)
-        if done.returncode:
-            pytest.skip(f"only root may mount: {done.stderr}")
-
-    folder.mkdir(parents=True)
-    mount(f"size={size}")
+def mounted(folder: Path, *arguments: str) -> Iterator[None]:
+    subprocess.run(["mount", *arguments, folder], check=True)
     try:
-        yield lambda options: mount(f"remount,{options}")
+        yield
     finally:
-        subprocess.run(["umount", str(folder)], check=True)
+        subprocess.run(["umount", "--lazy", folder], check=True)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="Only root may mount.")
 @pytest.mark.chaos
 def test_a_disk_that_is_full_and_then_read_only_costs_saves_until_it_is_well(
     tmp_path: Path,
@@ -248,14 +240,16 @@ def test_a_disk_that_is_full_and_then_read_only_costs_saves_until_it_is_well(
             words in entry["reason"] for entry in of("checkpoint_given_up", entries)
         )
 
+    location.mkdir()
     # There is room for one checkpoint, and not for two.
-    with disk(location, "4m") as remount:
+    with mounted(location, "-t", "tmpfs", "-o", "size=4m", "none"):
         with launch(arguments) as started:
             wait_until(started, run_dir, fails_for("No space left on device"))
             (kept,) = list_checkpoints(str(location))
-            remount("ro")
-            wait_until(started, run_dir, fails_for("Read-only file system"))
-            remount("rw,size=100m")
+            # The disk itself cannot be remounted read-only while the job holds its lock file open.
+            with mounted(location, "-o", "bind,ro", str(location)):
+                wait_until(started, run_dir, fails_for("Read-only file system"))
+            subprocess.run(["mount", "-o", "remount,size=100m", location], check=True)
             wait_until(started, run_dir, lambda entries: len(of("checkpoint", entries)) > 2)
             kill_all(started)
         newest = list_checkpoints(str(location))[0].manifest.id
