@@ -30,18 +30,20 @@ def fault(
 def test_a_failure_in_the_middle_of_a_recovery_changes_nothing(
     tmp_path: Path, longer_calm_run: Run
 ) -> None:
+    # A worker can take longer to return than ten of these steps. So each pair of failures avoids
+    # both slots of the pair before, or it could destroy both copies of a shard.
     faults = [
         fault(3, "backward", (1, 2), 5),
         fault(3, "reshard", (0, 1), 5),
         fault(12, "vote", (0, 0), 0, "raise"),
-        fault(12, "rebuild", (1, 1), 0, "exit"),
-        fault(21, "forward", (1, 3), 24),
+        fault(12, "rebuild", (1, 3), 0, "exit"),
+        fault(21, "forward", (1, 1), 24),
         fault(21, "rebuild", (0, 2), 24, "raise"),
         # The device returns, and fails as it does.
-        fault(22, "reshard", (1, 3), 26),
+        fault(22, "reshard", (1, 1), 26),
         fault(34, "grad_sync", (0, 3), 0),
         fault(34, "rebuild", (1, 0), 0, "sigstop"),
-        fault(42, "optimizer", (1, 0), 0),
+        fault(42, "optimizer", (1, 2), 0),
         fault(42, "reshard", (0, 0), 0, "slow") | {"args": {"seconds": 0.3}},
     ]
     run = run_job(tmp_path / "job", faults, [LONGER, *SHORT_QUARANTINE])
