@@ -80,4 +80,4 @@ def test_a_run_that_ends_without_its_files_says_so(tmp_path: Path, arguments: li
     assert "Traceback" not in output
     end, hint = output.splitlines()[-2:]
     assert "the launcher received SIGINT" in end and "File too large" in end
-    assert hint == "To resume the run, repeat the command."
+    assert hint == "everstep: To resume the run, repeat the command."
