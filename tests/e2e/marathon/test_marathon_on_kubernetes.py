@@ -57,6 +57,10 @@ def values_of_the_manual(job):
     }
 
 
+def is_lingering(cluster, pod):
+    return "stays until SIGTERM" in cluster.pods.logs(pod.name)
+
+
 @pytest.mark.chaos
 def test_an_old_run_ends_like_torchrun_after_evictions_and_lost_nodes(cluster):
     rng = random.Random(SEED)
@@ -75,6 +79,9 @@ def test_an_old_run_ends_like_torchrun_after_evictions_and_lost_nodes(cluster):
 
         # The processes keep the job's exit code until their pods are deleted.
         pods = installed.running((AGENTS, CONTROLLERS))
+        # A container that its kubelet has just restarted does not know that code yet.
+        for pod in pods:
+            until(f"{pod.name} to see the job's end", is_lingering, cluster, pod)
         installed.release.run("helm uninstall run1")
         until("the end of the pods", cluster.pods.are_gone, pods)
         assert {each.exit_code for each in pods} == {0}
