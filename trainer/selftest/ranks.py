@@ -1,6 +1,6 @@
 """Worker processes for checks, forked like everstep's but without its runtime.
 
-The processes come from the same kind of fork server, with the same modules imported. They lead
+The processes come from the same kind of fork server, which has imported torch. They lead
 their own process groups, and die with the caller. One more process serves a rendezvous store.
 Each rank sends the caller one result.
 """
@@ -35,9 +35,7 @@ def rank_server(logs: Path) -> Iterator[ForkServer]:
     # As in a run of everstep: more threads than cores would slow every rank.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     logs.mkdir(parents=True, exist_ok=True)
-    with closing(
-        ForkServer(("everstep.trainer.own_loop.step.preload",), logs / "fork_server.log")
-    ) as server:
+    with closing(ForkServer(("torch",), logs / "fork_server.log")) as server:
         yield server
 
 

@@ -22,7 +22,7 @@ class CannotShow(Exception):
     """This machine cannot run the demo's script. The message has the remedies."""
 
 
-def show_megatron(runs: Path) -> ExitCode:
+def run_demo(runs: Path) -> ExitCode:
     """Run the demo, and print its result. Raises CannotShow or RunRefused before any job starts."""
     try:
         with _gpus():
@@ -43,7 +43,7 @@ def _gpus() -> AbstractContextManager[None]:
     machine = Machine.here()
     if missing := missing_packages(jobs.OLDEST_MEGATRON) + machine.missing:
         lines = (f"- {each.what}.\n  {each.remedy}" for each in missing)
-        raise CannotShow("\n".join(["To run a Megatron script, the demo needs:", *lines]))
+        raise CannotShow("\n".join(["The demo needs:", *lines]))
     if machine.gpus >= GPUS:
         jobs.say(f"The demo runs on {GPUS} of this machine's {machine.gpus} GPUs.")
         return nullcontext()

@@ -85,8 +85,6 @@ def compare(
     committed = [number for each in stretches for number in each.iterations]
     if committed != sorted(torchrun):
         problems.append(f"everstep ran iterations {committed}, and torchrun {sorted(torchrun)}.")
-    if run.summary.get("loop") != "megatron":
-        problems.append("The job did not run on Megatron's loop.")
     if lost := run.summary["lost_steps"]:
         problems.append(f"everstep rolled back {lost} of its committed steps.")
     happened = {each.event for each in stretches}

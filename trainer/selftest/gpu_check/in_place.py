@@ -18,9 +18,9 @@ from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryC
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.megatron_loop import LARGE
 from everstep.trainer.selftest.gpu_check.records import Records
 from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
+from everstep.trainer.selftest.gpu_check.verified import LARGE
 
 STEPS_APART = 12
 MAX_GROWTH_MIB = 32

@@ -6,10 +6,12 @@ import os
 import shlex
 import shutil
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
+from subprocess import Popen
 
 from everstep.trainer.selftest import commands
 from everstep.trainer.selftest.commands import command, line_count, read_lines, wait_for
@@ -21,6 +23,9 @@ SCRIPT = Path(__file__).with_name("script") / "pretrain.py"
 OLDEST_MEGATRON = "0.19"
 NEEDED = f"megatron-core {OLDEST_MEGATRON} or newer, and triton"
 MICROBATCHES = 4
+# The files in a job's directory.
+RECORDS = "records.jsonl"
+LOG = "log"
 
 COMMON = """--bf16 --lr 0.0001 --lr-warmup-iters 2 --hidden-dropout 0.1 --attention-dropout 0.1
 --micro-batch-size 2 --eval-iters 0 --eval-interval 1000 --log-interval 1 --num-workers 0
@@ -86,11 +91,22 @@ def run(
     limit_seconds: float,
 ) -> Records:
     """Run a job to its end, and keep its files except the checkpoints. Raises RunError."""
+    records = folder / RECORDS
+
+    def describe() -> str:
+        return f"{launcher.name}: {line_count(records)} records"
+
+    with running(launcher, folder, ranks, *flags) as job:
+        wait_for(job, folder / LOG, describe, limit_seconds)
+    return Records(read_lines(records))
+
+
+@contextmanager
+def running(launcher: Launcher, folder: Path, ranks: int, *flags: str) -> Iterator[Popen[bytes]]:
+    """Run a job during the block, and keep its files except the checkpoints."""
     folder.mkdir(parents=True)
-    records = folder / "records.jsonl"
-    log = folder / "log"
     line = [sys.executable, *launcher.arguments(folder)]
-    words = script_line(ranks, records, launcher.flags, *flags, spares=launcher.spares)
+    words = script_line(ranks, folder / RECORDS, launcher.flags, *flags, spares=launcher.spares)
     path = filter(None, (os.environ.get("PYTHONPATH"), launcher.packages))
     variables = {
         "CUDA_DEVICE_MAX_CONNECTIONS": "1",
@@ -99,16 +115,8 @@ def run(
         "PYTHONPATH": os.pathsep.join(map(str, path)),
         **launcher.environment,
     }
-
-    def describe() -> str:
-        return f"{launcher.name}: {line_count(records)} records"
-
     try:
-        with (
-            no_offspring(),
-            command([*line, *words], log, variables) as job,
-        ):
-            wait_for(job, log, describe, limit_seconds)
+        with no_offspring(), command([*line, *words], folder / LOG, variables) as job:
+            yield job
     finally:
         shutil.rmtree(folder / "checkpoints", ignore_errors=True)
-    return Records(read_lines(records))

@@ -2,7 +2,6 @@
 
 import math
 from contextlib import nullcontext
-from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -11,9 +10,8 @@ from everstep.elastic.run_files.run_dir import held
 from everstep.trainer.cli.main import app
 from everstep.trainer.config import versions
 from everstep.trainer.launch.prepare import RunRefused
-from everstep.trainer.own_loop import demo as frozen
 from everstep.trainer.selftest import requirements
-from everstep.trainer.selftest.commands import DEMO_CONFIG, EverstepRun
+from everstep.trainer.selftest.commands import EverstepRun
 from everstep.trainer.selftest.demo import command, jobs
 from everstep.trainer.selftest.demo.comparison import Event, compare, printed_losses
 from everstep.trainer.selftest.demo.machine import Machine
@@ -34,14 +32,14 @@ def run(errors=(), layouts=(FULL, FULL, REDUCED, FULL), faults=(1, 2), **summary
         for step in range(8)
     ]
     journal = [{"event": "failure", "fault": each, "generation": each} for each in faults]
-    return EverstepRun({"loop": "megatron", "lost_steps": 0} | summary, journal, steps)
+    return EverstepRun({"lost_steps": 0} | summary, journal, steps)
 
 
 @pytest.fixture
 def demo(monkeypatch):
     """Run the command on an imagined machine. Jobs are left out, as `make demo` runs them."""
 
-    def invoke(*words, machine=(0, True, True), megatron="0.21.0", triton=True, errors=()):
+    def invoke(machine=(0, True, True), megatron="0.21.0", triton=True, errors=()):
         monkeypatch.setattr(Machine, "here", lambda: Machine(*machine))
         for module in versions, requirements:
             monkeypatch.setattr(module, "installed_version", lambda _: megatron)
@@ -49,8 +47,7 @@ def demo(monkeypatch):
         monkeypatch.setattr(command, "emulated_gpus", nullcontext)
         comparison = compare(TORCHRUN, TORCHRUN, run(errors))
         monkeypatch.setattr(jobs, "run_and_compare", lambda _: comparison)
-        monkeypatch.setattr(frozen, "run_demo", Mock(return_value=0))
-        return CliRunner().invoke(app, ["demo", *words])
+        return CliRunner().invoke(app, ["demo"])
 
     return invoke
 
@@ -61,7 +58,6 @@ def demo(monkeypatch):
 )
 def test_megatron_runs_on_real_gpus_or_else_on_emulated_ones(demo, machine, said):
     assert said in demo(machine=machine).output
-    assert not frozen.run_demo.called
 
 
 @pytest.mark.parametrize(
@@ -73,26 +69,9 @@ def test_megatron_runs_on_real_gpus_or_else_on_emulated_ones(demo, machine, said
         ({"triton": None}, "pip install triton"),
     ],
 )
-def test_what_megatron_lacks_is_named_before_the_frozen_loop_runs(demo, lack, said):
-    output = demo(**lack).output
-    assert said in output and "frozen training loop" in output and frozen.run_demo.called
-    refused = demo("--loop=megatron", **lack)
-    assert refused.exit_code == 2 and said in refused.output and not frozen.run_demo.called
-
-
-@pytest.mark.parametrize(
-    "option",
-    [
-        "--loop=everstep",
-        "--set=train.steps=50",
-        f"--config={DEMO_CONFIG}",
-        f"--faults={DEMO_CONFIG.with_name('demo-faults.yaml')}",
-    ],
-)
-def test_options_for_a_job_file_select_the_frozen_loop(demo, option):
-    assert "frozen training loop" in demo(option).output
-    config, faults, _ = frozen.run_demo.call_args.args
-    assert config.train.steps == (50 if "--set" in option else 60) and faults
+def test_the_demo_is_refused_with_what_the_machine_lacks(demo, lack, said):
+    refused = demo(**lack)
+    assert refused.exit_code == 2 and said in refused.output
 
 
 def test_files_of_a_running_job_are_not_replaced(tmp_path):
@@ -131,7 +110,6 @@ def test_rounding_is_accepted_once_a_gpu_is_lost():
         (run(layouts=[FULL, FULL, DROPPED, FULL]), "reduced TP"),
         (run(layouts=[FULL, FULL, REDUCED, REDUCED]), "No lost GPU returned"),
         (run(lost_steps=1), "rolled back 1"),
-        (run(loop=None), "Megatron's loop"),
     ],
 )
 def test_wrong_loss_or_missing_recovery_is_a_problem(planted, said):

@@ -120,11 +120,7 @@ def test_an_interrupted_check_fails_and_keeps_its_log(found, reported):
     assert results["logs"] == {"hung": {"log": "waiting"}}
 
 
-def test_megatrons_checks_come_first_and_a_misspelled_name_is_refused():
-    assert next(iter(catalog.select([]))) == "Megatron's loop"
-    assert [*catalog.select(["between cards", "timeout"])] == [
-        "hangs, timeout",
-        "one GPU per worker",
-    ]
+def test_checks_keep_their_order_and_a_misspelled_name_is_refused():
+    assert [*catalog.select(["pair test", "timeout"])] == ["hangs, timeout", "pair test"]
     with pytest.raises(CheckRefused, match="No check has 'hungs'"):
         catalog.select(["timeout", "hungs"])

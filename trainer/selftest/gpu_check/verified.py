@@ -1,4 +1,4 @@
-"""Checks of Megatron's loop, each of which runs `everstep verify` with other flags."""
+"""The checks that run `everstep verify` on the same script, each with other flags."""
 
 from __future__ import annotations
 
