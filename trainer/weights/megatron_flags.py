@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from everstep.trainer.config.model import is_for_speed
-
+FLAGS: Final = "megatron_flags.txt"
 _RENAMED: Final = {
     "layernorm_epsilon": "norm-epsilon",
     "layernorm_zero_centered_gamma": "apply-layernorm-1p",
@@ -46,6 +48,20 @@ WITHOUT_FLAG: Final = (
 )
 """The fields that no Megatron flag sets. --qk-l2-norm differs from qk_l2_norm, because it also
 normalizes in the layers without RoPE."""
+_NOT_COMPUTED: Final = {
+    "pre_layernorm": True,
+    "qk_layernorm_across_heads": False,
+    "window_rotary_base": None,
+}
+"""The fields that Megatron's layers lack, with the values at which they make no difference."""
+_OF_GPT: Final = re.compile(
+    r"embedding\.(word|position)_embeddings\.weight|output_layer\.weight"
+    r"|decoder\.(final_layernorm|layers\.\d+\.("
+    r"(input|pre_mlp|self_attention\.(q|k|kv))_layernorm|self_attention\.core_attention"
+    r"|(self_attention|mlp|mlp\.shared_experts)\.linear_\w+(\.post_layernorm)?"
+    r"|mlp\.(router|experts(\.experts\.linear_fc\d)?|shared_experts)))\.\w+"
+)
+"""A pattern for the names of the tensors in Megatron's GPT, and of Bridge's Gemma 2 norms."""
 
 
 class Flags(NamedTuple):
@@ -57,6 +73,27 @@ class Flags(NamedTuple):
     lacking: list[str]
     recent: list[str]
     """The lines that take effect only in Megatron-LM 0.21 and newer."""
+
+
+def is_for_speed(name: str) -> bool:
+    """Return whether a megatron-core field affects only performance, not what the model is."""
+    return bool(
+        re.search(
+            r"fusion|grouped_gemm|dispatcher|deepep|hybridep|overlap|recompute|parallel|pipeline"
+            r"|dtype|backend|logging|padding|initialization|persist_layer_norm|transformer_impl"
+            r"|^bf16|^fp16$|scaled_down|p2p|_comm_|^inference_|offload|deterministic|per_token_loss",
+            name,
+        )
+    )
+
+
+def why_not_megatron(fields: Mapping[str, Any], names: Iterable[str]) -> str | None:
+    """Return why Megatron's GPT cannot be a model with these fields and tensors, if it cannot."""
+    if has := [name for name, usual in _NOT_COMPUTED.items() if fields.get(name, usual) != usual]:
+        return f"it has {', '.join(has)}, which Megatron's layers do not compute"
+    if other := next((name for name in names if not _OF_GPT.fullmatch(name)), None):
+        return f"Megatron's GPT has no tensor {other}"
+    return None
 
 
 def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
@@ -107,6 +144,25 @@ def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
         lines.append("--no-rope-fusion")
     recent = [flag for name in _RECENT if (flag := _flag(name, left.get(name)))]
     return Flags(sorted(filter(None, lines)), lacking, recent)
+
+
+def write_flags(flags: Flags, out: Path) -> None:
+    """Write the file FLAGS into `out`, unless the flags would build another model. Say which."""
+    if flags.lacking:
+        said = (
+            f"WARNING: Megatron-LM has no flags for {', '.join(flags.lacking)}, so its "
+            "pretrain_gpt.py would compute a different model from these weights. Build the model "
+            "in your own script, or train it with Megatron Bridge."
+        )
+    else:
+        (out / FLAGS).write_text("".join(f"{line}\n" for line in flags.lines))
+        said = f"The export's {FLAGS} has the flags with which Megatron-LM builds this model."
+        if flags.recent:
+            said += (
+                "\nWARNING: Use Megatron-LM 0.21 or newer. An older pretrain_gpt.py computes a "
+                f"different model, because it ignores or lacks {' and '.join(flags.recent)}."
+            )
+    print(said, file=sys.stderr)
 
 
 def _flag(name: str, value: Any) -> str | None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import pickle
 import re
-import sys
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from io import BytesIO
+from itertools import product
 from math import prod
 from pathlib import Path
 from typing import Any, Final
@@ -17,24 +17,24 @@ from torch import Tensor
 from torch.distributed.checkpoint import metadata as records
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 
-from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.uneven.model.definition import OWN_OPTIONS
 from everstep.trainer.config.hf import positions_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.torch_records import read_records
 from everstep.trainer.own_loop.model.metadata import model_metadata
+from everstep.trainer.weights import megatron_flags
 from everstep.trainer.weights.hf_names import Cut
-from everstep.trainer.weights.megatron_flags import WITHOUT_FLAG, Flags, flags_of
-from everstep.trainer.weights.sources import Saved, WeightSource
+from everstep.trainer.weights.megatron_flags import FLAGS as FLAGS
+from everstep.trainer.weights.megatron_flags import flags_of, write_flags
+from everstep.trainer.weights.sources import WeightSource
 
-FLAGS: Final = "megatron_flags.txt"
 RELEASE: Final = "release"
 TOKENIZER: Final = "tokenizer"
 HF_CONFIG: Final = "hf_config.json"
 """The file in RELEASE with the config.json of the Hugging Face model that it was made of."""
+_DATA: Final = "__0_0.distcp"
 _LAYERS: Final = "decoder.layers."
 _FUSED_NORMS: Final = {
     "input_layernorm.": "self_attention.linear_qkv.layer_norm_",
@@ -54,52 +54,23 @@ _WITH_EXTRA_STATE: Final = re.compile(
     r"(.*(?:linear_\w+|output_layer|layernorm|core_attention))\.(?:weight|softmax_offset)"
 )
 """A pattern for the tensors whose module needs an `_extra_state` entry. Group 1 is the module."""
-_OF_GPT: Final = re.compile(
-    r"embedding\.(word|position)_embeddings\.weight|output_layer\.weight"
-    r"|decoder\.(final_layernorm|layers\.\d+\.("
-    r"(input|pre_mlp|self_attention\.(q|k|kv))_layernorm|self_attention\.core_attention"
-    r"|(self_attention|mlp|mlp\.shared_experts)\.linear_\w+(\.post_layernorm)?"
-    r"|mlp\.(router|experts|shared_experts)))\.\w+"
-)
-"""A pattern for everstep's names of the tensors in Megatron's GPT, and of Bridge's Gemma 2 norms.
-"""
 _UNSTACKING: Final = ("moe_layer_freq", "linear_attention_freq")
 _NEVER_STACKED: Final = ("heterogeneous_block_specs", "hetereogenous_dist_checkpoint")
-_OF_OPTIMIZER: Final = {
-    StateKind.MASTER: "fp32_param",
-    StateKind.FIRST_MOMENT: "exp_avg",
-    StateKind.SECOND_MOMENT: "exp_avg_sq",
-}
 
 
-def as_megatron(spec: TensorSpec, whole: Tensor) -> Cut:
-    """Map one of the model's tensors to the name and shape that it has in a Megatron checkpoint.
+_Index = tuple[int, ...]
 
-    The caller must handle norms that are fused into linear layers, and layers stacked in one
-    tensor.
+
+class TorchDistReader:
+    """The model's weights in one iteration's checkpoint.
+
+    `shapes` has them by name, with each layer by itself and with no norm fused into a linear layer.
     """
-    name = re.sub(r"experts\.weight(\d)", r"experts.experts.linear_fc\1.weight", spec.name)
-    name = re.sub(r"experts\.fc(\d)_bias", r"experts.experts.linear_fc\1.bias", name)
-    lead = int(spec.axis == EXPERT)
-    shape = spec.shape[lead:]
-    if spec.axis and (len(shape) == 1 or not name.endswith("weight")):
-        shape = (prod(shape),)
-    elif spec.axis and spec.atom_dim and "fc1" not in name:
-        shape = (shape[0], prod(shape[1:]))
-    elif spec.axis:
-        shape = (prod(shape[:-1]), shape[-1])
-    return Cut(name, whole, (*spec.shape[:lead], *shape))
 
-
-class Megatron(WeightSource):
-    """The model weights in one iteration's torch_dist checkpoint."""
-
-    def __init__(self, folder: Path, vocabulary: int = 0) -> None:
+    def __init__(self, folder: Path) -> None:
         if not (folder / ".metadata").is_file():
             raise ModelRefused(f"{folder} lacks .metadata. Save it with --ckpt-format torch_dist.")
         self._folder = folder
-        self._vocabulary = vocabulary
-        self.version = folder.name
         self._metadata = read_records(folder / ".metadata")
         self._places = {
             (index.fqn, getattr(index, "offset", None)): place
@@ -108,7 +79,7 @@ class Megatron(WeightSource):
         for place in self._places.values():
             if (file := folder / place.relative_path).stat().st_size < place.offset + place.length:
                 raise ModelRefused(f"{file} is truncated. Copy it again.")
-        self.shapes = {}
+        self.shapes = dict[str, tuple[int, ...]]()
         self._keys = dict[str, tuple[str, tuple[int, ...]]]()
         for key, stored in self._metadata.state_dict_metadata.items():
             if not hasattr(stored, "size") or re.search(r"optimizer\.|_extra_state", key):
@@ -126,17 +97,10 @@ class Megatron(WeightSource):
                 self.shapes[name] = size
                 self._keys[name] = (key, ())
 
-    def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """Map a model tensor to its checkpoint tensor, allowing for other vocabulary padding."""
-        cut = as_megatron(spec, whole)
-        rows = self.shapes.get(cut.name, (0,))[0]
-        is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary
-        shape = (rows, *cut.shape[1:]) if is_padded else cut.shape
-        return [Cut(cut.name, whole.view(cut.shape), shape)]
-
-    def fill(self, cut: Cut) -> None:
-        """Read one tensor of the torch_dist checkpoint into its slice of the model's tensor."""
-        key, layer = self._keys[cut.name]
+    def read(self, name: str) -> Tensor:
+        """Return one of the tensors in `shapes`, in the dtype in which it is stored."""
+        key, layer = self._keys[name]
+        whole = torch.zeros(self.shapes[name], dtype=torch.bool)
         for chunk in self._metadata.state_dict_metadata[key].chunks:
             bounds = [slice(at, at + n) for at, n in zip(chunk.offsets, chunk.sizes, strict=True)]
             if layer and not bounds[0].start <= layer[0] < bounds[0].stop:
@@ -148,82 +112,75 @@ class Megatron(WeightSource):
             values = torch.load(data, "cpu", weights_only=True).detach().reshape(chunk.sizes)
             if layer:
                 values = values[layer[0] - bounds.pop(0).start]
-            target = cut.view[tuple(bounds)]
-            target.copy_(values[: len(target)])
+            # Only the chunks tell the dtype, because `read_records` imports no classes.
+            whole = whole.to(values.dtype)
+            whole[tuple(bounds)] = values
+        return whole
 
 
-def write_torch_dist(
-    source: WeightSource,
-    specs: Sequence[TensorSpec],
-    config: RunConfig,
-    dtype: torch.dtype,
-    out: Path,
-    advanced: Callable[[], None],
-    *,
-    optimizer: bool = False,
-) -> None:
-    """Write the weights as a release checkpoint, from which Megatron-LM's --load starts a new run.
+class TorchDistWriter:
+    """A new checkpoint in `folder`, which is RELEASE or `iter_N` in a directory for --load.
 
-    Raises ModelRefused if Megatron could not load the model.
+    `fields` are those of the model's TransformerConfig. `names` has the names of all its tensors,
+    in the form of `TorchDistReader.shapes`. Without `fields`, the tensors keep these names as keys.
     """
-    if why := why_not_megatron(config, specs):
-        raise ModelRefused(
-            f"The model cannot be exported for Megatron-LM, because {why}. Use --to hf, or read "
-            "the run's checkpoint with torch.distributed.checkpoint."
-        )
-    (folder := out / RELEASE).mkdir()
-    fields = _fields(config)
-    writer = _Writer(folder / "__0_0.distcp")
-    names = {spec.name for spec in specs}
-    for spec in specs:
-        if spec.update is not Update.EXPERT_SHARES:
-            # Megatron keeps the router's expert bias in float32, whatever the model's dtype is.
-            own = torch.promote_types(dtype, torch.float32) if spec.counts_tokens else dtype
-            cut = as_megatron(spec, source.whole(spec, own))
-            keys, at, among = _stacked(megatron_names(cut.name, names), fields)
-            shape = cut.shape
-            writer.tensor(keys, at, among, cut.view.view(shape))
-            if optimizer and not spec.counts_tokens:
-                assert isinstance(source, Saved)
-                for kind, word in _OF_OPTIMIZER.items():
-                    state = source.whole(spec, source.dtype, kind).view(shape)
-                    writer.tensor([f"optimizer.state.{word}.{k}" for k in keys], at, among, state)
-            if module := _WITH_EXTRA_STATE.fullmatch(keys[0]):
-                experts = [(n,) for n in range(shape[0])] if spec.axis == EXPERT else [()]
-                for expert in experts:
-                    writer.no_extra_state(module[1], at + expert, among + shape[: len(expert)])
-        advanced()
-    (folder / ".metadata").write_bytes(pickle.dumps(writer.metadata))
-    torch.save({"checkpoint_version": 3.0, "iteration": 0}, folder / "common.pt")
-    backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
-    versions = {f"{name}_version": 1 for name in backends}
-    (folder / "metadata.json").write_text(json.dumps(backends | versions))
-    (out / TRACKER).write_text(RELEASE)
-    if not config.model.provider:
-        # Megatron's softmax covers all rows that it loads, and the flags tell it how many to load.
-        rows = {"vocab_size": config.softmax_rows}
-        _write_flags(flags_of(fields | rows, _positions(config, specs)), out)
 
+    def __init__(
+        self, folder: Path, fields: Mapping[str, Any] | None, names: Container[str]
+    ) -> None:
+        folder.mkdir()
+        self._folder = folder
+        self._fields = fields
+        self._names = names
+        self._metadata: Any = records.Metadata({}, planner_data={}, storage_data={})
 
-def why_not_megatron(config: RunConfig, specs: Sequence[TensorSpec]) -> str | None:
-    """Return why Megatron could not load this model correctly, or None if it can."""
-    fields = _fields(config)
-    if fields.get("hybrid_layer_pattern") or any("#" in spec.name for spec in specs):
-        return (
-            "everstep does not know Megatron's keys for hybrid models and for tensors with "
-            "unequal blocks"
+    def add(self, name: str, values: Tensor, prefixes: Sequence[str] = ("",)) -> None:
+        """Write a whole tensor once, and list it under each of the `prefixes` before its key."""
+        keys, at, among = (
+            _stacked(megatron_names(name, self._names), self._fields)
+            if self._fields
+            else ([name], (), ())
         )
-    if fields.get("mtp_num_layers"):
-        return "everstep does not know Megatron's keys for multi-token prediction"
-    if config.model.provider:
-        # The provider's code builds the same layers in Megatron.
-        return None
-    own = OWN_OPTIONS.keys() - {*WITHOUT_FLAG, "columns_per_atom", "scaled_down"}
-    if has := sorted(n for n in own if fields.get(n, OWN_OPTIONS[n]) != OWN_OPTIONS[n]):
-        return f"it has {', '.join(has)}, which Megatron's layers do not compute"
-    if other := next((spec.name for spec in specs if not _OF_GPT.fullmatch(spec.name)), None):
-        return f"Megatron's GPT has no tensor {other}"
-    return None
+        size = torch.Size(among + values.shape)
+        offsets = torch.Size(at + (0,) * values.dim())
+        chunk = values[(None,) * len(at)]
+        place = self._append(chunk)
+        for key in (prefix + key for prefix in prefixes for key in keys):
+            new = records.TensorStorageMetadata(records.TensorProperties(values.dtype), size, [])
+            stored = self._metadata.state_dict_metadata.setdefault(key, new)
+            stored.chunks.append(records.ChunkStorageMetadata(offsets, chunk.shape))
+            self._metadata.storage_data[records.MetadataIndex(key, offsets)] = place
+        if "" in prefixes and (module := _WITH_EXTRA_STATE.fullmatch(keys[0])):
+            experts = values.shape[:1] if ".experts.experts." in name else ()
+            for expert in product(*map(range, experts)):
+                self._add_no_extra_state(module[1], at + expert, among + experts)
+
+    def finish(self, common: Mapping[str, Any] | None = None) -> None:
+        """Complete the checkpoint. `common` has its iteration and other state without tensors."""
+        common = {"checkpoint_version": 3.0, "iteration": 0, **(common or {})}
+        (self._folder / ".metadata").write_bytes(pickle.dumps(self._metadata))
+        torch.save(common, self._folder / "common.pt")
+        backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
+        versions = {f"{name}_version": 1 for name in backends}
+        (self._folder / "metadata.json").write_text(json.dumps(backends | versions))
+        self._folder.with_name(TRACKER).write_text(str(common["iteration"] or RELEASE))
+
+    def _add_no_extra_state(self, module: str, at: _Index, among: _Index) -> None:
+        """Write an empty `_extra_state` entry, which says that a module has no FP8 scales."""
+        shard = "_".join(".".join(map(str, index)) for index in (at or (0,), among or (1,)))
+        key = f"{module}._extra_state/shard_{shard}"
+        self._metadata.state_dict_metadata[key] = records.BytesStorageMetadata()
+        self._metadata.storage_data[records.MetadataIndex(key)] = self._append([None])
+
+    def _append(self, value: Any) -> _StorageInfo:
+        with (self._folder / _DATA).open("ab") as file:
+            begin = file.tell()
+            try:
+                torch.save(value, file)
+            except RuntimeError as error:
+                # After Ctrl-C or on a full disk, torch fails again when it closes its archive.
+                raise error.__context__ or error from None
+            return _StorageInfo(_DATA, begin, file.tell() - begin)
 
 
 def megatron_names(name: str, names: Container[str]) -> list[str]:
@@ -249,6 +206,110 @@ def megatron_names(name: str, names: Container[str]) -> list[str]:
     return [layer + name_in_layer for name_in_layer in dict.fromkeys((engine, local))]
 
 
+def _stacked(names: list[str], fields: Mapping[str, Any]) -> tuple[list[str], _Index, _Index]:
+    """Return a tensor's checkpoint keys, its layer index and the number of layers.
+
+    The last two are empty unless Megatron stacks all layers into one tensor.
+    """
+    layer = re.match(rf"{_LAYERS}(\d+)\.", names[0])
+    is_alike = all(str(fields.get(field) or 1) == "1" for field in _UNSTACKING)
+    if not layer or not is_alike or any(map(fields.get, _NEVER_STACKED)):
+        return names, (), ()
+    keys = [name.replace(layer[0], _LAYERS) for name in names]
+    return keys, (int(layer[1]),), (int(fields.get("num_layers", 1)),)
+
+
+def as_megatron(spec: TensorSpec, whole: Tensor) -> Cut:
+    """Map one of the model's tensors to the name and shape that it has in a Megatron checkpoint.
+
+    The caller must handle norms that are fused into linear layers, and layers stacked in one
+    tensor.
+    """
+    name = re.sub(r"experts\.weight(\d)", r"experts.experts.linear_fc\1.weight", spec.name)
+    name = re.sub(r"experts\.fc(\d)_bias", r"experts.experts.linear_fc\1.bias", name)
+    lead = int(spec.axis == EXPERT)
+    shape = spec.shape[lead:]
+    if spec.axis and (len(shape) == 1 or not name.endswith("weight")):
+        shape = (prod(shape),)
+    elif spec.axis and spec.atom_dim and "fc1" not in name:
+        shape = (shape[0], prod(shape[1:]))
+    elif spec.axis:
+        shape = (prod(shape[:-1]), shape[-1])
+    return Cut(name, whole, (*spec.shape[:lead], *shape))
+
+
+class Megatron(WeightSource):
+    """The model weights in one iteration's torch_dist checkpoint."""
+
+    def __init__(self, folder: Path, vocabulary: int = 0) -> None:
+        self._reader = TorchDistReader(folder)
+        self._vocabulary = vocabulary
+        self.version = folder.name
+        self.shapes = self._reader.shapes
+
+    def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
+        """Map a model tensor to its checkpoint tensor, allowing for other vocabulary padding."""
+        cut = as_megatron(spec, whole)
+        rows = self.shapes.get(cut.name, (0,))[0]
+        is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary
+        shape = (rows, *cut.shape[1:]) if is_padded else cut.shape
+        return [Cut(cut.name, whole.view(cut.shape), shape)]
+
+    def fill(self, cut: Cut) -> None:
+        """Read one tensor of the torch_dist checkpoint into its slice of the model's tensor."""
+        values = self._reader.read(cut.name)[: len(cut.view)]
+        cut.view[: len(values)] = values
+
+
+def write_torch_dist(
+    source: WeightSource,
+    specs: Sequence[TensorSpec],
+    config: RunConfig,
+    dtype: torch.dtype,
+    out: Path,
+    advanced: Callable[[], None],
+) -> None:
+    """Write the weights as a release checkpoint, from which Megatron-LM's --load starts a new run.
+
+    Raises ModelRefused if Megatron could not load the model.
+    """
+    if why := why_not_megatron(config, specs):
+        raise ModelRefused(
+            f"The model cannot be exported for Megatron-LM, because {why}. Use --to hf, or read "
+            "the run's checkpoint with torch.distributed.checkpoint."
+        )
+    fields = _fields(config)
+    writer = TorchDistWriter(out / RELEASE, fields, {spec.name for spec in specs})
+    for spec in specs:
+        if spec.update is not Update.EXPERT_SHARES:
+            # Megatron keeps the router's expert bias in float32, whatever the model's dtype is.
+            own = torch.promote_types(dtype, torch.float32) if spec.counts_tokens else dtype
+            cut = as_megatron(spec, source.whole(spec, own))
+            writer.add(cut.name, cut.view.view(cut.shape))
+        advanced()
+    writer.finish()
+    if not config.model.provider:
+        # Megatron's softmax covers all rows that it loads, and the flags tell it how many to load.
+        rows = {"vocab_size": config.softmax_rows}
+        write_flags(flags_of(fields | rows, _positions(config, specs)), out)
+
+
+def why_not_megatron(config: RunConfig, specs: Sequence[TensorSpec]) -> str | None:
+    """Return why Megatron could not load this model correctly, or None if it can."""
+    fields = _fields(config)
+    if fields.get("hybrid_layer_pattern") or any("#" in spec.name for spec in specs):
+        return (
+            "everstep does not know Megatron's keys for hybrid models and for tensors with "
+            "unequal blocks"
+        )
+    if fields.get("mtp_num_layers"):
+        return "everstep does not know Megatron's keys for multi-token prediction"
+    if config.model.provider:
+        # The provider's code builds the same layers in Megatron.
+        return None
+    return megatron_flags.why_not_megatron(fields, [spec.name for spec in specs])
+
+
 def _fields(config: RunConfig) -> dict[str, Any]:
     """Return the fields of the model's TransformerConfig that may differ from their defaults."""
     if config.model.provider:
@@ -266,74 +327,3 @@ def _positions(config: RunConfig, specs: Sequence[TensorSpec]) -> int:
     if any("position_embeddings" in spec.name for spec in specs):
         return config.train.seq_length
     return max(config.train.seq_length, positions_of(json.loads(config.model.hf_config or "{}")))
-
-
-def _write_flags(flags: Flags, out: Path) -> None:
-    if flags.lacking:
-        said = (
-            f"WARNING: Megatron-LM has no flags for {', '.join(flags.lacking)}, so its "
-            "pretrain_gpt.py would compute a different model from these weights. Build the model "
-            "in your own script, or train it with Megatron Bridge."
-        )
-    else:
-        (out / FLAGS).write_text("".join(f"{line}\n" for line in flags.lines))
-        said = f"The export's {FLAGS} has the flags with which Megatron-LM builds this model."
-        if flags.recent:
-            said += (
-                "\nWARNING: Use Megatron-LM 0.21 or newer. An older pretrain_gpt.py computes a "
-                f"different model, because it ignores or lacks {' and '.join(flags.recent)}."
-            )
-    print(said, file=sys.stderr)
-
-
-_Index = tuple[int, ...]
-
-
-def _stacked(names: list[str], fields: Mapping[str, Any]) -> tuple[list[str], _Index, _Index]:
-    """Return a tensor's checkpoint keys, its layer index and the number of layers.
-
-    The last two are empty unless Megatron stacks all layers into one tensor.
-    """
-    layer = re.match(rf"{_LAYERS}(\d+)\.", names[0])
-    is_alike = all(str(fields.get(field) or 1) == "1" for field in _UNSTACKING)
-    if not layer or not is_alike or any(map(fields.get, _NEVER_STACKED)):
-        return names, (), ()
-    keys = [name.replace(layer[0], _LAYERS) for name in names]
-    return keys, (int(layer[1]),), (int(fields.get("num_layers", 1)),)
-
-
-class _Writer:
-    """A writer that appends entries to one .distcp file and records them in `metadata`."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self.metadata: Any = records.Metadata({}, planner_data={}, storage_data={})
-
-    def tensor(self, keys: Sequence[str], at: _Index, among: _Index, values: Tensor) -> None:
-        """Write a tensor once, and register it under all `keys`."""
-        size = torch.Size(among + values.shape)
-        offsets = torch.Size(at + (0,) * values.dim())
-        values = values[(None,) * len(at)]
-        place = self._append(values)
-        for key in keys:
-            new = records.TensorStorageMetadata(records.TensorProperties(values.dtype), size, [])
-            stored = self.metadata.state_dict_metadata.setdefault(key, new)
-            stored.chunks.append(records.ChunkStorageMetadata(offsets, values.shape))
-            self.metadata.storage_data[records.MetadataIndex(key, offsets)] = place
-
-    def no_extra_state(self, module: str, at: _Index, among: _Index) -> None:
-        """Write an empty `_extra_state` entry, which says that a module has no FP8 scales."""
-        shard = "_".join(".".join(map(str, index)) for index in (at or (0,), among or (1,)))
-        key = f"{module}._extra_state/shard_{shard}"
-        self.metadata.state_dict_metadata[key] = records.BytesStorageMetadata()
-        self.metadata.storage_data[records.MetadataIndex(key)] = self._append([None])
-
-    def _append(self, value: Any) -> _StorageInfo:
-        with self._path.open("ab") as file:
-            begin = file.tell()
-            try:
-                torch.save(value, file)
-            except RuntimeError as error:
-                # After Ctrl-C or on a full disk, torch fails again when it closes its archive.
-                raise error.__context__ or error from None
-            return _StorageInfo(self._path.name, begin, file.tell() - begin)
