@@ -6,7 +6,8 @@ import os
 import signal
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from shlex import quote
+from typing import Annotated, NoReturn
 
 import typer
 
@@ -68,9 +69,8 @@ def export(
     optimizer: Annotated[
         bool,
         typer.Option(
-            help="With --to torch_dist, also write Adam's moments and the master weights, under "
-            "the keys of megatron-core's non-distributed optimizers. `dist_checkpointing.load` "
-            "reads them, but Megatron-LM's --load reads only the weights."
+            help="Not needed. The export of an earlier release's run (docs/migration.md) always "
+            "has the optimizer's state, and no other export has it."
         ),
     ] = False,
     base: Annotated[
@@ -98,16 +98,30 @@ def export(
         refuse(
             "--base works only with --to peft and --to hf, and not with --to torch_dist. Remove it."
         )
-    from everstep.trainer.weights import commands
+    from everstep.trainer.migration.locations import holds_frozen_checkpoints
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
+        if to != "peft" and holds_frozen_checkpoints(run_dir):
+            if to == "hf":
+                _refuse_frozen(run_dir, step, f"checkpoint export OUT {quote(str(out))} --to hf")
+            if tokenizer or dtype not in (None, "float32"):
+                refuse(
+                    f"{run_dir} is exported in float32 and without a tokenizer, so that training "
+                    "can continue. Remove --dtype and --tokenizer."
+                )
+            from everstep.trainer.migration import export as migration
+
+            migration.export(run_dir, out, step)
+            return
+        if optimizer:
+            refuse(f"The export of {run_dir} has no optimizer state. Remove --optimizer.")
+        from everstep.trainer.weights import commands
+
         if to == "peft":
             commands.export_adapters(run_dir, out, base, step=step)
         else:
-            commands.export(
-                run_dir, out, to, dtype, tokenizer, optimizer=optimizer, step=step, base=base
-            )
+            commands.export(run_dir, out, to, dtype, tokenizer, step=step, base=base)
     except (ValueError, ImportError, OSError) as error:
         refuse(str(error))
 
@@ -132,7 +146,11 @@ def sample(
         refuse(f"--tokens {tokens}: The limit is {MAX_SAMPLED_TOKENS:,}. Give a smaller number.")
     # megatron-core would put its rotary embedding on any GPU that it sees.
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    from everstep.trainer.migration.locations import holds_frozen_checkpoints
+
     try:
+        if holds_frozen_checkpoints(run_dir):
+            _refuse_frozen(run_dir, step, "sample OUT PROMPT")
         lines = read_limited(prompts).decode("utf-8-sig").splitlines() if prompts else []
         texts = [text for text in (prompt, *lines) if text]
         # Importing torch takes seconds, so an unreadable file is reported first.
@@ -141,3 +159,12 @@ def sample(
         commands.sample(run_dir, texts, tokens, temperature, seed, tokenizer, step=step)
     except (ValueError, ImportError, OSError) as error:
         refuse(str(error))
+
+
+def _refuse_frozen(where: str, step: int | None, then: str) -> NoReturn:
+    from everstep.trainer.migration.locations import export_command
+
+    refuse(
+        f"{where} is from the frozen loop of an earlier release. Run "
+        f"`{export_command(where, step)}`, and then `everstep {then}` (docs/migration.md)."
+    )

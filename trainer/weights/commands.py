@@ -98,9 +98,7 @@ def export(
             write_hf(source, specs, model, named | tokens.ids, precision, folder, advanced)
             _write_tokens(tokens, named["model_type"], folder)
         else:
-            write_torch_dist(
-                source, specs, config, precision, folder, advanced, optimizer=optimizer
-            )
+            write_torch_dist(source, specs, config, precision, folder, advanced)
     if tokens is None:
         print(f"Wrote {out}.")
     elif tokens.tokenizer:

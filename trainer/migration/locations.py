@@ -1,0 +1,105 @@
+"""Finds the frozen loop's checkpoints, and says how to migrate them. It does not import torch."""
+
+from __future__ import annotations
+
+import shlex
+from os.path import realpath
+from pathlib import Path
+from typing import Any
+
+from xxhash import xxh3_64_hexdigest
+
+from everstep.elastic.checkpoint.folder import folders, join, list_checkpoints
+from everstep.elastic.checkpoint.manifest import checkpoint_id
+from everstep.elastic.config.paths import located
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.trainer.model.megatron_checkpoints import is_checkpoint, save_directory
+
+
+def holds_frozen_checkpoints(where: str | Path) -> bool:
+    """Return whether a run directory, location or checkpoint has only the frozen loop's state.
+
+    Raises OSError, or ImportError for a URL whose package is missing.
+    """
+    where = _absolute(where)
+    if "://" not in where and not Path(where).is_dir():
+        return False
+    if is_checkpoint(Path(where)) or save_directory(where):
+        return False
+    return bool(checkpoint_id(Path(where).name)) or any(map(folders, locations_of(where)))
+
+
+def how_to_migrate(where: str | Path = "RUN") -> str:
+    """Return the commands that continue a run, as the last sentences of a refusal."""
+    return (
+        f"To continue in Megatron, run `{export_command(where)}`. Then give your Megatron script "
+        "`$(cat OUT/megatron_flags.txt) --load OUT` and a new --save directory (docs/migration.md)."
+    )
+
+
+def export_command(where: str | Path, step: int | None = None) -> str:
+    """Return the command that converts a checkpoint to Megatron's format, in the directory OUT."""
+    chosen = "" if step is None else f" --step {step}"
+    return f"everstep checkpoint export {shlex.quote(str(where))} OUT --to torch_dist{chosen}"
+
+
+def locations_of(where: str) -> list[str]:
+    """Return a run's shared location, and then its node-local directories on this machine.
+
+    Anything but a run directory is a location itself.
+    """
+    run = Path(where)
+    if not (settings := _settings(run)):
+        return [where]
+    location = same = str(settings.get("location", "checkpoints"))
+    if "://" not in location:
+        location = str(located(location, run).absolute())
+        same = realpath(location)
+        # A --save directory may have been moved, with the run directory inside it.
+        if run.name == "run" and not Path(location).exists() and folders(str(run.parent)):
+            location = str(run.absolute().parent)
+    if not (local := settings.get("local", {}).get("directory")):
+        return [location]
+    own = located(local, run).absolute() / xxh3_64_hexdigest(same.encode())
+    return [location, *sorted(map(str, own.glob("node*")))]
+
+
+def checkpoint_of(where: str | Path, step: int | None) -> str:
+    """Return the newest checkpoint of `step`, or of any step. Raises ValueError or OSError.
+
+    A checkpoint that the run's `checkpoint.ignore` names is chosen only for its own step.
+    """
+    where = _absolute(where)
+    if own := checkpoint_id(Path(where).name):
+        if step not in (None, own.step):
+            raise ValueError(
+                f"{where} is a checkpoint of step {own.step}, not {step}. Remove --step."
+            )
+        return where
+    location = locations_of(where)[0]
+    runs = (Path(where), Path(where, "run"), Path(where).parent)
+    ignored = next(filter(None, map(_settings, runs)), {}).get("ignore", ())
+    complete = (found.manifest.id for found in list_checkpoints(location))
+    kept = sorted(complete, key=lambda found: found.folder in ignored)
+    for found in kept:
+        if found.step == step or (step is None and found.folder not in ignored):
+            return join(location, found.folder)
+    if not kept:
+        raise ValueError(
+            f"{location} has no complete checkpoint. If `everstep checkpoint ls` shows one on a "
+            "node's disk, give its directory."
+        )
+    which = "that is not ignored" if step is None else f"of step {step}"
+    steps = ", ".join(map(str, sorted({found.step for found in kept})))
+    raise ValueError(f"{location} has no checkpoint {which}. Set --step to one of these: {steps}.")
+
+
+def _absolute(where: str | Path) -> str:
+    text = str(where)
+    return text.rstrip("/") if "://" in text else str(Path(text).expanduser().resolve())
+
+
+def _settings(run: Path) -> dict[str, Any]:
+    """Return the `checkpoint` section of a run's config.yaml, or {} if `run` is no run."""
+    section = read_config(run).get("checkpoint")
+    return section if isinstance(section, dict) else {}
