@@ -38,8 +38,7 @@ from typing import NamedTuple
 from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.stratified import Stratified
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.trainer.config.file import load, merged, overridden
-from everstep.trainer.config.megatron import MegatronConfig
+from everstep.trainer.config.file import load
 from everstep.trainer.operations.simulation_scenario import scenario_of
 from everstep.trainer.selftest.commands import progress
 from everstep.trainer.simulation.answers import margin
@@ -188,16 +187,15 @@ def _columns(model: Model, cluster: str, options: argparse.Namespace) -> dict[in
 @cache
 def load_job(model: Model, *settings: str) -> Scenario:
     """Return the scenario of a job file, at its own size."""
-    # The files in configs/ have no script, so they would refuse the settings of Megatron's loop.
-    config = load(model.file, [each for each in settings if not each.startswith("megatron.")])
-    tree = merged(config.megatron.model_dump(), overridden(settings).get("megatron", {}))
-    config = config.model_copy(update={"megatron": MegatronConfig.model_validate(tree)})
-    return scenario_of(config, 0, model.domain, model.gpu_memory, planner=False)
+    config = load(model.file, settings)
+    job = scenario_of(config, 0, model.domain, model.gpu_memory, planner=False)
+    # No single --save-interval suits every size, so torchrun saves at the best interval instead.
+    return replace(job, torchrun_interval=None)
 
 
 def on_cluster(job: Scenario, gpus: int, source: Poisson, failures: int) -> Scenario:
     """Return the job on about `gpus` GPUs, for as long as it takes to have so many failures."""
-    shape, together = job.shape, rules_of(job.on_megatron).replicas_together
+    shape, together = job.shape, rules_of(job.shape).replicas_together
     job = job.resized(together * max(1, gpus // (shape.tensor * shape.stages * together)))
     job = replace(job, failures=Stratified(source.rate, source.causes, first_spare=job.nodes))
     return replace(job, days=failures * job.between_failures / DAY)

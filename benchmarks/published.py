@@ -8,16 +8,11 @@ open, each plausible value gets a row. docs/simulate.md and docs/reduced-tp.md h
 The inputs and values of the nonuniform TP paper come from summaries of its text. Its job is a 480B
 model at TP32 x PP8 with 128 replicas of 8 sequences. Every failure takes one GPU, recoveries are
 free, and a TP group may shrink to 28 GPUs. The summaries do not say whether a value assumes repairs
-of 3 or 5 days, so both are printed. everstep's own loop loses more throughput than the paper, for
-two reasons:
+of 3 or 5 days, so both are printed.
 
-- It consolidates failures only within a pipeline stage, which leaves about 21 reduced replicas
-  instead of 16.
-- 128 heads on 28 to 31 GPUs leave some GPUs with 5 heads instead of 4.
-
-Megatron's loop seems to beat the paper with a free batch, but only because it catches up in larger
-steps, in which the pipeline bubble weighs less. The row without those is the one to compare. Its
-guests are assumed to be as fast as the planner estimates.
+everstep seems to beat the paper with a free batch, but only because it catches up in larger steps,
+in which the pipeline bubble weighs less. The row without those is the one to compare. Its guests
+are assumed to be as fast as the planner estimates.
 
 ResiHP's values come from that project's simulation (results/sim/cluster.md of
 Sullivan-24/ResiHP-Megatron at e5e4b95), and are not measurements. They differ for four reasons:
@@ -40,7 +35,6 @@ from statistics import fmean, median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.cost_of_loss import Job
 from benchmarks.lib.common import run_main
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
@@ -58,8 +52,6 @@ from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
 Rows = Iterator[tuple[str, ...]]
 
 GPUS, LLAMA3_RATE = 32768, 3.79
-UNLIMITED = {"device_memory_bytes": 10**13}
-"""Neither publication limits GPU memory."""
 RESIHP_SIZES = 1024, 4096, 16384, 65536
 RESIHP = {
     0.0: ("96.5 94.4 92.5 88.2", "95.8 91.8 89.9 85.6", "95.7 93.2 86.4 66.7"),
@@ -98,7 +90,7 @@ def main() -> None:
         "Nonuniform TP, figure 3": figure_3(ntp, seeds),
         "Nonuniform TP, figure 4": figure_4(ntp, seeds),
         "Nonuniform TP, figure 6": figure_6(ntp, seeds),
-        "Figure 6 on Megatron's loop: free / exact batch": figure_6_on_megatron(ntp, seeds),
+        "Figure 6 under everstep: free / exact batch": figure_6_on_megatron(ntp, seeds),
         "Nonuniform TP, figure 7": figure_7(ntp, seeds),
         "ResiHP: goodput in % on 1K, 4K, 16K and 64K GPUs": resihp(seeds),
     }.items():
@@ -110,19 +102,44 @@ def main() -> None:
 
 
 def ntp_job() -> Scenario:
-    """Return the paper's 480B job at TP32 x PP8 x DP128. Its batch may shrink, and recovery is
-    free.
-    """
-    model = {"num_layers": 100, "hidden_size": 20480, "ffn_hidden_size": 81920, "vocab_size": 256}
-    train = {"global_batch_size": 1024, "micro_batch_size": 1, "seq_length": 16384}
-    config = {
-        "cluster": {"nodes": GPUS // 32, "devices_per_node": 32, **UNLIMITED},
-        "parallel": {"tensor": 32, "pipeline": 8, "replicas": 128},
-        "model": model | {"num_attention_heads": 128, "gated_linear_unit": False},
-        "train": train | {"steps": 9, "batch_tolerance": 0.5, "dtype": "bfloat16"},
+    """Return the paper's 480B job. Its batch may shrink, and recovery is free."""
+    model = {"layers": 100, "hidden": 20480, "ffn": 81920, "heads": 128, "query_groups": 128}
+    config = _dense_job(
+        {"tensor": 32, "pipeline": 8, "replicas": 128},
+        {"global_batch_size": 1024, "seq_length": 16384, "batch_tolerance": 0.5},
+        model,
+        lowest_degree=28,
+    )
+    scenario = scenario_of(config, live_repairs=True)
+    return replace(scenario, failures=ntp_failures(5), days=15, costs=FREE)
+
+
+def _dense_job(
+    parallel: dict[str, int], train: dict[str, float], model: dict[str, int], lowest_degree: int = 1
+) -> RunConfig:
+    """Return a job with a node for each TP group, and with a negligible vocabulary."""
+    tensor = parallel["tensor"]
+    nodes = parallel["pipeline"] * parallel["replicas"]
+    channels = model["hidden"] // model["heads"]
+    sizes = model | {
+        "vocabulary": 256,
+        "head_channels": channels,
+        "head_parameters": 2 * model["hidden"] * channels,
+        "group_parameters": 2 * model["hidden"] * channels,
+        "optimizer_instances": 1,
     }
-    scenario = scenario_of(RunConfig.model_validate(config), live_repairs=True)
-    return replace(scenario, failures=ntp_failures(5), days=15, costs=FREE, lowest_degree=28)
+    settings = {
+        # Neither publication limits GPU memory.
+        "cluster": {"nodes": nodes, "devices_per_node": tensor, "device_memory_bytes": 10**13},
+        "parallel": parallel,
+        "script": {"path": "pretrain_gpt.py", "world_size": nodes * tensor, "loop": "megatron"},
+        "model": {"provider": "__main__:model"},
+        "data": {"kind": "script"},
+        "megatron": {"guests": {"degrees": range(lowest_degree, tensor + 1), "model": sizes}},
+        "train": train | {"steps": 9, "micro_batch_size": 1, "dtype": "bfloat16"},
+        "checkpoint": {"every_seconds": None},
+    }
+    return RunConfig.model_validate(settings)
 
 
 def ntp_failures(repair_days: int, factor: int = 1) -> Poisson:
@@ -177,22 +194,16 @@ def figure_4(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
 
 def figure_6(ntp: Scenario, seeds: Sequence[int]) -> Rows:
-    """Yield the throughput that each policy loses when 0.4% of the GPUs fail."""
-    exact = replace(ntp, shape=replace(ntp.shape, batch_tolerance=0.0))
+    """Yield the throughput that dropping replicas loses when 0.4% of the GPUs fail."""
     # The paper gives up a whole scale-up domain, where DROP gives up a node.
     domains = replace(ntp, node=32)
-    for name, published, scenario, policy in (
-        ("drop replicas", "12 %", domains, Policy.DROP),
-        ("everstep's loop, batch shrinks", "3 %", ntp, Policy.EVERSTEP),
-        ("everstep's loop, batch kept", "", exact, Policy.EVERSTEP),
-    ):
-        kept = fmean(layout_after(scenario, policy, _lost(0.004, s)).throughput for s in seeds)
-        yield name, published, f"{1 - kept:.1%}"
+    kept = fmean(layout_after(domains, Policy.DROP, _lost(0.004, s)).throughput for s in seeds)
+    yield "drop replicas", "12 %", f"{1 - kept:.1%}"
 
 
 def figure_6_on_megatron(ntp: Scenario, seeds: Sequence[int]) -> Rows:
-    """Yield the throughput that Megatron's loop loses, with a free and with an exact batch."""
-    job = ntp.on_megatron
+    """Yield the throughput that everstep loses, with a free and with an exact batch."""
+    job = ntp.shape
     model = rules_of(job).model
     assert model is not None
     # TP overlap needs sequence parallelism, and speeds up only the full replicas.
@@ -200,7 +211,7 @@ def figure_6_on_megatron(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
     def steps(shape: JobShape, share: float) -> Iterator[Step]:
         for seed in seeds:
-            layout = layout_after(replace(ntp, other=shape), Policy.MEGATRON, _lost(share, seed))
+            layout = layout_after(replace(ntp, shape=shape), Policy.MEGATRON, _lost(share, seed))
             guests = [size for size, number in layout.guests for _ in range(number)]
             yield plan_step(shape, len(layout.full_tp_replicas), guests)
 
@@ -233,7 +244,7 @@ def figure_7(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
     for name, published, policy in (
         ("drop replicas", "90", Policy.DROP),
-        ("everstep's loop", "16", Policy.EVERSTEP),
+        ("everstep", "16", Policy.MEGATRON),
     ):
         found = [8 * extra_replicas(policy, seed) for seed in seeds]
         yield name, published, f"{median(found):g} ({min(found)} to {max(found)})"
@@ -241,8 +252,12 @@ def figure_7(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
 def resihp(seeds: Sequence[int]) -> Rows:
     """Yield the goodput of a 405B job at TP8 x PP16 over a month, saving every 20 minutes."""
-    config = Job("", 126, 16384, 53248, 16, 8, 16).config(0.0, False)
-    config = config.model_copy(update={"cluster": config.cluster.model_copy(update=UNLIMITED)})
+    model = {"layers": 126, "hidden": 16384, "ffn": 53248, "heads": 128, "query_groups": 8}
+    config = _dense_job(
+        {"tensor": 8, "pipeline": 16, "replicas": 8},
+        {"global_batch_size": 128, "seq_length": 8192},
+        model | {"mlp_matrices": 3},
+    )
     job = scenario_of(config, failures=RESIHP_FAILURES, interval=1200, live_repairs=True)
 
     def goodputs(scenario: Scenario, policy: Policy, spares: float, block: int) -> str:

@@ -1,6 +1,6 @@
-"""Measure the simulator's speed, and its agreement with the planner and with a real run.
+"""Measure the simulator's speed, and its agreement with the planner.
 
-    python -m benchmarks.simulate [--parts speed planner replay]
+    python -m benchmarks.simulate [--parts speed planner]
 
 The part *speed* simulates one year with one seed under all policies, for
 configs/llama-3.1-70b.yaml with more replicas and Llama 3's failures. Each size runs in a new
@@ -9,8 +9,6 @@ job file and measuring its model.
 
 The part *planner* prints the output of `everstep simulate JOB --verify 50` for the example jobs,
 with and without --live-repairs.
-
-The part *replay* is explained in `benchmarks.lib.replay`.
 """
 
 from __future__ import annotations
@@ -27,10 +25,9 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.lib.common import ROOT, run_main
-from benchmarks.lib.replay import record, replay
 from everstep.trainer.config.file import load
 from everstep.trainer.operations.simulation_scenario import scenario_of
-from everstep.trainer.selftest.commands import progress, scratch_folder
+from everstep.trainer.selftest.commands import progress
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.scenario import Scenario
 from everstep.trainer.simulation.verify import verify
@@ -42,7 +39,7 @@ TARGETS = {100_000: "10 s", 1_000_000: "60 s, 2 GB"}
 def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description="Measure the simulator's speed and accuracy.")
-    parts = ("speed", "planner", "replay")
+    parts = ("speed", "planner")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     options = parser.parse_args()
     if "speed" in options.parts:
@@ -61,17 +58,6 @@ def main() -> None:
             progress(title := name + " --live-repairs" * live)
             job = scenario_of(load(ROOT / f"configs/{name}.yaml"), live_repairs=live)
             print(title, *verdict(list(verify(job, range(50)))), sep="\n")
-    if "replay" in options.parts:
-        with scratch_folder() as scratch:
-            record(scratch / "run")
-            real, simulated = replay(scratch / "run")
-        degrees = "the same" if real.degrees == simulated.degrees else "DIFFERENT"
-        print(
-            f"Replay: the TP degrees of {len(real.degrees)} generations are {degrees}. The goodput "
-            "is "
-            f"{real.goodput:.1%} in the run and {simulated.goodput:.1%} simulated, an error of "
-            f"{abs(simulated.goodput / real.goodput - 1):.1%} (target 5%)."
-        )
 
 
 def _one_seed(scenario: Scenario) -> tuple[str, ...]:

@@ -42,7 +42,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.operations.simulation_scenario import OUTSIDE_BYTES, on_megatron
+from everstep.trainer.operations.simulation_scenario import OUTSIDE_BYTES
 from everstep.trainer.selftest.commands import progress
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -88,7 +88,7 @@ JOBS = PublishedJob(MODELS[0], 256), *map(PublishedJob, MODELS, (2048, 16384, 20
 
 @cache
 def _published_shape(model: str) -> JobShape:
-    return job_shape(on_megatron(load(CONFIGS / f"{model}.yaml")))
+    return job_shape(load(CONFIGS / f"{model}.yaml"))
 
 
 def forecasts(job: PublishedJob, seeds: int) -> Table:

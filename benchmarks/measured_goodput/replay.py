@@ -10,8 +10,7 @@ from benchmarks.measured_goodput.batch_scripts import (
 )
 from benchmarks.measured_goodput.records import Record, attempts
 from benchmarks.measured_goodput.schedules import LOST_NODE
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
+from everstep.elastic.planning.job_shape import MegatronRules, PlacementRules, megatron_shape
 from everstep.trainer.simulation.costs import FREE
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, HOUR, Failure
@@ -24,17 +23,18 @@ POLICIES = {
     TORCHRUN: Policy.RESTART,
 }
 """The simulator's own torchrun waits for its full size."""
-SHAPE = JobShape(
-    counts=AtomCounts(kv_groups=1, mlp_columns=1, vocab_rows=0),
-    sizes=(AtomSizes(kv_group=1, mlp_column=1, vocab_row=0, replicated=0),),
+SHAPE = megatron_shape(
     tensor=1,
     stages=1,
     replicas=NODES,
     global_batch_size=BATCH,
     micro_batch_size=1,
     steps=1,
+    rules=PlacementRules(),
+    megatron=MegatronRules(),
+    start_seconds=None,
+    return_seconds=None,
 )
-"""The model's sizes do not matter, since each replica has one GPU."""
 
 
 def measured_costs(launcher: str, run: Record, stock_step: float) -> dict[str, float]:

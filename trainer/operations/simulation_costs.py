@@ -49,7 +49,7 @@ def _measure(run_dir: Path) -> dict[str, float]:
 
     The run's startup time serves as the cost of a restart. The default cost comes from published
     large jobs, and would make the recoveries of a small job look too good. Raises ValueError if the
-    run has no measured step or no recovery.
+    run is of no Megatron job, or has no measured step or no recovery.
     """
     time_breakdown = TimeBreakdown()
     measured = defaultdict[str, list[float]](list)
@@ -74,6 +74,11 @@ def _measure(run_dir: Path) -> dict[str, float]:
                 in_place.add(batch.generation)
             case CheckpointEntry() if batch.stall_seconds:
                 measured["save"].append(batch.stall_seconds)
+    if not all(plan.snapshot_copies for plan in plans):
+        raise ValueError(
+            f"{run_dir} is not the run of a Megatron job, so its recoveries took other times. Give "
+            "another run, or give the costs with --cost."
+        )
     if not (step := time_breakdown.usual_seconds):
         raise ValueError(f"{run_dir} has too few steps with all its GPUs. Let the job run longer.")
     if not any(recovery.failures for recovery in time_breakdown.recoveries):
@@ -105,12 +110,5 @@ def _costs_of(
     if any(failure.fault_at is not None for failure in recovery.failures):
         yield "detect", seconds[State.DETECT]
     warm_up = sum(seconds[state] for state in WORTH) - step / plan.throughput
-    if plan.snapshot_copies:
-        name = "in_place" if is_in_place else "rank_restart"
-        yield name, recovery.total - seconds[State.DETECT] + warm_up
-    elif plan.action != "RESTORE":
-        if recovery.failures:
-            yield "redo", seconds[State.REDO]
-        yield "nccl", seconds[State.QUIESCE] + seconds[State.PLAN] + seconds[State.REBUILD]
-        yield "reshard", seconds[State.RESHARD] + seconds[State.RESUME]
-        yield "warm_up", warm_up
+    name = "in_place" if is_in_place else "rank_restart"
+    yield name, recovery.total - seconds[State.DETECT] + warm_up

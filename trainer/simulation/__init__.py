@@ -3,7 +3,6 @@
 The simulator follows the job's settings for snapshots, warm spares, new processes, hang deadlines,
 damaged replicas and the batch tolerance, and knows which layouts lose their CUDA graphs. It saves
 at the shorter of `--save-interval` and `checkpoint.every_seconds`, whose `auto` means 30 minutes.
-It takes `megatron` settings only for the file of a Megatron job, and not for those in `configs/`.
 
 The estimated state and activations must fit into `--gpu-memory`, which is 80 GiB by default. That
 can rule out guests, or slow a shrunken job, which must then recompute activations or run dummy
@@ -41,13 +40,10 @@ The model has these limits:
   the pinning of snapshot memory in the background.
 - When the job shrinks, its other replicas are assumed to keep their own communicators, which only
   real GPUs can confirm. The iterations that check the first recovery of each kind are not counted.
-- A job file without a script, as in `configs/`, is assumed to run with TP overlap or DeepEP.
 - The simulator ignores the order in which GPUs failed, and counts idle GPUs without tracking where
   they are.
 - Planned maintenance, stragglers, network contention and waits for other jobs are not simulated,
   and MIMO jobs whose modules have their own GPUs are rejected.
 - The presets assume 8 GPUs per node, and their division into GPU, node and job failures is ours.
 - Costs above 16K GPUs rest on a summary of FT-HSDP alone, and are the least certain.
-- On everstep's own loop, activations are ignored, and TP groups stay on one node unless
-  cluster.tensor_across_nodes is true. Its estimates are off by up to 7.1 points for Mixtral.
 """

@@ -99,7 +99,7 @@ class Answer:
     """The price of a GPU-hour in dollars."""
     policies: Comparison
     with_low_overhead: dict[Policy, float]
-    """The paid goodput of Megatron's loop if a snapshot costs only `LOW_OVERHEAD` of a step."""
+    """everstep's paid goodput if a snapshot costs only `LOW_OVERHEAD` of a step."""
     cannot_run: dict[Policy, str]
     """The reason why each policy that is missing from `policies` cannot run the job."""
     gpu_hours_saved: dict[Policy, float]
@@ -112,7 +112,7 @@ class Answer:
     by_size: dict[int, Comparison]
     """The results for other job sizes, by number of GPUs."""
     wins: dict[Policy, dict[Policy, list[int]]]
-    """The job sizes at which each training loop's gain over each competing policy exceeds its 95%
+    """The job sizes at which the gain of each of everstep's policies over each peer exceeds its 95%
     confidence interval."""
 
 
@@ -133,7 +133,7 @@ def answer(
     simulated.
     """
     shape = scenario.shape
-    together = rules_of(scenario.on_megatron).replicas_together
+    together = rules_of(shape).replicas_together
     if not 0 <= target <= 1:
         raise ValueError(f"--target {target:g} must be from 0 to 1, such as 0.95.")
     if not 0 <= price < inf:
@@ -161,7 +161,7 @@ def answer(
     net = {p: shape.workers * e.goodput - scenario.host * e.spares for p, e in own.items()}
     saved = {p: (gpus - net[Policy.RESTART]) * scenario.days * 24 for p, gpus in net.items()}
     cheap = replace(scenario, costs={**scenario.costs, "megatron_ratio": 1 + LOW_OVERHEAD})
-    with_snapshots = (Policy.MEGATRON, Policy.TOLERANT) if scenario.snapshots else ()
+    with_snapshots = OURS if scenario.snapshots else ()
     low = compare(Trials(cheap, seeds, "cheaper snapshots", track, best_spares), with_snapshots)
     return Answer(
         *(shape.workers, scenario.days, len(seeds), target, price, own),
@@ -173,11 +173,11 @@ def answer(
         by_share={share: compare(trials) for share, trials in by_share.items()},
         by_size=by_size,
         wins={
-            loop: {
-                rival: [n for n, e in by_size.items() if loop in e and rival in e[loop].beats]
+            ours: {
+                rival: [n for n, e in by_size.items() if ours in e and rival in e[ours].beats]
                 for rival in PEERS
             }
-            for loop in OURS
-            if any(loop in comparison for comparison in by_size.values())
+            for ours in OURS
+            if any(ours in comparison for comparison in by_size.values())
         },
     )

@@ -24,7 +24,7 @@ HANGS = 0.1
 LOW_OVERHEAD = 0.003
 """The lowest overhead that ByteRobust measured for a snapshot of every step (Table 8)."""
 HOST_SECONDS = 0.0055
-"""What Megatron's loop adds to a step however rare its snapshots are (docs/benchmarks.md)."""
+"""What everstep adds to a step however rare its snapshots are (docs/benchmarks.md)."""
 COMPILING = 44 / 150
 """The first step's share of `Costs.cold_rank`. The rest is mainly CUDA's (TrainMover, 4.1)."""
 
@@ -72,13 +72,10 @@ class Costs(NamedTuple):
     failed_attempt: float
     regroup: float
     drop_rejoin: float
-    nccl: float
-    warm_up: float
     reshard: float
     save: float
     write: float
     local_write: float
-    everstep_ratio: float
     megatron_ratio: float
     eager_ratio: float
     script_rerun: float
@@ -100,8 +97,8 @@ class Costs(NamedTuple):
 
 SOURCES = {
     "step": "a step at full speed; from the model's FLOPs at an assumed 40 % MFU",
-    "redo": "the work that a failure interrupts; half a step. Megatron's loop also repeats the "
-    "steps since its snapshot",
+    "redo": "the work that a failure interrupts; half a step. everstep also repeats the steps "
+    "since its snapshot",
     "detect": "detecting a reported fault; ByteRobust (arXiv 2509.16293), Table 3",
     "hang": f"detecting a hang, as {HANGS:.0%} of failures are; from the job's health settings",
     "peer_timeout": "the same for nvrx and restart, and any failure for drop; the timeouts of "
@@ -121,16 +118,12 @@ SOURCES = {
     "regroup": "dropping a replica; ncclCommShrink in NVIDIA-NeMo/RL, pull request 3334, "
     "extrapolated above 1,024 ranks",
     "drop_rejoin": "adding a replica for drop; FT-HSDP (arXiv 2602.00277, second-hand)",
-    "nccl": "new communicators on everstep's loop; TrainMover, 2.3, and FT-HSDP above 16K GPUs",
-    "warm_up": "that loop's first step in a new layout; assumed from TrainMover's warm standby",
-    "reshard": "moving state between GPUs; assumed",
+    "reshard": "sending the state to a replica that rejoins under drop or drop-ideal; assumed",
     "save": 'the stall of an asynchronous save; PyTorch blog, "6x faster Async Checkpointing"',
     "write": "its background write to shared storage; the same source",
     "local_write": "the background write of a replicated node-local checkpoint; assumed",
-    "everstep_ratio": "the step time of everstep's loop relative to stock Megatron; assumed (0.97 "
-    "on CPUs)",
-    "megatron_ratio": "the same for Megatron's loop with a snapshot of every step; assumed until "
-    "it is measured on GPUs",
+    "megatron_ratio": "everstep's step time relative to stock Megatron, with a snapshot of every "
+    "step; assumed until it is measured on GPUs",
     "eager_ratio": "the step time of a shrunken job that has lost its CUDA graphs, relative to "
     "that with them; assumed",
     "script_rerun": "running the script again and loading the snapshot; TrainMover's swap of a "
@@ -142,8 +135,8 @@ SOURCES = {
     "StartTime. It is 1 s for chained jobs",
     "drop_stall": "the least that a failure stalls drop in all; peer_timeout up to 16K GPUs, and "
     "assumed to grow linearly to FT-HSDP's three minutes on 98K",
-    "launch": "what everstep's launcher adds to a start on Megatron's loop; the imports of a "
-    f"restart take {RESUME_RATIO:g} times as long, as measured on CPUs",
+    "launch": "what everstep's launcher adds to a start; the imports of a restart take "
+    f"{RESUME_RATIO:g} times as long, as measured on CPUs",
     "burn_in": "what the test of the GPUs adds to that; mainly a CUDA context for each GPU of a "
     "node, as in rapidsai/dask-cuda, issue 198",
     "imports": "what a killed rank's replacement adds besides burn_in, since its standby has died "
@@ -151,10 +144,10 @@ SOURCES = {
     "later_stages": "the part of every restart in which pipeline stages compile in turn; "
     f"{_DENSE_STAGE} s for each after the first, or {_EXPERT_STAGE} s with experts, from "
     "Megatron-LM's golden values",
-    "read_ahead": "what Megatron's loop saves of a restart by reading its files while the ranks "
+    "read_ahead": "what everstep saves of a restart by reading its files while the ranks "
     f"start; assumed to be {_HIDDEN_LOAD:.0%} of what shared storage adds to a load",
 }
-UNITLESS = "fallback", "everstep_ratio", "megatron_ratio", "eager_ratio"
+UNITLESS = "fallback", "megatron_ratio", "eager_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 """The cost overrides that remove all overheads, so that only missing GPUs reduce the goodput."""
 
@@ -165,8 +158,8 @@ def costs_at(
     """Return the published costs for a job of this shape, with `overrides` applied.
 
     Each rank uses `groups` process groups. An override of `restart` scales the other two restarts
-    and `read_ahead`, one of `rank_restart` scales the recovery in place, one of `in_place` scales
-    its parts, and one of `nccl` also sets `regroup`.
+    and `read_ahead`, one of `rank_restart` scales the recovery in place, and one of `in_place`
+    scales its parts.
     """
     gpus = shape.workers
 
@@ -204,15 +197,12 @@ def costs_at(
         cold_rank=rank_scale * _SET_UP,
         fallback=0.1,
         failed_attempt=rank_restart,
-        regroup=overrides.get("nccl", 3.2 + 0.0025 * shape.replicas),
+        regroup=3.2 + 0.0025 * shape.replicas,
         drop_rejoin=100.0,
-        nccl=by_size(_COMMUNICATORS, 200),
-        warm_up=20.0,
         reshard=5.0,
         save=1.0,
         write=67.0,
         local_write=10.0,
-        everstep_ratio=1.03,
         megatron_ratio=1.01,
         eager_ratio=EAGER_RATIO,
         script_rerun=parts_scale * rerun,

@@ -100,7 +100,6 @@ class _Run:
         self._records = timeline
         self._layout = Layout()
         self._replan_after_stall = False
-        self._throughput = 0.0
         self._now = 0.0
         self._gpus_out = 0
         self._last_was_repair = False
@@ -174,7 +173,6 @@ class _Run:
             if not job.grows(before, after):
                 return
             self._stall_for("rejoin", job.pause_to_grow(before, after))
-        self._stall_end += job.second_stall
         self._adopt(after)
 
     def _interrupt(self, hits: Sequence[Failure]) -> None:
@@ -219,9 +217,8 @@ class _Run:
                 self._save_and_requeue("rejoin")
 
     def _should_grow(self) -> bool:
-        may_grow = self._scenario.requeue_to_grow and self._job.can_requeue_to_grow
         speed = self._layout.throughput
-        if not (may_grow and speed < 1 and self._allocations.returns):
+        if not (self._scenario.requeue_to_grow and speed < 1 and self._allocations.returns):
             return False
         return self._allocations.should_grow(self._now, speed, self._gpus_out, self._forecast)
 
@@ -268,7 +265,7 @@ class _Run:
                 end = min(end, self._allocations.ends_at)
                 self._unrecovered.clear()
                 self._stretches[-1].seconds += end - self._now
-                self._stretches[-1].work += (end - self._now) * self._throughput
+                self._stretches[-1].work += (end - self._now) * self._layout.throughput
             else:
                 self._seconds["waiting"] += end - self._now
             self._now = end
@@ -304,7 +301,7 @@ class _Run:
     def _adopt(self, layout: Layout) -> None:
         if self._records and (layout != self._layout or not self._timeline):
             self._timeline.append((self._now, layout))
-        self._throughput = self._job.adopt(layout)
+        self._job.adopt(layout)
         self._layout = layout
         if not layout.throughput:
             self._stall_end = self._now

@@ -1,4 +1,4 @@
-"""How long Megatron's loop pauses to get from one layout to the next. Pure.
+"""How long everstep pauses a job to get from one layout to the next. Pure.
 
 All ranks wait for the slowest. One that joins a replica connects all its groups in turn, so the
 communicators that the others keep save time only if the job just shrinks. If it is also cold, which
@@ -32,7 +32,7 @@ class Pauses:
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
-        self._shape = scenario.on_megatron
+        self._shape = scenario.shape
         self._costs = scenario.all_costs
         self._tried = _share_tried_in_place(scenario)
         self._groups = groups.of_job(self._shape)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from functools import cache
 from math import inf
@@ -17,24 +17,13 @@ from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
 from everstep.elastic.planning.megatron.planner import is_better
 from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.own_loop.planning.memory import (
-    full_ep_group_problem,
-    memory_fit,
-    whole_problem,
-)
-from everstep.trainer.own_loop.planning.shard_holders import shard_count
 from everstep.trainer.simulation.costs import FREE
 from everstep.trainer.simulation.damage import changes
-from everstep.trainer.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of
+from everstep.trainer.simulation.estimates import EstimatedLayouts
 from everstep.trainer.simulation.failures import Failure
-from everstep.trainer.simulation.layouts import (
-    Layout,
-    PlannedLayouts,
-    megatron_cluster,
-    own_loop_cluster,
-)
+from everstep.trainer.simulation.layouts import Layout, PlannedLayouts, cluster_of
 from everstep.trainer.simulation.pauses import Pauses
-from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
+from everstep.trainer.simulation.scenario import OURS, Batch, Policy, Scenario
 
 
 class Strategy(ABC):
@@ -42,9 +31,6 @@ class Strategy(ABC):
 
     block: int
     """The number of GPUs in each of the blocks for which the policy counts healthy GPUs."""
-    note: Callable[[int, int, int], None]
-    """The callback that gets a block of GPUs, and its number of healthy GPUs before and after a
-    change."""
     detect: float
     """The mean time until a failure is detected."""
     restart: float
@@ -63,8 +49,6 @@ class Strategy(ABC):
     """The time for which training pauses after a failure is detected."""
     rejoin: float
     """The time for which training pauses to take repaired GPUs back."""
-    second_stall = 0.0
-    """The additional pause in training that the latest `layout` needs after the recovery."""
     replica_restart = 0.0
     """The time for which a failed replica is missing, even if there is a spare."""
     has_snapshots = False
@@ -75,8 +59,6 @@ class Strategy(ABC):
     """Whether a loss of hardware ends the job's allocation, even if it has a spare."""
     is_job_array = False
     """Whether each node is a Slurm job of its own, and so can join the others as they run."""
-    can_requeue_to_grow = True
-    """Whether the policy follows `Scenario.requeue_to_grow`."""
     step_ratio = 1.0
     """The step time relative to stock Megatron."""
 
@@ -88,9 +70,12 @@ class Strategy(ABC):
         """Begin the switch to a better layout after a repair, and return its pause."""
         return self.rejoin
 
-    def adopt(self, layout: Layout) -> float:
-        """Switch to `layout`, and return its real throughput, which a forecast may overestimate."""
-        return layout.throughput
+    def adopt(self, layout: Layout) -> None:  # noqa: B027
+        """Record that the job now runs in `layout`."""
+
+    @abstractmethod
+    def note(self, block: int, before: int, after: int) -> None:
+        """Record a change in the number of healthy GPUs in a block."""
 
     @abstractmethod
     def layout(self, replicas: int) -> Layout:
@@ -108,72 +93,8 @@ class Strategy(ABC):
         """Return whether these failures within one recovery destroy every copy of some shard."""
 
 
-class EverstepLoop(Strategy):
-    """The policy of everstep's loop: surviving ranks continue in place at a reduced TP degree."""
-
-    can_requeue_to_grow = False
-
-    def __init__(self, scenario: Scenario, shape: JobShape) -> None:
-        costs = scenario.all_costs
-        self._shape = shape
-        source = (
-            PlannedLayouts(own_loop_cluster(scenario, shape))
-            if scenario.asks_planner
-            else EverstepEstimate(scenario, shape)
-        )
-        self.block = source.block
-        self.note = source.note
-        self._layouts = source.layouts
-        self.detect = costs.detection(costs.hang)
-        self.restart = self.shared_restart = costs.restart
-        self.write = costs.write
-        self.recovery = self.rejoin = costs.nccl + costs.warm_up + costs.reshard
-        self.step_ratio = costs.everstep_ratio
-        self._gain = 0.0
-        # As in `own_loop.controller.job`, a second plan must pay off before the next failure.
-        self._least_gain = (self.rejoin + costs.step) * scenario.failures_per_second
-
-    def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
-        # This loop stays on a node with a failed GPU until that is drained.
-        if any(hit.drains for hit in hits):
-            return self.recovery + self.rejoin
-        return self.recovery
-
-    def layout(self, replicas: int) -> Layout:
-        first, final = self._layouts()
-        gain = max(0.0, final.throughput - first.throughput)
-        if gain < self._least_gain:
-            final = first
-            gain = 0.0
-        # Failures that were consolidated earlier stay consolidated, and cost no further stall.
-        self.second_stall = self.rejoin if gain > self._gain else 0.0
-        self._gain = gain
-        return final
-
-    def grows(self, present: Layout, possible: Layout) -> bool:
-        return possible.degrees != present.degrees
-
-    def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        shape = self._shape
-        ep_groups = self._shape.ep_groups
-        running = sum(count for _, count in present.degrees)
-        copies = running
-        shards = 1
-        if count := shard_count(running, shape.optimizer_copies):
-            copies = shape.optimizer_copies
-            shards = count
-        elif ep_groups and ep_groups.atoms:
-            copies = -(-running // ep_groups.size) + ep_groups.mirrors
-            shards = max(1, ep_groups.size // (1 + ep_groups.mirrors))
-        if len(failures) < copies and all(failure.gpus <= shape.tensor for failure in failures):
-            return False
-        ranks = (rank_of(shape, gpu) for gpu in _gpus(failures))
-        lost = Counter((replica % shards, stage, rank) for replica, stage, rank in ranks)
-        return max(lost.values()) >= copies
-
-
-class MegatronLoop(Strategy):
-    """The policy of Megatron's loop: the ranks resume from a snapshot in host memory.
+class Everstep(Strategy):
+    """Under everstep, the ranks resume from a snapshot in host memory.
 
     Healthy ranks keep their processes, and replicas that lost GPUs may continue as guests.
     """
@@ -183,13 +104,11 @@ class MegatronLoop(Strategy):
         self._scenario = scenario
         self._shape = shape
         source = (
-            PlannedLayouts(megatron_cluster(scenario, shape))
+            PlannedLayouts(cluster_of(scenario, shape))
             if scenario.asks_planner
-            else MegatronEstimate(scenario, shape)
+            else EstimatedLayouts(scenario, shape)
         )
         self.block = source.block
-        self.note = self._note
-        self._layouts = source.layouts
         self.is_job_array = scenario.job_array
         self._source = source
         self._healthy: dict[int, int] = {}
@@ -199,7 +118,7 @@ class MegatronLoop(Strategy):
         self.write = costs.write
         self._nodes = scenario.nodes
         self.has_snapshots = scenario.snapshots
-        self.interval = scenario.megatron_interval
+        self.interval = scenario.job_interval
         self._pauses = Pauses(scenario)
         self.rejoin = costs.save + self.restart
         self._recent = deque[float](maxlen=RECENT_PAUSES)
@@ -215,13 +134,13 @@ class MegatronLoop(Strategy):
         if self.has_snapshots:
             self.own_start += self._first_snapshots
 
-    def _note(self, block: int, before: int, after: int) -> None:
+    def note(self, block: int, before: int, after: int) -> None:
         self._healthy[block] = after
         self._source.note(block, before, after)
 
     def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         """Return the pause, and a second one if ranks stay on a node until it is drained."""
-        after = self._layouts().final
+        after = self._source.layout()
         failed = [hit._replace(gpus=1) if hit.drains else hit for hit in hits]
         drained = [gpu for gpu in _gpus(hits) - _gpus(failed) if gpu < self._scenario.gpus]
         staying = self._layout_with(drained) if after.gpus < self._shape.workers else after
@@ -239,10 +158,10 @@ class MegatronLoop(Strategy):
         """Return the layout that the job could have if it kept these GPUs."""
         blocks = Counter(gpu // self.block for gpu in drained)
         for block, gpus in blocks.items():
-            self._note(block, self._healthy[block], self._healthy[block] + gpus)
-        layout = self._layouts().final
+            self.note(block, self._healthy[block], self._healthy[block] + gpus)
+        layout = self._source.layout()
         for block, gpus in blocks.items():
-            self._note(block, self._healthy[block], self._healthy[block] - gpus)
+            self.note(block, self._healthy[block], self._healthy[block] - gpus)
         return layout
 
     def pause_to_grow(self, present: Layout, possible: Layout) -> float:
@@ -251,12 +170,11 @@ class MegatronLoop(Strategy):
         self._recent.append(pause := self._pauses.to_grow(present, possible))
         return pause + self._first_snapshots
 
-    def adopt(self, layout: Layout) -> float:
+    def adopt(self, layout: Layout) -> None:
         self._pauses.adopt(layout)
-        return layout.throughput
 
     def layout(self, replicas: int) -> Layout:
-        return self._layouts().final
+        return self._source.layout()
 
     def grows(self, present: Layout, possible: Layout) -> bool:
         """Return whether a better layout gains enough to pause all ranks.
@@ -301,7 +219,6 @@ class WholeReplicas(Strategy):
         self._layout = cache(self._layout_with)
         self._between_failures = scenario.between_failures
         self.block = scenario.node
-        self.note = self._note
         self._gpus = scenario.gpus
         self._linked = scenario.linked
         self._domain = domain = max(scenario.domain, scenario.node)
@@ -313,9 +230,9 @@ class WholeReplicas(Strategy):
         costs = scenario.all_costs
         self.restart = costs.local_restart
         self.write = costs.local_write
-        self.shared_interval = scenario.torchrun_interval or scenario.megatron_interval
+        self.shared_interval = scenario.torchrun_interval or scenario.job_interval
 
-    def _note(self, block: int, before: int, after: int) -> None:
+    def note(self, block: int, before: int, after: int) -> None:
         first = block * self.block
         size = min(self.block, self._gpus - first)
         domain = first // self._domain
@@ -333,7 +250,7 @@ class WholeReplicas(Strategy):
         throughput = replicas / self._shape.replicas
         if replicas and self._batch is Batch.KEEP:
             throughput = plan_step(shape, replicas).throughput
-        return Layout.of(shape, Counter({shape.tensor: replicas}), throughput)
+        return Layout.of(shape, replicas, (), throughput)
 
     def grows(self, present: Layout, possible: Layout) -> bool:
         return pays(present.throughput, possible.throughput, self.rejoin, self._between_failures)
@@ -412,10 +329,8 @@ def _gpus(failures: Iterable[Failure]) -> set[int]:
 
 def strategy(scenario: Scenario, policy: Policy) -> Strategy:
     """Create the object that simulates a recovery policy, starting from a healthy cluster."""
-    if policy is Policy.EVERSTEP and (shape := scenario.on_everstep):
-        return EverstepLoop(scenario, shape)
-    if policy in (Policy.MEGATRON, Policy.TOLERANT):
-        return MegatronLoop(scenario, scenario.shape_for(policy))
+    if policy in OURS:
+        return Everstep(scenario, scenario.shape_for(policy))
     if policy in (Policy.DROP, Policy.IDEAL_DROP):
         return Dropping(scenario, policy)
     return (Restarts if policy is Policy.RESTART else FullSizeRestarts)(scenario, policy)
@@ -423,15 +338,9 @@ def strategy(scenario: Scenario, policy: Policy) -> Strategy:
 
 def why_not(scenario: Scenario, policy: Policy) -> str:
     """Explain why a recovery policy cannot run the job even with all GPUs, or return ""."""
-    if policy is Policy.TOLERANT and (why := rules_of(scenario.on_megatron).why_exact_batch):
+    if policy is Policy.TOLERANT and (why := rules_of(scenario.shape).why_exact_batch):
         return why
-    if policy is not Policy.EVERSTEP:
-        return whole_memory_problem(scenario.on_megatron, scenario.shape.replicas)
-    if (shape := scenario.on_everstep) is None:
-        return "the job file does not describe a model for everstep's loop"
-    if not (memory := memory_fit(shape)).fits(shape.tensor):
-        return full_ep_group_problem(shape) or memory.problem(shape.tensor)
-    return whole_problem(shape, shape.replicas) or ""
+    return whole_memory_problem(scenario.shape, scenario.shape.replicas)
 
 
 def layout_after(scenario: Scenario, policy: Policy, lost: Iterable[int]) -> Layout:

@@ -9,7 +9,7 @@ from math import ceil, gcd, inf, lcm
 
 from numpy.random import default_rng
 
-from everstep.elastic.planning.job_shape import GuestRules, JobShape, MegatronRules
+from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.snapshots.pace import Limit, snapshot_interval
 from everstep.trainer.simulation import groups
@@ -32,7 +32,6 @@ class Policy(StrEnum):
 
     MEGATRON = "megatron-loop"
     TOLERANT = "megatron-tolerant"
-    EVERSTEP = "everstep-loop"
     NVRX = "nvrx"
     RESTART = "restart"
     DROP = "drop"
@@ -40,7 +39,7 @@ class Policy(StrEnum):
     TORCHRUN = "torchrun"
 
 
-OURS = Policy.MEGATRON, Policy.TOLERANT, Policy.EVERSTEP
+OURS = Policy.MEGATRON, Policy.TOLERANT
 PEERS = tuple(policy for policy in Policy if policy not in OURS)
 SHRINKING = Policy.RESTART, Policy.DROP, Policy.IDEAL_DROP
 """The peers that can train with fewer replicas."""
@@ -64,9 +63,8 @@ class Batch(StrEnum):
 class Scenario:
     """The inputs of a simulation. Construction raises ValueError if they cannot be simulated."""
 
-    shape: JobShape  # the job on the loop that its file names
+    shape: JobShape
     failures: Poisson | Trace = PRESETS["llama3"]
-    other: JobShape | None = None  # the same job on the other loop
     domain: int = 8  # the GPUs of an NVLink domain
     hosts: int = 1  # the hosts of a domain, each with its own agent
     node: int = 8  # the GPUs that fail together
@@ -76,18 +74,17 @@ class Scenario:
     single_gpu_share: float | None = None  # implies live repairs
     costs: Mapping[str, float] = field(default_factory=dict)  # these replace the published costs
     interval: float | None = None  # seconds between checkpoints; None: each policy's own
-    megatron_interval: float = 1800.0
+    job_interval: float = 1800.0  # everstep's, from the job's settings
     torchrun_interval: float | None = None  # the script's; None: the best one, as for other peers
     batch: Batch = Batch.SHRINK
-    lowest_degree: int = 1  # estimates count a smaller TP group as lost
-    snapshots: bool = True  # whether Megatron's loop keeps snapshots in host memory
+    snapshots: bool = True  # whether everstep keeps snapshots in host memory
     in_place: bool = True  # whether its healthy ranks keep their processes
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
     snapshot_limit: Limit = "auto"  # megatron.max_snapshot_overhead
     warm_spares: bool = False  # whether spares and starts warm up: megatron.warm_up=script
     time_limit: float | None = None  # of a Slurm allocation; None: nodes can join the running job
     requeue_to_grow: bool = False  # slurm.requeue_to_grow
-    job_array: bool = False  # whether Megatron's loop runs as a Slurm job array, as NVRx does
+    job_array: bool = False  # whether everstep runs as a Slurm job array, as NVRx does
     fixed_nodes: bool = False  # whether an allocation waits for the full size: --nodes is no range
 
     def __post_init__(self) -> None:
@@ -145,7 +142,7 @@ class Scenario:
     @property
     def linked(self) -> int:
         """The number of consecutive ranks that need one NVLink domain, such as a TP group."""
-        shape = self.on_megatron
+        shape = self.shape
         tensor = 1 if shape.rules.tensor_across_nodes else shape.tensor
         rules = rules_of(shape)
         asked = lcm(tensor, gcd(rules.neighbors or 1, shape.tensor * rules.replicas_together))
@@ -200,15 +197,15 @@ class Scenario:
     @property
     def all_costs(self) -> Costs:
         """The published recovery and checkpoint costs for this job size, overridden by `costs`."""
-        shape = self.on_megatron
+        shape = self.shape
         rules = rules_of(shape)
         model = rules.model
         has_experts = model.sizes.experts > 0 if model else rules.replicas_together > rules.context
-        return costs_at(self.shape, self.costs, groups.of_job(shape), has_experts=has_experts)
+        return costs_at(shape, self.costs, groups.of_job(shape), has_experts=has_experts)
 
     @property
     def warm_up_gain(self) -> float:
-        """The seconds that a start on Megatron's loop saves if all stages warm up side by side.
+        """The seconds that everstep's start saves if all stages warm up side by side.
 
         The last stage then runs the script's set-up and a step twice more, so a job does so only
         where it pays.
@@ -219,7 +216,7 @@ class Scenario:
 
     @property
     def snapshot_cost(self) -> float:
-        """The share of a step that Megatron's loop saves if it takes no snapshot of it."""
+        """The share of a step that everstep saves if it takes no snapshot of it."""
         costs = self.all_costs
         return max(0.0, costs.megatron_ratio - 1 - HOST_SECONDS / costs.step) if costs.step else 0.0
 
@@ -230,19 +227,9 @@ class Scenario:
         step = self.all_costs.step
         return snapshot_interval(limit, self.snapshot_cost, step, self.between_failures)
 
-    @property
-    def on_everstep(self) -> JobShape | None:
-        """The planner's description of the job on everstep's loop, if it is known."""
-        return self.other if self.shape.megatron else self.shape
-
-    @property
-    def on_megatron(self) -> JobShape:
-        """The planner's description of the job on Megatron's loop."""
-        return self.shape if self.shape.megatron else self.other or megatron_twin(self.shape)
-
     def shape_for(self, policy: Policy) -> JobShape:
-        """Return the job on Megatron's loop, with this policy's batch tolerance."""
-        shape = self.on_megatron
+        """Return the job with its racks, and with this policy's batch tolerance."""
+        shape = self.shape
         tolerances = {Policy.MEGATRON: shape.batch_tolerance, Policy.TOLERANT: TOLERANCE}
         shape = shape.with_megatron(
             fabrics=self.fabrics(shape.workers), eager_ratio=self.all_costs.eager_ratio
@@ -259,22 +246,17 @@ class Scenario:
 
         The batch and the spares are scaled in proportion, and a failure trace is resampled.
         """
-        factor = replicas / self.shape.replicas
-
-        def scaled(shape: JobShape) -> JobShape:
-            batch = max(replicas, round(shape.global_batch_size * factor))
-            ep_groups = shape.ep_groups and replace(shape.ep_groups, replicas=replicas)
-            if (rules := shape.megatron) and rules.fewest_replicas > rules.replicas_together:
-                rules = replace(rules, fewest_replicas=ceil(rules.fewest_replicas * factor))
-            grid = replace(shape, replicas=replicas, global_batch_size=batch, scaling=None)
-            return replace(grid, ep_groups=ep_groups, megatron=rules)
-
+        shape = self.shape
+        rules = rules_of(shape)
+        factor = replicas / shape.replicas
+        if rules.fewest_replicas > rules.replicas_together:
+            shape = shape.with_megatron(fewest_replicas=ceil(rules.fewest_replicas * factor))
+        batch = max(replicas, round(shape.global_batch_size * factor))
+        shape = replace(shape, replicas=replicas, global_batch_size=batch, scaling=None)
         spares = ceil(self.spares * factor / self.host) * self.host
-        shape = scaled(self.shape)
-        other = self.other and scaled(self.other)
         source = self.failures
         source = replace(source, replayed=False) if isinstance(source, Trace) else source
-        return replace(self, shape=shape, other=other, spares=spares, failures=source)
+        return replace(self, shape=shape, spares=spares, failures=source)
 
     def draw(self, seed: int) -> list[Failure]:
         """Draw the failures of one seed, in time order. Idle and failed GPUs can fail too."""
@@ -297,20 +279,3 @@ class Scenario:
             first_gpu = host * node + (index if gpus == 1 else 0)
             failures.append(Failure(at, first_gpu, gpus, seconds, drains))
         return failures
-
-
-def megatron_twin(shape: JobShape) -> JobShape:
-    """Convert a job description for everstep's loop into one for Megatron's loop.
-
-    The result has no model sizes, and allows replicas to continue at any reduced TP degree.
-    """
-    together, context = (
-        (shape.ep_groups.size, shape.ep_groups.context) if shape.ep_groups else (1, 1)
-    )
-    rules = MegatronRules(
-        replicas_together=together,
-        context=context,
-        microbatch_group=shape.stages if shape.chunks > 1 else 0,
-        guests=GuestRules(tuple(range(1, shape.tensor + 1))),
-    )
-    return replace(shape, ep_groups=None, megatron=rules)

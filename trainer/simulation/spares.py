@@ -81,7 +81,7 @@ class Trials:
         then looks ever more closely around the best number.
         """
         scenario = self.scenario
-        shape = self.scenario.on_megatron
+        shape = scenario.shape
         is_fine = rules_of(shape).replicas_together <= PRECISION * shape.replicas
         shrinks = policy in SHRINKING and scenario.batch is Batch.SHRINK
         if is_fine and shrinks and not scenario.time_limit:

@@ -24,9 +24,8 @@ from everstep.trainer.simulation.verify import Check, agree
 from everstep.trainer.views.row_table import row_table
 
 NAMES = {
-    Policy.MEGATRON: "everstep on Megatron's loop",
+    Policy.MEGATRON: "everstep",
     Policy.TOLERANT: f"everstep with a batch tolerance of {TOLERANCE:.0%}",
-    Policy.EVERSTEP: "everstep's loop",
     Policy.NVRX: "nvidia-resiliency-ext",
     Policy.RESTART: "restart on the healthy nodes",
     Policy.DROP: "drop the replica, published stalls",
@@ -130,7 +129,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
 
     `given` maps each cost that overrides a default, such as the restart time, to its source.
     """
-    shape = scenario.on_megatron
+    shape = scenario.shape
     source = scenario.failures
     share = scenario.single_gpu_share
     drawn = "independent"
@@ -211,7 +210,7 @@ def _settings(scenario: Scenario) -> Iterator[str]:
         yield "Every recovery needs new processes."
     if gain := scenario.warm_up_gain:
         yield f"New ranks warm up side by side, which saves {gain:.3g} s of later_stages."
-    if (rules := scenario.on_megatron.megatron) and rules.cuda_graphs:
+    if rules_of(scenario.shape).cuda_graphs:
         yield "Some smaller layouts run without CUDA graphs (eager_ratio)."
 
 
@@ -230,13 +229,14 @@ def verdict(checks: Sequence[Check]) -> Iterator[str]:
             else "no replica"
         )
 
-    for loop in dict.fromkeys(check.loop for check in checks):
-        own = [check for check in checks if check.loop is loop]
+    for policy in dict.fromkeys(check.policy for check in checks):
+        own = [check for check in checks if check.policy is policy]
         wrong = [check for check in own if not agree(check.simulated, check.planned)]
         for _, lost, planned, simulated, _ in wrong:
             state = f"without the GPUs {', '.join(few(map(str, sorted(lost))))}"
             yield f"{state}: simulated {words(simulated)}, but planned {words(planned)}"
-        yield f"{NAMES[loop]}: {len(own) - len(wrong)} of {len(own)} layouts are the real planner's"
+        right = len(own) - len(wrong)
+        yield f"{NAMES[policy]}: {right} of {len(own)} layouts are the real planner's"
         errors = [100 * (check.estimated.throughput - check.planned.throughput) for check in own]
         same = sum(agree(check.estimated, check.planned) for check in own)
         yield (
@@ -251,7 +251,7 @@ def draw(sizes: Mapping[int, Comparison], path: Path, title: str) -> None:
     from matplotlib.figure import Figure
 
     axes = (figure := Figure(figsize=(7, 4), layout="constrained")).subplots()
-    for (policy, name), marker in zip(NAMES.items(), "os^xv+d*", strict=True):
+    for (policy, name), marker in zip(NAMES.items(), "osxv+d*", strict=True):
         own = {gpus: point[policy] for gpus, point in sizes.items() if policy in point}
         means = [100 * point.paid_goodput for point in own.values()]
         margins = [100 * point.paid_margin for point in own.values()]

@@ -20,7 +20,6 @@ from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.preflight import Start, missing
 from everstep.trainer.launch.process_role import LOOPBACK
-from everstep.trainer.operations.simulation_scenario import on_megatron
 
 ENGINE = "model.transformer_impl=transformer_engine"
 
@@ -163,7 +162,7 @@ def test_open_files_must_suffice_for_every_connection_to_rank_0(
     gpus(8)
     monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind: (1024, 4096))
     monkeypatch.setattr(preflight.resource, "setrlimit", lambda _kind, _both: None)
-    config = on_megatron(load(DEMO.with_name("llama-3.1-405b.yaml")))
+    config = load(DEMO.with_name("llama-3.1-405b.yaml"))
     (problem,) = preflight._descriptors(Start(config, (), tmp_path, range(1)))
     assert "needs about 24,648 open files, but the limit is 4,096" in problem
     controller = Start(config, (), tmp_path, range(0))

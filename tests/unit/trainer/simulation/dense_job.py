@@ -1,14 +1,16 @@
 """The shape of a dense model at TP8, whose tensor-parallel groups stay inside nodes."""
 
-from everstep.elastic.planning.job_shape import JobShape, PlacementRules
-from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
+from everstep.elastic.planning.job_shape import (
+    GuestRules,
+    MegatronRules,
+    PlacementRules,
+    megatron_shape,
+)
 
 
 def job(gpus, stages=1):
     replicas = gpus // 8 // stages
-    return JobShape(
-        counts=AtomCounts(kv_groups=8, mlp_columns=512, vocab_rows=0),
-        sizes=(AtomSizes(kv_group=16, mlp_column=1, vocab_row=0, replicated=0),) * stages,
+    return megatron_shape(
         tensor=8,
         stages=stages,
         replicas=replicas,
@@ -16,4 +18,7 @@ def job(gpus, stages=1):
         micro_batch_size=1,
         steps=1,
         rules=PlacementRules(tensor_across_nodes=False),
+        megatron=MegatronRules(guests=GuestRules(tuple(range(1, 9)))),
+        start_seconds=None,
+        return_seconds=None,
     )

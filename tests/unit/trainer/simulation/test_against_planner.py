@@ -1,4 +1,4 @@
-"""`--verify`: the simulator's degrees and throughput are the real planner's, on both loops.
+"""`--verify`: the simulator's degrees and throughput are the real planner's.
 
 docs/simulate.md has the error of the estimates, which large jobs use.
 """
@@ -9,11 +9,9 @@ from statistics import fmean
 import pytest
 
 from everstep.trainer.simulation import verify as module
-from everstep.trainer.simulation.costs import FREE
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.failures import DAY, PRESETS, Failure
+from everstep.trainer.simulation.failures import PRESETS
 from everstep.trainer.simulation.policies import layout_after
-from everstep.trainer.simulation.scenario import Policy, Scenario, megatron_twin
+from everstep.trainer.simulation.scenario import Policy, Scenario
 from everstep.trainer.simulation.verify import agree, verify
 from everstep.trainer.views.simulate_text import verdict
 from tests.unit.trainer.simulation.dense_job import job
@@ -35,7 +33,7 @@ SCENARIOS = {name: replace(it, live_repairs=True) for name, it in SCENARIOS.item
 )
 def test_200_random_states_agree_and_the_estimates_are_close(name):
     checks = list(verify(SCENARIOS[name], range(200)))
-    assert len(checks) == 3 * 200
+    assert len(checks) == 2 * 200
     assert [each for each in checks if not agree(each.simulated, each.planned)] == []
     assert fmean(abs(e.estimated.throughput - e.planned.throughput) for e in checks) < 0.005
 
@@ -43,8 +41,8 @@ def test_200_random_states_agree_and_the_estimates_are_close(name):
 @pytest.mark.parametrize("live_repairs", [False, True])
 @pytest.mark.parametrize("neighbors", [0, 16])
 def test_estimate_follows_the_planner_for_an_interleaved_job_on_racks(neighbors, live_repairs):
-    shape = megatron_twin(replace(job(576, stages=4), chunks=2))
-    shape = shape.with_megatron(replicas_together=2, neighbors=neighbors)
+    shape = replace(job(576, stages=4), chunks=2)
+    shape = shape.with_megatron(microbatch_group=4, replicas_together=2, neighbors=neighbors)
     scenario = Scenario(shape, domain=72, hosts=18, node=4, live_repairs=live_repairs)
     checks = list(verify(scenario, range(20)))
     assert neighbors or any(check.planned.throughput < 1 for check in checks)
@@ -53,7 +51,7 @@ def test_estimate_follows_the_planner_for_an_interleaved_job_on_racks(neighbors,
 
 def test_states_have_reduced_and_dropped_replicas():
     checks = verify(SCENARIOS["no pipeline"], range(20))
-    layouts = [dict(each.planned.degrees) for each in checks if each.loop is Policy.EVERSTEP]
+    layouts = [dict(each.planned.degrees) for each in checks if each.policy is Policy.TOLERANT]
     assert any(7 in each for each in layouts)
     assert any(sum(each.values()) < 32 for each in layouts)
 
@@ -62,8 +60,8 @@ def test_states_have_reduced_and_dropped_replicas():
 def test_simulator_that_flatters_is_found_in_every_state(monkeypatch, wrong):
     monkeypatch.setattr(module, "layout_after", lambda *each: layout_after(*each)._replace(**wrong))
     lines = list(verdict(list(verify(SCENARIOS["no pipeline"], range(5)))))
-    assert sum(", but planned " in line for line in lines) == 3 * 5
-    assert "everstep's loop: 0 of 5 layouts are the real planner's" in lines
+    assert sum(", but planned " in line for line in lines) == 2 * 5
+    assert "everstep: 0 of 5 layouts are the real planner's" in lines
 
 
 def test_planner_is_asked_where_it_is_fast_or_wanted():
@@ -72,14 +70,3 @@ def test_planner_is_asked_where_it_is_fast_or_wanted():
     assert not Scenario(job(4096)).asks_planner
     assert Scenario(job(4096), planner=True).asks_planner
     assert not Scenario(job(64), planner=False).for_sweeps().asks_planner
-
-
-@pytest.mark.parametrize("planner", [True, False])
-def test_failures_are_consolidated_once_and_not_again_at_each_event(planner):
-    """Two replicas lose a GPU in different stages. Then a process crashes, which takes no GPU."""
-    no_failures, costs = replace(PRESETS["llama3"], rate=0), FREE | {"nccl": 100}
-    scenario = Scenario(PIPELINE, no_failures, days=1, costs=costs, planner=planner)
-    failures = [Failure(1000, 0, 1, DAY), Failure(2000, 40, 1, DAY), Failure(3000, 100, 1, 0)]
-    result = simulate(scenario, failures, [Policy.EVERSTEP], timeline=True)[Policy.EVERSTEP]
-    assert result.timeline[-1][1].degrees == ((8, 7), (7, 1))
-    assert result.seconds["recovery"] == 3 * 100 + 100

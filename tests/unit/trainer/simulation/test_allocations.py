@@ -8,7 +8,7 @@ from everstep.elastic.snapshots.pace import WINDOW_STEPS
 from everstep.trainer.simulation.costs import FREE, HOST_SECONDS
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, Failure
-from everstep.trainer.simulation.scenario import PEERS, Policy, Scenario, megatron_twin
+from everstep.trainer.simulation.scenario import PEERS, Policy, Scenario
 from tests.unit.trainer.simulation.dense_job import job
 
 COSTS = FREE | {"write": 50, "requeue": 100, "restart": 300, "local_restart": 200}
@@ -47,8 +47,8 @@ def test_only_everstep_pays_its_launch_and_burn_in_at_each_limit(policy):
     assert seconds["limit"] == 4 * (450 if policy in PEERS else 471)
 
 
-@pytest.mark.parametrize("policy", [Policy.MEGATRON, Policy.EVERSTEP, *PEERS])
-def test_only_megatrons_loop_reads_ahead(policy):
+@pytest.mark.parametrize("policy", [Policy.MEGATRON, *PEERS])
+def test_only_everstep_reads_ahead(policy):
     seconds = play(policy=policy, costs=COSTS | {"read_ahead": 40}).seconds
     assert seconds["limit"] == (410 if policy is Policy.MEGATRON else 450)
 
@@ -78,7 +78,7 @@ def test_requeue_to_grow_costs_a_launch_but_the_recovery_before_it_does_not():
 
 @pytest.mark.parametrize("time_limit", [None, DAY])
 def test_job_that_waits_for_a_node_also_waits_for_its_launch(time_limit):
-    shape = megatron_twin(job(32)).with_megatron(fewest_replicas=4)
+    shape = job(32).with_megatron(fewest_replicas=4)
     seconds = play(REPLACED, shape=shape, costs=OWN_COSTS, time_limit=time_limit).seconds
     assert (seconds["waiting"], seconds["restart"]) == (2000, 321)
 
@@ -138,7 +138,7 @@ def test_failure_of_a_node_outside_the_allocation_only_delays_its_return(planner
 )
 def test_job_that_cannot_train_is_requeued_during_the_repair(policy, repair, seconds):
     """everstep first writes its snapshot, and afterwards repeats a step."""
-    shape = megatron_twin(job(32)).with_megatron(fewest_replicas=4)
+    shape = job(32).with_megatron(fewest_replicas=4)
     fields = {"shape": shape, "costs": COSTS | {"step": 10}, "snapshot_limit": None}
     lost = play(Failure(1000, 0, 8, repair), policy=policy, **fields).seconds
     assert lost["waiting"] + lost["restart"] == seconds

@@ -110,14 +110,11 @@ def test_dropping_replicas_of_one_node_for_free_keeps_the_share_of_whole_nodes()
     assert_mean(goodputs(scenario, Policy.DROP), chance_of_no_outage(scenario, 8), 0.005)
 
 
-@pytest.mark.parametrize(
-    ("policy", "stall"), [(Policy.EVERSTEP, 100 + 200 + 300 + 400), (Policy.MEGATRON, 100 + 1500)]
-)
-def test_job_trains_whenever_no_process_has_died_for_as_long_as_a_recovery(policy, stall):
-    costs = {"detect": 100, "nccl": 200, "warm_up": 300, "reshard": 400, "in_place": 1500}
+def test_job_trains_whenever_no_process_has_died_for_as_long_as_a_recovery():
+    costs = {"detect": 100, "in_place": 1500}
     crashes = Poisson(100, (Cause("crash", 1, Scope.GPU),))
     scenario = Scenario(job(1024), crashes, days=5, costs=FREE | costs)
-    assert_mean(goodputs(scenario, policy), exp(-per_second(scenario) * stall), 0.01)
+    assert_mean(goodputs(scenario, Policy.MEGATRON), exp(-per_second(scenario) * 1600), 0.01)
 
 
 def test_only_snapshots_survive_a_failure_of_the_whole_job():

@@ -10,7 +10,7 @@ from everstep.trainer.simulation.costs import FREE, HOST_SECONDS
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, Failure
 from everstep.trainer.simulation.policies import layout_after
-from everstep.trainer.simulation.scenario import Policy, Scenario, megatron_twin
+from everstep.trainer.simulation.scenario import Policy, Scenario
 from everstep.trainer.simulation.spares import Trials
 from tests.unit.trainer.simulation.dense_job import job
 
@@ -115,8 +115,7 @@ def test_one_killed_rank_costs_no_more_than_all(gpus, stages, in_place):
 @pytest.mark.parametrize(("replicas_together", "each"), [(1, 2), (8, 25)])
 def test_every_restart_waits_for_the_stages_to_compile_in_turn(replicas_together, each):
     flat, deep = (
-        Scenario(megatron_twin(job(512, n)).with_megatron(replicas_together=replicas_together))
-        for n in (1, 8)
+        Scenario(job(512, n).with_megatron(replicas_together=replicas_together)) for n in (1, 8)
     )
     for name in "restart", "local_restart", "rank_restart":
         assert getattr(deep.all_costs, name) - getattr(flat.all_costs, name) == 7 * each
@@ -155,7 +154,7 @@ def test_stages_of_a_guest_compile_in_turn():
 def test_local_checkpoints_also_need_saves_to_shared_storage(policy, restart, shared_save):
     """One that replaces a local save slows the day's restart with a probability of 100 / 86,400."""
     costs = FREE | {"save": 1, "restart": restart, "local_restart": 0}
-    scenario = replace(JOB, costs=costs, interval=100, megatron_interval=1000)
+    scenario = replace(JOB, costs=costs, interval=100, job_interval=1000)
     saves = simulate(scenario, [ALL_KILLED], [policy])[policy].seconds["saves"]
     assert saves == pytest.approx(DAY / 101 + shared_save * DAY / 1010, abs=3)
 
@@ -187,7 +186,7 @@ def test_repaired_node_is_as_warm_as_a_spare(warm_spares, seconds):
 
 
 def test_idle_node_of_a_dropped_replica_stays_warm_until_all_ranks_restart():
-    shape = megatron_twin(job(512, stages=2)).with_megatron(guests=GuestRules(()))
+    shape = job(512, stages=2).with_megatron(guests=GuestRules(()))
     first, bug, second = Failure(1000, 0, 8, DAY), Failure(3000, 0, 0, 0), Failure(5000, 16, 8, DAY)
 
     def pause_after(*earlier):
@@ -209,8 +208,8 @@ def test_rarer_snapshots_slow_steps_less_but_a_failure_repeats_more(limit, every
 
 @pytest.mark.parametrize(("spares", "speed"), [(8, 1), (0, 16 / 17 / 1.25)])
 def test_job_lacks_its_cuda_graphs_only_while_it_is_shrunken(spares, speed):
-    other = JOB.on_megatron.with_megatron(cuda_graphs="local")
-    seconds = pauses(NODE_OUT, costs=FREE | {"eager_ratio": 1.25}, spares=spares, other=other)
+    shape = JOB.shape.with_megatron(cuda_graphs="local")
+    seconds = pauses(NODE_OUT, costs=FREE | {"eager_ratio": 1.25}, spares=spares, shape=shape)
     assert seconds["degraded"] == pytest.approx(5000 * (1 - speed))
 
 
@@ -238,7 +237,7 @@ def test_refused_node_rejoins_together_with_the_next_one():
 @pytest.mark.parametrize("planner", [True, False])
 @pytest.mark.parametrize("policy", [Policy.MEGATRON, Policy.NVRX])
 def test_ranks_that_need_one_rack_can_use_only_its_own_idle_hosts(policy, planner):
-    shape = megatron_twin(job(256)).with_megatron(replicas_together=8, neighbors=64)
+    shape = job(256).with_megatron(replicas_together=8, neighbors=64)
     racks = Scenario(shape, domain=72, hosts=18, node=4, planner=planner)
     assert racks.gpus == 4 * 72
     assert layout_after(racks, policy, [*range(8), *range(72, 80)]).throughput == 1
@@ -247,7 +246,7 @@ def test_ranks_that_need_one_rack_can_use_only_its_own_idle_hosts(policy, planne
 
 @pytest.mark.parametrize("planner", [True, False])
 def test_neighbors_that_exceed_a_domain_can_use_any_spare_node(planner):
-    shape = megatron_twin(job(256)).with_megatron(replicas_together=8, neighbors=64)
+    shape = job(256).with_megatron(replicas_together=8, neighbors=64)
     nodes = Scenario(shape, spares=8, planner=planner)
     assert layout_after(nodes, Policy.MEGATRON, range(8)).throughput == 1
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from builders import DEMO
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
@@ -15,9 +14,13 @@ from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from everstep.trainer.simulation.costs import Costs
 from everstep.trainer.simulation.scenario import Scenario
 
-EXAMPLE = Path(DEMO).with_name("llama-3.1-70b.yaml")
+EXAMPLE = Path(__file__).parents[4] / "configs/llama-3.1-70b.yaml"
 QUICK = "--seeds", "3", "--up-to", "0", "--estimate"
-TP8 = "--set=parallel.tensor=8", "--set=parallel.pipeline=4", "--set=parallel.virtual_pipeline=1"
+TP8 = (
+    "--set=parallel.tensor=8",
+    "--set=parallel.pipeline=4",
+    "--set=megatron.guests.degrees=[4,5,6,7,8]",
+)
 
 
 def simulate(*options, job=EXAMPLE):
@@ -36,7 +39,7 @@ def test_json_accounts_for_all_time_and_depends_only_on_the_seed():
     assert found == answer("--price", 3, "--cost", "restart=600")
     assert found["policies"] != answer("--cost", "restart=600", "--seed", 3)["policies"]
     assert list(found["policies"]) == [
-        *("megatron-loop", "megatron-tolerant", "everstep-loop"),
+        *("megatron-loop", "megatron-tolerant"),
         *("nvrx", "restart", "drop", "drop-ideal", "torchrun"),
     ]
     restart = found["policies"]["restart"]
@@ -76,11 +79,11 @@ def test_table_and_plot_show_sizes_at_which_everstep_does_not_win(tmp_path):
 def test_verify_agrees_on_the_example_jobs(name):
     result = simulate("--verify", 10, "--planner", job=EXAMPLE.with_stem(name))
     assert result.exit_code == 0, result.output
-    assert result.stdout.count("10 of 10 layouts are the real planner's") == 3
+    assert result.stdout.count("10 of 10 layouts are the real planner's") == 2
 
 
 def test_verify_lists_the_states_in_which_an_estimate_differs():
-    result = simulate("--verify", 20, job=EXAMPLE.with_stem("mixtral-8x7b"))
+    result = simulate("--verify", 50, "--live-repairs")
     assert result.exit_code == 1
     assert ", but planned " in result.stdout
     assert "Its throughput is off by" in result.stdout
@@ -100,7 +103,7 @@ def test_nonuniform_tp_gains_with_the_share_of_single_gpu_failures():
     shares = "--single-gpu-share", 0, "--single-gpu-share", 0.85
     swept = answer(*TP8, "--set=train.batch_tolerance=0.02", "--spares", 0, *shares)["by_share"]
     none, most = ({name: e["lost"]["degraded"] for name, e in s.items()} for s in swept.values())
-    assert most["everstep-loop"] < none["everstep-loop"] / 2
+    assert most["megatron-loop"] < none["megatron-loop"] / 2
     assert most["drop"] == pytest.approx(none["drop"], rel=0.05)
 
 
@@ -114,12 +117,10 @@ def test_a_trace_is_replayed_or_resampled(tmp_path):
     assert "Remove --replay" in simulate(*options, "--days", 11, "--replay").stderr
 
 
-def test_a_job_whose_mirrors_do_not_fit_is_simulated_without_everstep_s_loop():
-    limit = *TP8, "--set", "cluster.device_memory_bytes=14600000000"
-    assert not answer(*limit, "--set", "train.optimizer_mirrors=0")["cannot_run"]
-    found = answer(*limit, "--set", "train.optimizer_mirrors=2")
-    assert "everstep-loop" not in found["policies"]
-    assert "above cluster.device_memory_bytes" in found["cannot_run"]["everstep-loop"]
+def test_policy_that_cannot_run_the_job_is_left_out_with_its_reason():
+    found = answer("--set", "megatron.why_exact_batch=it ramps up")
+    assert "megatron-tolerant" not in found["policies"]
+    assert found["cannot_run"] == {"megatron-tolerant": "it ramps up"}
 
 
 @pytest.fixture
@@ -192,10 +193,9 @@ def test_setting_and_option_both_let_a_slurm_job_requeue_to_grow(job):
     assert plain["limit"] == pytest.approx(pause / (168 * 3600), rel=0.05)
 
 
-def test_job_of_megatrons_loop_is_simulated_on_both_loops(job):
+def test_job_rolls_back_only_without_snapshots(job):
     options = "--failures", "ntp-paper", "--rate", 50
     found = answer(*options, job=job)["policies"]
-    assert len(found) == 8
     assert found["megatron-loop"]["rollbacks"] == 0 < found["megatron-loop"]["interruptions"]
     bare = answer(*options, "--set", "megatron.snapshots=false", job=job)["policies"]
     assert bare["megatron-loop"]["rollbacks"] > 0
@@ -223,7 +223,7 @@ def test_job_of_megatrons_loop_is_simulated_on_both_loops(job):
         ("--single-gpu-share 0.3 --single-gpu-share 0.9", "0.9 must be from 0 to 0.85"),
         ("--cost restart", "Write a name and a number, such as restart=600"),
         ("--cost reboot=5", "There is no such cost. Use one of step,"),
-        ("--cost everstep_ratio=0", "a ratio must be above 0"),
+        ("--cost megatron_ratio=0", "a ratio must be above 0"),
         ("--target nan", "--target nan must be from 0 to 1"),
         ("--price -2", "--price -2 must be 0 or more"),
         ("--domain 36", "must be a multiple of cluster.devices_per_node, which is 8"),

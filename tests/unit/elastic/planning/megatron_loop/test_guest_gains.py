@@ -10,7 +10,6 @@ from everstep.elastic.planning.job_shape import cluster_devices
 from everstep.elastic.planning.megatron.forecast import outcome_of_loss
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.operations.simulation_scenario import on_megatron
 
 PAGE = (CONFIGS.parent / "docs/reduced-tp.md").read_text(encoding="utf-8")
 
@@ -33,13 +32,18 @@ def test_manual_has_the_planned_guest_and_its_gain(model, tensor, stages, gpus, 
     settings = [
         f"cluster.nodes={gpus // 8}",
         "cluster.spare_devices=0",
+        f"script.world_size={gpus}",
+        f"megatron.neighbors={tensor}",
+        f"megatron.guests.degrees={[*range(1, tensor + 1)]}",
         f"parallel.tensor={tensor}",
         f"parallel.pipeline={stages}",
         f"parallel.replicas={replicas}",
         f"train.global_batch_size={32 * replicas}",
     ]
+    if stages > 1:
+        settings.append(f"megatron.microbatch_group={stages}")
     config = load(CONFIGS / f"llama-3.1-{model.lower()}.yaml", settings)
-    shape = job_shape(on_megatron(config)).with_megatron(memory=H100)
+    shape = job_shape(config).with_megatron(memory=H100)
     same_degree = shape.with_megatron(guests=replace(shape.megatron.guests, degrees=(tensor,)))
     devices = cluster_devices(gpus // 8, 8)
     failed = devices[: 8 if lost == "Node" else 1]
