@@ -2,10 +2,10 @@
 
     python -m benchmarks.guest_cost [--only JOB ...]
 
-Each job trains two data-parallel replicas on Megatron's loop, on emulated GPUs with Transformer
-Engine and the distributed optimizer. It loses a GPU and continues with a guest. The model is Llama
-3 8B, with its widths, vocabulary and 8,192 tokens divided by one factor, which keeps each matmul's
-share of the work. Without a pipeline, depth and vocabulary are divided by another 16.
+Each job trains two data-parallel replicas on emulated GPUs with Transformer Engine and the
+distributed optimizer. It loses a GPU and continues with a guest. The model is Llama 3 8B, with its
+widths, vocabulary and 8,192 tokens divided by one factor, which keeps each matmul's share of the
+work. Without a pipeline, depth and vocabulary are divided by another 16.
 
 *FLOPs* are those of the guest's busiest rank in a microbatch, forward and backward, relative to the
 busiest rank before the failure. A dispatch mode applies `torch.utils.flop_counter`'s formulas to

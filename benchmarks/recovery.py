@@ -1,288 +1,203 @@
-"""Measure the seconds from a failure to the next completed step, for everstep and other systems.
+"""Measure the seconds from a SIGKILL until the failed step is done, under several launchers.
 
-    python -m benchmarks.recovery [--runs 10] [--workers 4 8] [--strikes ...] [--systems ...]
+    python -m benchmarks.recovery [--runs 10] [--save-interval 20] [--start-costs 1]
 
-This text covers everstep's loop. `benchmarks.lib.megatron_jobs.recovery` explains --loop megatron,
-and `benchmarks.lib.recovery_against` explains --against.
+everstep, torchrun and nvidia-resiliency-ext's ft_launcher run the same script with the same flags
+on two ranks. The last rank is killed in the middle of a step, halfway between two checkpoints.
+everstep runs with its defaults. Its other rows have a snapshot of every step, and recover in place
+or with megatron.recovery=restart, each with and without a spare.
 
-All systems train the model of configs/demo.yaml in float32, with two replicas of CPU workers and no
-spare. Each replica has its own node and agent. The faults (`benchmarks.lib.faults`) are:
+torchrun and ft_launcher poll their ranks every 50 ms, and restart them from the checkpoint. Each
+launcher is a real command, with all its imports. They take turns, so that a change of the machine's
+speed affects all alike.
 
-- SIGKILL, SIGSTOP or an exception in a worker.
-- SIGKILL of a node's agent, whose workers then die with it.
-- SIGKILL of an agent and its workers at once.
+With --start-costs, the emulator charges published times for a CUDA context, a communicator and a
+process's first step (trainer/emulator/start_costs.py). The job then runs at TP2 x DP2, so that it
+has about as many communicators as the published one.
 
-The time ends when the job completes its first step with whichever workers it has. Lost steps are
-completed steps that had to be repeated, such as those after the checkpoint that the other systems
-save every ten steps.
-
-The kernel kills everstep's workers with their agent, so its node loss is the same as an agent kill.
-For everstep, worker faults alternate between replicas and between the phases of a step. For the
-other systems, faults hit the last replica in the middle of a step, because their store may run on
-the first node.
-
-The other systems (`benchmarks.lib.peers`) train the same model with torch's AdamW
-(`benchmarks.lib.bare_model`). If a system is not installed or fails, its cells say so. A run that
-completes no step within the limit is printed as "> LIMIT", and a cell is abandoned if its first two
-runs complete none. Nothing is asserted, because a busy machine may miss any target.
+Those times favor a recovery in place, because the context's 76 s include allocations and the data
+loader, which kept processes partly repeat.
 """
 
 from __future__ import annotations
 
 import argparse
-import math
+import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from importlib.metadata import distributions
+from itertools import product
 from pathlib import Path
 from statistics import median
 
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib import recovery_against
+from benchmarks.lib import launching
 from benchmarks.lib.common import run_main
-from benchmarks.lib.everstep_recovery import PARTS, REPLICAS, PhasedRecovery, shape
-from benchmarks.lib.everstep_recovery import measure as measure_everstep
-from benchmarks.lib.faults import Cell, Fault, Missing, Recovery, cell_text, median_seconds
-from benchmarks.lib.megatron_jobs.recovery import compare as compare_on_megatron_loop
-from benchmarks.lib.peers.driver import measure
-from benchmarks.lib.peers.systems import PEERS, Peer
-from everstep.trainer.config.file import load
-from everstep.trainer.config.run import RunConfig
-from everstep.trainer.selftest.commands import (
-    DEMO_CONFIG,
-    RefusedError,
-    RunError,
-    progress,
-    scratch_folder,
-)
+from benchmarks.lib.launching import FT_LAUNCHER, NVRX, TORCHRUN
+from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
+from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.launch import gpu_count
+from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.selftest.gpu_check import launchers
+from everstep.trainer.selftest.gpu_check.launchers import Launcher
+from everstep.trainer.selftest.gpu_check.records import Recovery
 
-EVERSTEP = "everstep"
-ENDLESS_STEPS = 1_000_000
+RANKS = 2
+LIMIT_SECONDS = 900.0
 PLAIN_WIDTH = 200
-"""Width of tables that are written to a file or a pipe."""
-
-HOPELESS_RUNS = 2
-
-TARGETS = {
-    (Fault.SIGKILL, 4): 0.3,
-    (Fault.SIGKILL, 8): 0.5,
-    (Fault.SIGSTOP, 4): 2.0,
-    (Fault.SIGSTOP, 8): 2.0,
+"""Width of a table that is written to a file or a pipe."""
+DEFAULTS = "everstep with its defaults"
+WARM_SPARE = "everstep in place, warm spare"
+NO_SPARE = "everstep in place, no spare"
+PARTS = {
+    "restart": "stopping, imports",
+    "set_up": "setup, loading",
+    "redone": "redone steps",
+    "failed_step": "failed step",
 }
-"""everstep's target for the median seconds, by fault and number of workers."""
-
-Row = dict[Fault, Cell]
 
 
 def main() -> None:
     """Measure and print."""
-    options = _options()
-    console = Console() if sys.stdout.isatty() else Console(width=PLAIN_WIDTH)
-    if options.loop == "megatron":
-        compare_on_megatron_loop(
-            options.runs, options.save_interval, options.start_costs, options.systems, console
-        )
-        return
-    if options.against:
-        console.print(
-            recovery_against.compare(options.against, options.jobs, options.runs, options.limit)
-        )
-        return
-    peers = [peer for peer in PEERS if _chosen(peer.name, options.systems)]
-    for workers in options.workers:
-        rows: dict[str, Row] = {}
-        phases: dict[Fault, Sequence[PhasedRecovery]] = {}
-        with scratch_folder() as scratch:
-            if _chosen(EVERSTEP, options.systems):
-                phases, rows[EVERSTEP] = _everstep(options, workers, scratch)
-            config = load(DEMO_CONFIG, (*shape(workers), f"train.steps={ENDLESS_STEPS}"))
-            for peer in peers:
-                rows[peer.name] = _row(peer, options, config, scratch / peer.name)
-        console.print(_table(rows, options, workers))
-        if phases:
-            console.print(_phase_table(phases, workers))
-        for line in _verdicts(rows, options.strikes, workers):
-            console.print(line)
-
-
-def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        description="Compare the recovery time of everstep and other systems."
+    parser = argparse.ArgumentParser(description="Compare the recovery times of launchers.")
+    parser.add_argument("--runs", type=int, default=10, help="Runs per launcher (default: 10).")
+    parser.add_argument(
+        "--systems", nargs="+", default=[""], help="Prefixes of the rows to measure (default: all)."
     )
     parser.add_argument(
-        "--runs", type=int, default=10, help="Runs per system and fault (default: 10)."
-    )
-    parser.add_argument(
-        "--workers",
-        type=int,
-        nargs="+",
-        default=[4, 8],
-        help="Even numbers of workers (default: 4 8).",
-    )
-    parser.add_argument(
-        "--strikes",
-        type=Fault,
-        nargs="+",
-        default=list(Fault),
-        choices=list(Fault),
-        help="Faults to inject (default: all).",
-    )
-    names = ", ".join(map(repr, (EVERSTEP, *(peer.name for peer in PEERS))))
-    parser.add_argument(
-        "--systems",
-        nargs="+",
-        default=[""],
-        help=f"Prefixes of the systems to measure (default: all). The systems are: {names}.",
-    )
-    parser.add_argument(
-        "--limit",
-        type=float,
-        default=60.0,
-        help="Seconds that a run waits for the next step (default: 60).",
-    )
-    parser.add_argument(
-        "--loop",
-        choices=(EVERSTEP, "megatron"),
-        default=EVERSTEP,
-        help="With megatron, compare everstep, torchrun and ft_launcher on a Megatron script, and "
-        "ignore --workers, --strikes and --limit.",
-    )
-    parser.add_argument(
-        "--save-interval",
-        type=int,
-        default=20,
-        help="Steps between checkpoints with --loop megatron (default: 20).",
+        "--save-interval", type=int, default=20, help="Steps between checkpoints (default: 20)."
     )
     parser.add_argument(
         "--start-costs",
         type=float,
         default=0.0,
         metavar="FACTOR",
-        help="With --loop megatron, let emulated GPUs take FACTOR times the published seconds for "
-        "a CUDA context, a communicator and a first step. With 1, a start takes three minutes.",
-    )
-    parser.add_argument(
-        "--against",
-        metavar="COMMIT",
-        help="Compare with this commit of everstep, and ignore --workers, --strikes and --systems.",
-    )
-    jobs = list(recovery_against.JOBS)
-    parser.add_argument(
-        "--jobs",
-        nargs="+",
-        choices=jobs,
-        default=jobs,
-        help="Jobs to run with --against (default: all).",
+        help="Let emulated GPUs take FACTOR times the published seconds for a CUDA context, a "
+        "communicator and a first step. With 1, a start takes three minutes.",
     )
     options = parser.parse_args()
-    if options.save_interval < 2:
-        parser.error("--save-interval must be at least 2.")
+    if options.runs < 1 or options.save_interval < 2:
+        parser.error("--runs must be at least 1, and --save-interval at least 2.")
     if not 0 <= options.start_costs <= 1:
         parser.error("--start-costs must be between 0 and 1.")
-    if options.runs < 1 or any(workers < 4 or workers % REPLICAS for workers in options.workers):
-        parser.error("--runs must be at least 1, and --workers must be even and at least 4.")
-    return options
+    console = Console() if sys.stdout.isatty() else Console(width=PLAIN_WIDTH)
+    _compare(options.runs, options.save_interval, options.start_costs, options.systems, console)
 
 
-def _chosen(name: str, beginnings: Sequence[str]) -> bool:
-    return any(name.startswith(beginning) for beginning in beginnings)
+def _compare(
+    runs: int, save_interval: int, start_costs: float, systems: Sequence[str], console: Console
+) -> None:
+    """Measure the launchers whose names begin with one of `systems`, and print the results."""
+    if not launchers.has_megatron_training():
+        raise RunError(f"It needs {launchers.NEEDED}.")
+    if start_costs and launching.has_real_gpus():
+        raise RunError("--start-costs is only for emulated GPUs. Leave it out.")
+    named = _launchers()
+    found: dict[str, list[Recovery]] = {n: [] for n in named if n.startswith(tuple(systems))}
+    if not found:
+        raise RunError(
+            f"--systems: No name starts with {' or '.join(systems)}. The names are "
+            f"{', '.join(named)}."
+        )
+    with scratch_folder() as scratch:
+        for number in range(runs):
+            for name, recoveries in found.items():
+                folder = scratch / re.sub(r"\W+", "-", f"{name} {number}")
+                recoveries.append(_measure(name, named[name], folder, save_interval, start_costs))
+                progress(f"{name}: {recoveries[-1].seconds:.1f} s{_what_was_kept(folder)}")
+    console.print(_table(found, save_interval, start_costs))
+    in_place = {name: found.pop(name) for name in (DEFAULTS, WARM_SPARE, NO_SPARE) if name in found}
+    for (name, ours), (other, theirs) in product(in_place.items(), found.items()):
+        seconds = _median(ours, "seconds")
+        ratio = _median(theirs, "seconds") / seconds
+        without = median(result.seconds - result.redone for result in theirs) / seconds
+        console.print(
+            f"{name}: {ratio:.1f} x as fast as {other} ({without:.1f} x without its redone steps)"
+        )
 
 
-def _everstep(
-    options: argparse.Namespace, workers: int, scratch: Path
-) -> tuple[dict[Fault, Sequence[PhasedRecovery]], Row]:
-    phases: dict[Fault, Sequence[PhasedRecovery]] = {}
-    row: Row = {}
-    for fault in options.strikes:
-        try:
-            folder = scratch / f"{EVERSTEP} {fault}"
-            found = measure_everstep(fault, workers, options.runs, folder, options.limit)
-        except RefusedError:
-            row[fault] = Missing("not available")
-        except RunError as error:
-            row[fault] = _failed(error)
-        else:
-            phases[fault] = found
-            row[fault] = [result.recovery for result in found]
-        progress(f"{EVERSTEP}, {fault}: {cell_text(row[fault], options.limit)}")
-    return phases, row
+def _launchers() -> dict[str, Launcher]:
+    # A rank that waits for the spare's warm-up must not count as hung.
+    patient = [f"health.progress_{it}_seconds={LIMIT_SECONDS}" for it in ("floor", "initial")]
+    # Long steps get a snapshot each, but these tiny ones by default get no more than the saves.
+    in_place = [*patient, "megatron.max_snapshot_overhead=null"]
+    restart = [*in_place, "megatron.recovery=restart"]
+    named = {
+        DEFAULTS: launchers.everstep(),
+        WARM_SPARE: launchers.everstep(settings=[*in_place, "megatron.warm_up=script"], spares=1),
+        NO_SPARE: launchers.everstep(settings=in_place),
+        "everstep restart, cold spare": launchers.everstep(settings=restart, spares=1),
+        "everstep restart, no spare": launchers.everstep(settings=restart),
+        TORCHRUN.name: TORCHRUN,
+    }
+    if launching.has_real_gpus() and gpu_count.count_accelerators() == RANKS:
+        progress(f"The runs with a spare are skipped. They need {RANKS + 1} GPUs.")
+        named = {name: launcher for name, launcher in named.items() if not launcher.spares}
+    if nvrx := next(iter(distributions(name="nvidia-resiliency-ext", path=[str(NVRX)])), None):
+        named[f"{FT_LAUNCHER.name} {nvrx.version}"] = FT_LAUNCHER
+    else:
+        progress(f"{FT_LAUNCHER.name} is skipped. It needs `make .venv-conda/packages/nvrx`.")
+    return named
 
 
-def _row(peer: Peer, options: argparse.Namespace, config: RunConfig, scratch: Path) -> Row:
-    if (error := peer.import_error()) is not None:
-        progress(f"{peer.name} cannot start: {error}. Run `make bench` to install it.")
-        return dict.fromkeys(options.strikes, Missing("cannot start"))
-    return {fault: _cell(peer, fault, options, config, scratch) for fault in options.strikes}
+def _measure(
+    name: str, launcher: Launcher, folder: Path, save_interval: int, start_costs: float
+) -> Recovery:
+    ranks = _ranks(start_costs)
+    flags = [
+        launchers.TINY,
+        launching.kill_between_checkpoints(folder, save_interval),
+        f"--train-iters {2 * save_interval} --tensor-model-parallel-size {ranks // RANKS}",
+    ]
+    if name == WARM_SPARE:
+        flags.append(f"--await-spare {folder}/run/journal.jsonl")
+    costs = {"EMULATED_START_COSTS": str(start_costs)}
+    launcher = replace(launcher, environment={**launcher.environment, **costs})
+    return launching.run(launcher, folder, ranks, *flags, limit_seconds=LIMIT_SECONDS).recovery
 
 
-def _cell(
-    peer: Peer, fault: Fault, options: argparse.Namespace, config: RunConfig, scratch: Path
-) -> Cell:
-    found: list[Recovery] = []
-    for number in range(options.runs):
-        try:
-            folder = scratch / f"{fault} {number}"
-            found.append(measure(peer, fault, number, config, folder, options.limit))
-        except (RunError, OSError) as error:
-            # If a later run fails before its fault, the earlier results are kept.
-            if not found:
-                return _failed(error)
-            progress(str(error))
-            continue
-        progress(f"{peer.name}, {fault}: {cell_text(found[-1:], options.limit)}")
-        if len(found) == HOPELESS_RUNS and all(math.isinf(result.seconds) for result in found):
-            break
-    return found
+def _ranks(start_costs: float) -> int:
+    return 2 * RANKS if start_costs else RANKS
 
 
-def _failed(error: Exception) -> Missing:
-    progress(str(error))
-    return Missing("failed")
-
-
-def _table(rows: Mapping[str, Row], options: argparse.Namespace, workers: int) -> Table:
-    title = (
-        f"Seconds from a failure to the next completed step, {workers} workers: median"
-        f" (min .. max) of up to {options.runs} runs, steps lost"
+def _what_was_kept(folder: Path) -> str:
+    """Return what the journal says, which shows if a recovery was not as its row's name says."""
+    return "".join(
+        f"; kept {it.kept_ranks} of {it.ranks} ranks and {it.kept_communicators} of "
+        f"{it.communicators} communicators; warm spares: {it.warm_spares}"
+        for it in read_journal(folder / "run")
+        if isinstance(it, RanksKeptEntry)
     )
-    table = Table(title=title)
-    table.add_column("")
-    for fault in options.strikes:
-        table.add_column(fault.value, justify="right")
-    for name, row in rows.items():
-        table.add_row(name, *(cell_text(row[fault], options.limit) for fault in options.strikes))
+
+
+def _median(recoveries: Sequence[Recovery], field: str) -> float:
+    return float(median(getattr(recovery, field) for recovery in recoveries))
+
+
+def _table(
+    found: Mapping[str, Sequence[Recovery]], save_interval: int, start_costs: float
+) -> Table:
+    gpus = "GPUs" if launching.has_real_gpus() else "emulated GPUs"
+    if start_costs:
+        gpus += f" with {start_costs:g} x the published start costs"
+    title = (
+        f"Seconds from SIGKILL until the failed step is done, medians; {_ranks(start_costs)} "
+        f"{gpus}, a checkpoint every {save_interval} steps, load {os.getloadavg()[1]:.1f}"
+    )
+    table = Table("", "total (min .. max)", *PARTS.values(), "steps redone", title=title)
+    for name, recoveries in found.items():
+        seconds = [recovery.seconds for recovery in recoveries]
+        table.add_row(
+            name,
+            f"{median(seconds):.2f} ({min(seconds):.2f} .. {max(seconds):.2f})",
+            *(f"{_median(recoveries, part):.2f}" for part in PARTS),
+            f"{_median(recoveries, 'lost_steps'):g}",
+        )
     return table
-
-
-def _phase_table(phases: Mapping[Fault, Sequence[PhasedRecovery]], workers: int) -> Table:
-    table = Table(title=f"{EVERSTEP}'s seconds by phase, {workers} workers: medians")
-    table.add_column("")
-    for name in PARTS:
-        table.add_column(name, justify="right")
-    for fault, recoveries in phases.items():
-        parts = zip(*(recovery.parts for recovery in recoveries), strict=True)
-        table.add_row(fault.value, *(f"{median(part):.3f}" for part in parts))
-    return table
-
-
-def _verdicts(rows: Mapping[str, Row], faults: Sequence[Fault], workers: int) -> list[str]:
-    """Return lines that compare everstep with its targets and with the fastest other system."""
-    lines = []
-    for fault in faults:
-        if EVERSTEP not in rows or isinstance(rows[EVERSTEP][fault], Missing):
-            continue
-        seconds = median_seconds(rows[EVERSTEP][fault])
-        if (target := TARGETS.get((fault, workers))) is not None:
-            verdict = "met" if seconds <= target else "missed"
-            lines.append(f"{fault}, {workers} workers: target {target:g} s: {verdict}")
-        others = {name: median_seconds(row[fault]) for name, row in rows.items()}
-        del others[EVERSTEP]
-        fastest = min(others, key=others.__getitem__, default=None)
-        if fastest is not None and math.isfinite(others[fastest]):
-            ratio = others[fastest] / seconds
-            lines.append(f"{fault}, {workers} workers: {ratio:.1f} x as fast as {fastest}")
-    return lines
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Measure everstep's CPU time in a step of Megatron's loop, and its threads' time with the GIL.
+"""Measure everstep's CPU time in a training step, and its threads' time with the GIL.
 
     python -m benchmarks.host_time [--against COMMIT] [--rounds 1] [--functions 10]
 
@@ -24,9 +24,9 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.host_time import gil, probe
+from benchmarks.lib import launching
+from benchmarks.lib.checkouts import OURS, export
 from benchmarks.lib.common import ROOT, run_main
-from benchmarks.lib.megatron_jobs import launching
-from benchmarks.lib.recovery_against import OURS, export
 from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 from everstep.trainer.selftest.gpu_check import launchers
 

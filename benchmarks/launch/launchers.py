@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.lib.checkouts import export
 from benchmarks.lib.common import ROOT
-from benchmarks.lib.recovery_against import export
 
 
 @dataclass(frozen=True, slots=True)

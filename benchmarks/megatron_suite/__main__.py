@@ -46,15 +46,15 @@ PARTS = ("dry-run", "guests", "training", "guest-training")
 WRONGLY_REFUSED = "REFUSED, though Megatron accepts it"
 
 
-def check_dry_runs(cases: list[Case], checkout: Path, loop: str) -> bool:
+def check_dry_runs(cases: list[Case], checkout: Path) -> bool:
     """Print a line for each case, and the totals. Return whether no case is wrongly rejected."""
     preload(checkout)
     totals = Counter[str]()
     with tempfile.TemporaryDirectory() as folder:
         for case in cases:
-            outcome = outcome_of(case.with_mock_data(Path(folder)), checkout, loop)
-            if outcome.loop is not None:
-                kind = f"accepted for {outcome.loop}'s loop"
+            outcome = outcome_of(case.with_mock_data(Path(folder)), checkout)
+            if outcome.is_accepted:
+                kind = "accepted"
                 details = "".join(re.findall(r"not checked to its end: .*", outcome.said))
             elif outcome.stock:
                 kind, details = "refused by Megatron too", outcome.stock
@@ -94,7 +94,6 @@ def main() -> int:
         metavar="PATTERN",
         help="Run only the cases whose names match this regular expression.",
     )
-    parser.add_argument("--loop", default="auto", choices=("auto", "megatron", "everstep"))
     parser.add_argument("--part", choices=PARTS, help="Run only this part.")
     parser.add_argument("--folder", type=Path, metavar="DIR", help="Keep the training runs in DIR.")
     parser.add_argument(
@@ -111,7 +110,7 @@ def main() -> int:
         parser.error(f"{options.lines or checkout} has no matching case.")
     parts, has_passed = [options.part] if options.part else PARTS, True
     if "dry-run" in parts:
-        has_passed &= _in_subprocess(check_dry_runs, cases, checkout, options.loop)
+        has_passed &= _in_subprocess(check_dry_runs, cases, checkout)
     if "guests" in parts:
         has_passed &= _in_subprocess(check_reductions, cases, checkout)
     if {"training", "guest-training"} & {*parts}:

@@ -25,8 +25,7 @@ GPUS_PER_NODE = 8
 class Outcome(NamedTuple):
     """The result of a dry run."""
 
-    loop: str | None
-    """The loop that the dry run chose, or None if it rejected the case."""
+    is_accepted: bool
     said: str
     """The dry run's output."""
     stock: str = ""
@@ -46,7 +45,7 @@ def preload(checkout: Path) -> None:
     from everstep.trainer.model.megatron_import import import_megatron
 
     import_megatron()
-    for name in ("cli.main", "own_loop.inspection.script", "inspection.megatron_script"):
+    for name in ("cli.main", "inspection.megatron_script"):
         import_module(f"everstep.trainer.{name}")
     from megatron.training import argument_utils, arguments
 
@@ -67,27 +66,26 @@ def preload(checkout: Path) -> None:
     atexit.register(gc.unfreeze)
 
 
-def outcome_of(case: Case, checkout: Path, loop: str) -> Outcome:
+def outcome_of(case: Case, checkout: Path) -> Outcome:
     """Run the dry run, and Megatron's own parser if the case is rejected. Call `preload` first."""
     from everstep.trainer.inspection.copies import in_forked_children
 
-    ((code, said),) = in_forked_children(1, lambda _: _dry_run(case, checkout, loop))
+    ((code, said),) = in_forked_children(1, lambda _: _dry_run(case, checkout))
     if code == 0:
-        return Outcome("megatron" if "loop: megatron" in said else "everstep", said)
-    return Outcome(None, said, *in_forked_children(1, lambda _: _stock_refusal(case, checkout)))
+        return Outcome(True, said)
+    return Outcome(False, said, *in_forked_children(1, lambda _: _stock_refusal(case, checkout)))
 
 
-def _dry_run(case: Case, checkout: Path, loop: str) -> tuple[int, str]:
+def _dry_run(case: Case, checkout: Path) -> tuple[int, str]:
     from everstep.trainer.cli.main import app
 
     os.environ.update(case.environment)
     os.dup2(1, 2)
     size = ["--nproc-per-node", str(min(case.ranks, GPUS_PER_NODE))]
     size += ["--nnodes", str(max(1, case.ranks // GPUS_PER_NODE))]
-    options = ["--dry-run", "--loop", loop, *size]
     said = io.StringIO()
     with redirect_stdout(said), redirect_stderr(said):
-        words = ["megatron", *options, str(checkout / case.script), *case.arguments]
+        words = ["megatron", "--dry-run", *size, str(checkout / case.script), *case.arguments]
         code = app(words, standalone_mode=False)
     return code or 0, said.getvalue()
 

@@ -61,8 +61,8 @@ def is_divided(case: Case) -> bool:
 
 
 def _reduction(case: Case, checkout: Path) -> Reduction:
-    dry_run = outcome_of(case, checkout, "megatron")
-    if dry_run.loop is None:
+    dry_run = outcome_of(case, checkout)
+    if not dry_run.is_accepted:
         why = f"Megatron refuses it here: {dry_run.stock}" if dry_run.stock else dry_run.said
         return Reduction(NO_GUEST, why.strip().splitlines()[-1][:120])
     config = _with_a_group_to_lose(yaml.safe_load(dry_run.said[dry_run.said.index("\njob: ") :]))

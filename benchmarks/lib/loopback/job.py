@@ -1,8 +1,8 @@
 """Takes Llama 3.1 405B on synthetic nodes through steps, a hang and the silent loss of a node.
 
 Each node has its own lease, its own watches of commands and plans, and a port to which the leader
-stays connected. They share one connection to etcd, and all timeouts are the defaults of Megatron's
-loop. Bytes count values, and not etcd's keys.
+stays connected. They share one connection to etcd, and all timeouts are the defaults. Bytes count
+values, and not etcd's keys.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def measure(count: int) -> None:
     """Run the job on `count` nodes, and print its costs. Raises RunError."""
     if count not in range(MIN_NODES, MAX_NODES + 1, NODES_TOGETHER):
         raise RunError(
-            f"--loopback-nodes is {count}, but must be a multiple of {NODES_TOGETHER} from "
+            f"--nodes is {count}, but must be a multiple of {NODES_TOGETHER} from "
             f"{MIN_NODES} to {MAX_NODES}."
         )
     needed, (usual, most) = 3 * count + 200, resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.lib.common import ROOT
-from benchmarks.lib.peers.systems import UNSHARED
 from everstep.trainer.launch import gpu_count
 from everstep.trainer.selftest.gpu_check import launchers
 from everstep.trainer.selftest.gpu_check.launchers import Launcher
@@ -17,9 +16,11 @@ from everstep.trainer.selftest.gpu_check.session import is_emulated
 NVRX = ROOT / ".venv-conda/packages/nvrx"
 """An add-on of versions.mk. It is separate because Megatron imports NVRx if it can."""
 
+_UNSHARED = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+"""If agent and ranks share a store, restarted ranks find the stale keys of the previous start."""
 _RESTARTING = "--standalone", "--max-restarts=1", "--monitor-interval=0.05"
 TORCHRUN = Launcher(
-    "torchrun", lambda _: ("-m", "torch.distributed.run", *_RESTARTING), environment=UNSHARED
+    "torchrun", lambda _: ("-m", "torch.distributed.run", *_RESTARTING), environment=_UNSHARED
 )
 FT_LAUNCHER = Launcher(
     "ft_launcher",

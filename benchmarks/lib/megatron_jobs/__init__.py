@@ -1,1 +1,0 @@
-"""Measurements of one Megatron script under everstep, torchrun and ft_launcher."""
