@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import has_bridge
 from everstep.trainer.config.hub import model_location
 from everstep.trainer.megatron_loop.adapter.bridge import export as bridge_export
@@ -27,9 +26,9 @@ class Adapters:
     def of(cls, folder: Path) -> Adapters | None:
         """Return a checkpoint's LoRA or DoRA adapters, or None if it holds a full model.
 
-        Raises ModelRefused or OSError.
+        Raises ValueError or OSError.
         """
-        config = read_run_config(folder / "run_config.yaml")
+        config = read_run_config(folder)
         return cls(folder, config) if isinstance(config.get("peft"), dict) else None
 
     def write(self, base: str | None, out: Path) -> None:
@@ -37,18 +36,18 @@ class Adapters:
         kind = str(self.config["peft"].get("_target_"))
         if kind not in bridge_export.KINDS:
             known = ", ".join(name.rpartition(".")[2] for name in bridge_export.KINDS)
-            raise ModelRefused(
+            raise ValueError(
                 f"{self.folder} has adapters of type {kind}, but everstep exports only {known}."
             )
         if kind == bridge_export.DORA:
             self._check_dora()
         if not (base := base or hf_source(self.config)):
-            raise ModelRefused(
+            raise ValueError(
                 f"{self.folder} does not name the Hugging Face model that its adapters were "
                 "trained on. Give that model's directory or name with --base."
             )
         if not has_bridge():
-            raise ModelRefused(
+            raise ValueError(
                 "Exporting adapters needs Megatron Bridge, which is not installed. Run this "
                 "command in the job's environment."
             )
@@ -61,7 +60,7 @@ class Adapters:
         # A pattern may match any layer.
         cut = [name for name in targets or ROW_PARALLEL if name.endswith((*ROW_PARALLEL, "*"))]
         if tensor > 1 and cut:
-            raise ModelRefused(
+            raise ValueError(
                 f"{self.folder} has DoRA on {', '.join(cut)} at TP{tensor}. In these layers Bridge "
                 "normalizes each rank's columns separately, so peft would compute a different "
                 "model. Train at TP1, or remove these layers from target_modules."

@@ -9,11 +9,9 @@ copy of `config.json`. everstep cannot tell whether Bridge ignores a key there.
 from __future__ import annotations
 
 import json
-import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -22,18 +20,14 @@ from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.model_metadata import OUTPUT, ModelRefused
 from everstep.trainer.config.bridged import has_bridge
 from everstep.trainer.config.hub import model_location
-from everstep.trainer.config.model import ModelConfig, is_for_speed
-from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.megatron_loop.adapter.bridge import export as bridge_export
-from everstep.trainer.megatron_loop.adapter.bridge_models import Mappings, without_mtp
+from everstep.trainer.megatron_loop.adapter.bridge_models import Mappings
 from everstep.trainer.weights.adapters import hf_source
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.megatron_model import read_run_config
 from everstep.trainer.weights.sources import HuggingFace, WeightSource
 from everstep.trainer.weights.torch_dist import Megatron, as_megatron, megatron_names
-
-RUN_CONFIG: Final = "run_config.yaml"
-_OF_TRAINING: Final = re.compile(r"loss|balancing|update_rate|dropout|columns_per_atom")
 
 
 class Converter:
@@ -131,41 +125,6 @@ class _Stored(Mapping[str, Tensor]):
         return len(self._files.shapes)
 
 
-def bridged_config(config: RunConfig) -> dict[str, Any]:
-    """Return the config.json for exporting a model that Megatron Bridge built.
-
-    Raises ModelRefused.
-    """
-    model = config.model
-    fields = {n: v for n, v in model.megatron.items() if not is_for_speed(n)}
-    base = fields.pop("rotary_base", None)
-    if changed := sorted(name for name in fields if not _OF_TRAINING.search(name)):
-        raise ModelRefused(
-            f"model.megatron.{changed[0]} changes the model that Megatron Bridge built from "
-            "config.json, and the exported config.json cannot express that change. Export with "
-            "--to torch_dist."
-        )
-    found = without_mtp(json.loads(model.hf_config or ""))
-    found.pop("quantization_config", None)
-    rope = dict(found.get("rope_scaling") or found.get("rope_parameters") or {})
-    # transformers 4 reads rope_theta and rope_scaling, and transformers 5 rope_parameters.
-    if base := base or rope.get("rope_theta") or found.get("rope_theta"):
-        kind = rope.get("rope_type") or rope.get("type") or "default"
-        rope |= {"rope_type": kind, "rope_theta": float(base)}
-        scaling = None if kind == "default" else rope
-        found |= {"rope_theta": float(base), "rope_scaling": scaling, "rope_parameters": rope}
-    positions = found.get("max_position_embeddings", config.train.seq_length)
-    if "yarn" in rope.values():
-        rope.setdefault("original_max_position_embeddings", positions)
-    positions = max(positions, config.train.seq_length)
-    return found | {"vocab_size": model.vocab_size, "max_position_embeddings": positions}
-
-
-def saved_by_bridge(folder: Path) -> bool:
-    """Return whether Megatron Bridge saved this checkpoint. Raises ModelRefused or OSError."""
-    return str(read_run_config(folder / RUN_CONFIG).get("_target_")).startswith("megatron.bridge.")
-
-
 def write_bridges_checkpoint(folder: Path, base: str | None, out: Path) -> None:
     """Have Megatron Bridge export one of its own checkpoints to Hugging Face format.
 
@@ -179,7 +138,7 @@ def write_bridges_checkpoint(folder: Path, base: str | None, out: Path) -> None:
             f"Exporting {folder} needs Megatron Bridge, which saved it but is not installed. Run "
             "this command in the job's environment."
         )
-    if not (base := base or hf_source(read_run_config(folder / RUN_CONFIG))):
+    if not (base := base or hf_source(read_run_config(folder))):
         raise ModelRefused(
             f"{folder} names no Hugging Face model, which Megatron Bridge needs for the export. "
             "Give a model of the same architecture with --base."

@@ -1,4 +1,4 @@
-"""Derives the config.json of a trained model. This is the inverse of `trainer.config.hf`.
+"""Derives the config.json of a trained model, as the inverse of `trainer.weights.hf_fields`.
 
 Each model family writes its own keys. The result is parsed again, and is accepted only if it
 describes the trained model. The code of a family therefore needs no checks for unsupported
@@ -14,31 +14,34 @@ from contextlib import suppress
 from textwrap import shorten
 from typing import Any, Final
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.uneven.model.definition import GPT_OPTIONS, OWN_OPTIONS, YARN_OPTIONS
-from everstep.trainer.config.families.family import ACTIVATIONS, Ours, Theirs
-from everstep.trainer.config.families.table import FAMILIES
-from everstep.trainer.config.hf import SIZES, model_of, text_model
+from everstep.trainer.weights.families.family import ACTIVATIONS, Ours, Theirs
+from everstep.trainer.weights.families.table import FAMILIES
+from everstep.trainer.weights.hf_fields import SIZES, fields_of, text_model
 
 _UNSET = """
     activation_func_clamp_value activation_func_tanh_clamp_scale
     activation_func_tanh_clamp_scale_linear add_qkv_bias apply_residual_connection_post_layernorm
-    attention_latent_norm_epsilon attention_output_gate enable_mhc_connections
-    experimental_attention_variant ffn_hidden_size gated_linear_unit glu_linear_offset
-    heterogeneous_block_specs kv_channels layernorm_zero_centered_gamma linear_attention_freq
-    mamba_num_heads moe_apply_probs_on_input moe_ffn_hidden_size moe_latent_size
-    moe_mlp_glu_interleave_size moe_num_hash_layers moe_router_enable_expert_bias
-    moe_router_force_biased moe_router_force_load_balancing moe_router_group_topk
-    moe_router_num_groups moe_router_pre_softmax moe_router_topk_limited_devices
-    moe_shared_expert_gate moe_shared_expert_glu_interleave_size
+    attention_latent_norm_epsilon attention_output_gate attn_logit_softcapping embedding_multiplier
+    enable_mhc_connections experimental_attention_variant ffn_hidden_size final_logit_softcapping
+    gated_linear_unit glu_linear_offset heterogeneous_block_specs hybrid_layer_pattern
+    hybrid_override_pattern kv_channels layernorm_zero_centered_gamma moe_apply_probs_on_input
+    moe_ffn_hidden_size moe_latent_size moe_mlp_glu_interleave_size moe_num_hash_layers
+    moe_router_enable_expert_bias moe_router_force_biased moe_router_force_load_balancing
+    moe_router_group_scores moe_router_group_topk moe_router_num_groups moe_router_pre_softmax
+    moe_router_topk_limited_devices moe_shared_expert_gate moe_shared_expert_glu_interleave_size
     moe_shared_expert_intermediate_size moe_shortcut_connection multi_latent_attention no_rope_freq
-    num_moe_experts num_query_groups qk_layernorm rotary_interleaved softmax_scale use_mup
-    wide_residual window_attn_skip_freq window_size
+    num_moe_experts num_query_groups post_layernorm qk_l2_norm qk_layernorm
+    qk_layernorm_across_heads rope_scaling_band rotary_interleaved seq_len_interpolation_factor
+    share_embeddings_and_output_weights softmax_scale use_mup wide_residual window_attn_skip_freq
+    window_rotary_base window_size
 """
 _YARN: Final = {
-    name.removeprefix("yarn_"): value
-    for name, value in YARN_OPTIONS.items()
-    if name != "yarn_correction_range_round_to_int"
+    "rotary_scaling_factor": 1.0,
+    "original_max_position_embeddings": 4096,
+    "beta_fast": 32.0,
+    "beta_slow": 1.0,
+    "mscale": 1.0,
+    "mscale_all_dim": 0.0,
 }
 """The YaRN defaults, under the field names that multi-latent attention uses. That attention always
 rounds the correction range, so it has no field for the rounding."""
@@ -54,10 +57,15 @@ _LATENT: Final = {
 }
 _DEFAULTS: Final[Mapping[str, Any]] = {
     **dict.fromkeys((*SIZES, *_UNSET.split())),
-    **GPT_OPTIONS,
-    **OWN_OPTIONS,
     **_LATENT,
-    **YARN_OPTIONS,
+    **{f"yarn_{name}": value for name, value in _YARN.items()},
+    "yarn_correction_range_round_to_int": True,
+    "position_embedding_type": "rope",
+    "rope_scaling": False,
+    "rope_scaling_factor": 8.0,
+    "rotary_base": 10_000,
+    "rotary_percent": 1.0,
+    "pre_layernorm": True,
     "activation_func": "gelu",
     "add_bias_linear": True,
     "layernorm_epsilon": 1e-5,
@@ -67,20 +75,11 @@ _DEFAULTS: Final[Mapping[str, Any]] = {
     "moe_router_topk": 2,
     "moe_router_score_function": "softmax",
     "moe_router_topk_scaling_factor": 1.0,
-    "linear_conv_kernel_dim": 4,
-    "linear_key_head_dim": 128,
-    "linear_value_head_dim": 128,
-    "linear_num_key_heads": 16,
-    "linear_num_value_heads": 32,
-    "mamba_state_dim": 128,
-    "mamba_head_dim": 64,
-    "mamba_num_groups": 8,
 }
-"""The fields of megatron-core that change the logits of a trained model, with their defaults."""
-_OF_TRAINING: Final = re.compile(
-    r"loss|balancing|init_method|update_rate|^mtp_|dropout"
-    r"|columns_per_atom|scaled_down|max_sequence_length"
-)
+"""The fields that change the logits of a trained model, with their defaults.
+
+A few are not megatron-core's. Megatron Bridge, `hf_fields` or a migrated checkpoint sets those."""
+_OF_TRAINING: Final = re.compile("loss|balancing|init_method|dropout|max_sequence_length")
 _LLAMA3_BAND: Final = (1.0, 4.0, 8192)
 """The low factor, high factor and original length that megatron-core's rope_scaling hard-codes."""
 
@@ -93,7 +92,7 @@ def hf_config(
     `fields` uses megatron-core's names, and includes vocab_size and the name of activation_func.
     Missing fields have megatron-core's defaults, and unknown fields are ignored. `source` is the
     config.json from which the model was created. Its family is tried first, and it supplies values
-    that training does not depend on, such as a longer max_position_embeddings. Raises ModelRefused
+    that training does not depend on, such as a longer max_position_embeddings. Raises ValueError
     if no family matches.
     """
     ours = _resolved(fields)
@@ -105,15 +104,14 @@ def hf_config(
         # A family fails on a model that lacks its parts, such as experts.
         with suppress(ValueError, TypeError, LookupError, AttributeError, ArithmeticError):
             config = _written(kind, ours, length, before)
-            again = model_of(config, length)
-            theirs = again.as_megatron() | again.megatron | {"vocab_size": again.vocab_size}
+            theirs = fields_of(config)
             unlike[kind] = list(_differences(ours, _resolved(theirs), theirs))
             if not unlike[kind]:
                 return config
     if not unlike:
-        raise ModelRefused("No config.json can describe the model (see docs/families.md).")
+        raise ValueError("No config.json can describe the model (see docs/families.md).")
     nearest = min(unlike, key=lambda kind: len(unlike[kind]))
-    raise ModelRefused(
+    raise ValueError(
         "The model matches no family that --to hf can export (see docs/families.md). The closest "
         f"is {nearest}, but the model has {', and '.join(unlike[nearest])}."
     )
@@ -148,14 +146,8 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
     fill("attention_latent_norm_epsilon", ours["layernorm_epsilon"])
     fill("add_qkv_bias", ours["add_bias_linear"])
     fill("softmax_scale", ours["kv_channels"] ** -0.5)
-    fill("hybrid_layer_pattern", ours.get("hybrid_override_pattern"))
-    if ours["hybrid_layer_pattern"]:
-        # Pipeline stages are divided by |, and multi-token prediction follows a /.
-        ours["hybrid_layer_pattern"] = re.sub(r"\||/.*", "", ours["hybrid_layer_pattern"])
     if re.search("approximate='tanh'|^(fast|openai)_gelu$", ours["activation_func"]):
         ours["activation_func"] = "gelu_tanh"
-    if ours["experimental_attention_variant"] == "gdn":
-        ours["experimental_attention_variant"] = "gated_delta_net"
     if ours["rope_scaling"]:
         fill("rope_scaling_band", _LLAMA3_BAND)
     slides = pattern("window_attn_skip_freq", lambda n, every: not every or n % every)
@@ -166,9 +158,6 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
         "window_attn_skip_freq": slides if has_window else [0] * len(layers),
         "no_rope_freq": pattern("no_rope_freq", lambda n, every: every and n % every == 0),
         "moe_layer_freq": pattern("moe_layer_freq", lambda n, every: (n - 1) % every == 0),
-        "linear_attention_freq": pattern(
-            "linear_attention_freq", lambda n, every: every and n % every
-        ),
     }
     if (groups := ours["moe_router_group_topk"]) in (None, ours["moe_router_num_groups"]):
         ours |= {"moe_router_group_topk": None, "moe_router_num_groups": None}
@@ -184,14 +173,10 @@ def _idle(ours: Ours) -> Iterator[str]:
     has_experts = ours["num_moe_experts"]
     idle = {
         "moe_.*": not has_experts,
-        "ffn_hidden_size": has_experts
-        and all(ours["moe_layer_freq"])
-        and "-" not in (ours["hybrid_layer_pattern"] or ""),
+        "ffn_hidden_size": has_experts and all(ours["moe_layer_freq"]),
         "moe_router_pre_softmax": ours["moe_router_score_function"] != "softmax",
         "moe_router_group_scores": not ours["moe_router_group_topk"],
         "moe_shared_expert_gate": not ours["moe_shared_expert_intermediate_size"],
-        "linear_.*": not ours["experimental_attention_variant"],
-        "mamba_.*": "M" not in (ours["hybrid_layer_pattern"] or ""),
         "yarn_.*": positions != "yarn",
         "rotary_.*|rope_.*|no_rope_freq|seq_len_.*": positions not in ("rope", "yarn"),
         "rope_scaling_factor": not ours["rope_scaling_band"],

@@ -190,9 +190,9 @@ def read_tokenizer(name: str, most_ids: int | None = None) -> HfTokenizer:
     )
 
 
-def read_object(path: Path | None) -> dict[str, Any]:
+def read_object(path: Path | None, most_bytes: int = MAX_INDEX_BYTES) -> dict[str, Any]:
     """Read the JSON object in a file, or return {} for None. Raises ValueError or OSError."""
-    if not isinstance(found := read_json(path, MAX_INDEX_BYTES) if path else {}, dict):
+    if not isinstance(found := read_json(path, most_bytes) if path else {}, dict):
         raise DataError(f"{path} does not contain a JSON object. Download it again.")
     return found
 

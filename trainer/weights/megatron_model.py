@@ -15,9 +15,8 @@ from typing import Any, Final
 
 import yaml
 
-from everstep.elastic.checkpoint.megatron_tracker import METADATA
+from everstep.elastic.checkpoint.megatron_tracker import METADATA, RUN_CONFIG
 from everstep.elastic.config.limits import read_limited
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.model.megatron_checkpoints import COMMON_ENTRY, COMMON_FILE
 from everstep.trainer.model.torch_records import read_records, read_saved
 from everstep.trainer.weights.hf_config import hf_config
@@ -42,9 +41,9 @@ _ACTIVATIONS: Final = {
 
 
 def saved_settings(folder: Path) -> dict[str, Any]:
-    """Read the model settings of a Megatron checkpoint. Raises ModelRefused or OSError."""
+    """Read the model settings of a Megatron checkpoint. Raises ValueError or OSError."""
     settings = _of_arguments(folder)
-    of_run = _of_run_config(folder / "run_config.yaml")
+    of_run = _of_run_config(folder)
     factor = settings.get("rope_scaling_factor", DEFAULT_ROPE_FACTOR)
     if not of_run and settings.get("rope_scaling") and factor != DEFAULT_ROPE_FACTOR:
         settings["rope_scaling_factor"] = DEFAULT_ROPE_FACTOR
@@ -56,16 +55,15 @@ def saved_settings(folder: Path) -> dict[str, Any]:
         )
     settings |= of_run
     if not settings.get("num_layers"):
-        raise ModelRefused(
+        raise ValueError(
             f"{folder} has neither Megatron's arguments nor a run_config.yaml that describes its "
-            "model. Give a checkpoint that Megatron-LM or Megatron Bridge saved. On the frozen "
-            "loop, a job file can load it with checkpoint.initial: megatron:FOLDER."
+            "model. Give a checkpoint that Megatron-LM or Megatron Bridge saved."
         )
     return settings
 
 
 def hf_config_of(settings: Mapping[str, Any], vocabulary: int) -> dict[str, Any]:
-    """Return the config.json of a model with `vocabulary` embedding rows. Raises ModelRefused."""
+    """Return the config.json of a model with `vocabulary` embedding rows. Raises ValueError."""
     own = [n for n in _OWN_LAYERS if settings.get(n) and not _USUAL_SPEC.search(str(settings[n]))]
     balance = str(settings.get("moe_router_load_balancing_type"))
     if settings.get("num_moe_experts") and re.search("sinkhorn|quantile", balance):
@@ -75,7 +73,7 @@ def hf_config_of(settings: Mapping[str, Any], vocabulary: int) -> dict[str, Any]
         own.append("qk_l2_norm")
     if own:
         listed = ", and ".join(f"{name} {settings[name]}" for name in own)
-        raise ModelRefused(
+        raise ValueError(
             "The model matches no family that --to hf can export (see docs/families.md), because "
             f"it has {listed}."
         )
@@ -113,21 +111,25 @@ def _of_arguments(folder: Path) -> dict[str, Any]:
     }
 
 
-def read_run_config(path: Path) -> dict[str, Any]:
-    """Read a checkpoint's run_config.yaml, or return {} if absent. Raises ModelRefused or
-    OSError."""
-    if not path.exists():
+def read_run_config(folder: Path) -> dict[str, Any]:
+    """Read a checkpoint's run_config.yaml, or return {} if absent. Raises ValueError."""
+    if not (path := folder / RUN_CONFIG).exists():
         return {}
     try:
         found = yaml.safe_load(read_limited(path))
     except yaml.YAMLError as error:
-        raise ModelRefused(f"{path} cannot be read: {error}") from None
+        raise ValueError(f"{path} cannot be read: {error}") from None
     return found if isinstance(found, dict) else {}
 
 
-def _of_run_config(path: Path) -> dict[str, Any]:
+def saved_by_bridge(folder: Path) -> bool:
+    """Return whether Megatron Bridge saved this checkpoint. Raises ValueError or OSError."""
+    return str(read_run_config(folder).get("_target_")).startswith("megatron.bridge.")
+
+
+def _of_run_config(folder: Path) -> dict[str, Any]:
     # The file has no model section if the script passes pretrain a function that builds the model.
-    if not isinstance(model := read_run_config(path).get("model"), dict):
+    if not isinstance(model := read_run_config(folder).get("model"), dict):
         return {}
     settings: dict[str, Any] = (model.get("transformer") or {}) | model
     # A function is stored as its dotted name, which is the _target_ of a mapping.

@@ -1,4 +1,4 @@
-"""Opens a Hugging Face model for Megatron-LM, and writes the flags that start a job from it."""
+"""Converts a Hugging Face model to a checkpoint, a tokenizer and flags for pretrain_gpt.py."""
 
 from __future__ import annotations
 
@@ -10,75 +10,83 @@ from math import prod
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from everstep.elastic.config.yaml_file import shown
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.hf import is_known, text_model
-from everstep.trainer.config.run import RunConfig
-from everstep.trainer.own_loop.model.metadata import model_metadata
-from everstep.trainer.weights.hf_files import read_config
-from everstep.trainer.weights.megatron_tokenizer import of_hf_tokenizer
-from everstep.trainer.weights.sources import HuggingFace
-from everstep.trainer.weights.torch_dist import (
-    FLAGS,
-    HF_CONFIG,
-    RELEASE,
-    TOKENIZER,
-    why_not_megatron,
-)
-from everstep.trainer.weights.trained import Weights, fitting, job_of_hf
+from everstep.trainer.weights.families.family import Ours
+from everstep.trainer.weights.families.table import FAMILIES
+from everstep.trainer.weights.hf_fields import family_of, fields_of
+from everstep.trainer.weights.hf_reader import HfReader, read_config
+from everstep.trainer.weights.hf_tensors import bytes_of, check_shapes, weights_of
+from everstep.trainer.weights.megatron_flags import FLAGS, flags_of, write_flags
+from everstep.trainer.weights.new_folder import check_new, progress, whole_or_absent
+from everstep.trainer.weights.torch_dist import HF_CONFIG, RELEASE, TOKENIZER, TorchDistWriter
+from everstep.trainer.weights.trained_tokens import tokens_of_pretrained
 
 
-def open_pretrained(name: str, dtype: str | None) -> Weights:
-    """Open a model on the hub or in a directory, for an export in `dtype` or else in its own.
+def export_pretrained(model: str, out: Path, dtype: str | None, tokenizer: str | None) -> None:
+    """Write `model` into the new directory `out`, in `dtype` or else in its own.
 
     Raises ValueError or OSError.
     """
-    print(f"Reading {name}", file=sys.stderr)
-    named = read_config(name)
-    # This comes first, so that no weights are downloaded in vain.
-    model = _checked_job(name, named).model
-    source = HuggingFace(name, model)
-    for part, count in Counter(source.unread.values()).items():
-        print(f"Leaving out {count} of the tensors ({part}).", file=sys.stderr)
-    config = job_of_hf(named, dtype or _own_dtype(source))
-    config = config.model_copy(
-        update={"checkpoint": config.checkpoint.model_copy(update={"initial": f"hf:{name}"})}
-    )
-    return Weights(source, fitting(config, source, name), config, of_hf_tokenizer(name), named)
-
-
-def write_start(named: dict[str, Any], dtype: str, folder: Path, out: Path) -> None:
-    """Add the config.json `named` to the checkpoint in `folder`, and the flags that load it.
-
-    `folder` is about to be renamed to `out`.
-    """
-    (folder / RELEASE / HF_CONFIG).write_text(json.dumps(named | {"dtype": dtype}, indent=2))
-    if not (folder / FLAGS).exists():
-        return
-    out = out.resolve()
-    # Unlike --load with --finetune, this gives way to the job's own checkpoints after a restart.
-    lines = [f"--pretrained-checkpoint {out}"]
-    if (folder / TOKENIZER).exists():
-        lines += ["--tokenizer-type HuggingFaceTokenizer", f"--tokenizer-model {out / TOKENIZER}"]
-    with (folder / FLAGS).open("a") as file:
-        file.writelines(f"{line}\n" for line in lines)
-
-
-def check_fits_flags(out: Path) -> None:
-    """Raise ModelRefused if a shell would split the path of `out` when it reads the flags."""
+    check_new(out)
     if re.search(r"\s", str(out.resolve())):
-        raise ModelRefused(
+        raise ValueError(
             f"The path '{out.resolve()}' contains a space, at which `$(cat {FLAGS})` would split "
             "it. Choose another directory."
         )
+    print(f"Reading {model}", file=sys.stderr)
+    config = read_config(model)
+    # This comes first, so that no weights are downloaded in vain.
+    fields = _fields(model, config)
+    family = FAMILIES[family_of(config)]
+    reader = HfReader(model, config)
+    for reason, count in Counter(reader.unread.values()).items():
+        print(f"Leaving out {count} of the tensors ({reason}).", file=sys.stderr)
+    # An absurd config.json fails this check before its whole table is in memory.
+    parts = (part for weight in weights_of(family, fields, reader.shapes) for part in weight.parts)
+    check_shapes(model, ((part.name, part.shape) for part in parts), reader.shapes)
+    weights = [*weights_of(family, fields, reader.shapes)]
+    dtype = dtype or _own_dtype(reader)
+    precision = getattr(torch, dtype)
+    length = fields["max_sequence_length"]
+    tokens = tokens_of_pretrained(model, config, fields["vocab_size"], length, tokenizer)
+
+    with whole_or_absent(out, bytes_of(weights, precision)) as folder:
+        writer = TorchDistWriter(folder / RELEASE, fields, {weight.name for weight in weights})
+        for weight in progress(weights):
+            writer.add(weight.name, weight.joined(reader.read, precision))
+        writer.finish()
+        (folder / RELEASE / HF_CONFIG).write_text(json.dumps(config | {"dtype": dtype}, indent=2))
+        if tokens.tokenizer:
+            (folder / TOKENIZER).mkdir()
+            tokens.write(folder / TOKENIZER)
+        write_flags(flags_of(fields, length), folder)
+        if (folder / FLAGS).exists():
+            _add_paths(folder, out.resolve())
+    print(f"Wrote {out} in {dtype}, {'with its' if tokens.tokenizer else 'without a'} tokenizer.")
+    if (out / FLAGS).exists():
+        print(f"To train from it, put $(cat {out / FLAGS}) before your flags for pretrain_gpt.py.")
 
 
-def _own_dtype(source: HuggingFace) -> str:
+def _fields(model: str, config: dict[str, Any]) -> Ours:
+    if (kind := family_of(config)) not in FAMILIES:
+        raise ValueError(
+            f"{model} cannot be exported for Megatron-LM, because everstep does not know the "
+            f"model_type {shown(kind)}. Choose one of the families in docs/families.md, or import "
+            "it with Megatron Bridge (docs/fine-tuning.md)."
+        )
+    try:
+        return fields_of(config)
+    except ValueError as error:
+        raise ValueError(f"The config.json of {model} cannot be used: {error}") from None
+
+
+def _own_dtype(reader: HfReader) -> str:
     """Return the dtype of the largest tensor, and warn if that rounds others."""
-    largest = max(source.shapes, key=lambda name: prod(source.shapes[name]), default="")
-    dtype = source.dtypes.get(largest, "float32")
+    dtype = reader.dtypes[max(reader.shapes, key=lambda name: prod(reader.shapes[name]))]
     # The router's expert bias always stays in float32.
-    others = [n for n, own in source.dtypes.items() if own != dtype and "correction_bias" not in n]
+    others = [n for n, own in reader.dtypes.items() if own != dtype and "correction_bias" not in n]
     if others and dtype.endswith("16"):
         print(
             f"WARNING: Megatron has one dtype for all weights, so {len(others)} of the tensors, "
@@ -88,19 +96,11 @@ def _own_dtype(source: HuggingFace) -> str:
     return dtype
 
 
-def _checked_job(name: str, named: dict[str, Any]) -> RunConfig:
-    """Return a job with the model of a config.json, provided that Megatron-LM could load it."""
-    why: str | None
-    if not is_known(named):
-        why = f"everstep does not know the model_type {shown(text_model(named).get('model_type'))}"
-    else:
-        try:
-            config = job_of_hf(named, "float32")
-        except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError) as error:
-            raise ModelRefused(f"The config.json of {name} cannot be used: {error}") from None
-        if not (why := why_not_megatron(config, model_metadata(config).tensors)):
-            return config
-    raise ModelRefused(
-        f"{name} cannot be exported for Megatron-LM, because {why}. Choose one of the families in "
-        "docs/families.md, or import it with Megatron Bridge (docs/fine-tuning.md)."
-    )
+def _add_paths(folder: Path, out: Path) -> None:
+    """Add the flags that load the weights and the tokenizer, once `folder` has become `out`."""
+    # Unlike --load with --finetune, this gives way to the job's own checkpoints after a restart.
+    lines = [f"--pretrained-checkpoint {out}"]
+    if (folder / TOKENIZER).exists():
+        lines += ["--tokenizer-type HuggingFaceTokenizer", f"--tokenizer-model {out / TOKENIZER}"]
+    with (folder / FLAGS).open("a") as file:
+        file.writelines(f"{line}\n" for line in lines)

@@ -1,45 +1,62 @@
-"""Builds an unsharded model on the CPU, and generates tokens with it."""
+"""Generates tokens from a checkpoint on the CPU, with transformers."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
+from itertools import takewhile
+from types import SimpleNamespace
+from typing import Any
 
 import torch
-from torch import nn
+from rich.console import Console
+from rich.progress import Progress
 
-from everstep.ntp.layout.atoms import TensorSpec
-from everstep.ntp.uneven.model.binding import tensors_of
-from everstep.ntp.uneven.model.definition import Definition
-from everstep.ntp.uneven.model.layers import build_chunk
-from everstep.ntp.uneven.model.measure import EXACT, whole_slot
-from everstep.trainer.config.run import RunConfig
-from everstep.trainer.weights.sources import WeightSource
+from everstep.trainer.weights.trained import Trained
+from everstep.trainer.weights.trained_tokens import BOS, EOS, PAD
 
 
-def whole_model(
-    model: Definition, specs: Sequence[TensorSpec], source: WeightSource, dtype: torch.dtype
-) -> nn.Module:
-    """Build an unsharded model in evaluation mode, with the weights of `source`."""
-    built = build_chunk(model, replace(EXACT, dtype=dtype), whole_slot(model))
-    for name, tensor in tensors_of(built).items():
-        blocks = [source.read(spec, dtype) for spec in specs if spec.parameter == name]
-        if found := [block.flatten() for block in blocks if block is not None]:
-            tensor.data = torch.cat(found).view(tensor.shape)
-    return built.eval().requires_grad_(False)
+def in_transformers(trained: Trained) -> Any:
+    """Load a model into transformers, in float32. Raises ImportError."""
+    try:
+        import transformers
+    except ImportError:
+        raise ImportError(
+            "everstep sample needs transformers. Run python -m pip install 'everstep[chat]'."
+        ) from None
+    # The default ids of some families lie outside a small vocabulary.
+    ids = dict.fromkeys((BOS, EOS, PAD))
+    config = transformers.AutoConfig.for_model(**trained.config | ids)
+    # The other implementations lack soft caps and sinks, or need experts of certain widths.
+    eager = {"attn_implementation": "eager"}
+    if not transformers.__version__.startswith("4."):
+        eager["experts_implementation"] = "eager"
+    tensors = trained.hf_tensors(trained.weights, torch.float32)
+    return getattr(transformers, config.architectures[0]).from_pretrained(
+        None, config=config, state_dict=tensors, dtype=torch.float32, **eager
+    )
 
 
 def continued(
-    model: nn.Module, config: RunConfig, prompt: Sequence[int], temperature: float, seed: int
-) -> Iterator[int]:
-    """Yield generated tokens after `prompt` without end. A `temperature` of 0 decodes greedily."""
-    tokens = list(prompt)
-    random = torch.Generator().manual_seed(seed)
-    while True:
-        seen = torch.tensor([tokens[-config.train.seq_length :]])
-        scores = model(seen, None, None)[0, -1, : config.model.vocab_size]
-        if temperature:
-            tokens.append(int((scores / temperature).softmax(0).multinomial(1, generator=random)))
-        else:
-            tokens.append(int(scores.argmax()))
-        yield tokens[-1]
+    model: Any, prompt: Sequence[int], ends: list[int], most: int, temperature: float, seed: int
+) -> list[int]:
+    """Return up to `most` tokens that follow `prompt`, until one of `ends`.
+
+    A `temperature` of 0 decodes greedily.
+    """
+    torch.manual_seed(seed)
+    tokens = torch.tensor([[*prompt]])
+    # By default, transformers draws only from the 50 most likely tokens.
+    drawing = {"do_sample": True, "temperature": temperature, "top_k": 0} if temperature else {}
+    with Progress(console=Console(stderr=True), transient=True) as bar:
+        # The streamer gets the prompt first.
+        task = bar.add_task("sampling", total=most + 1)
+        (text,) = model.generate(
+            tokens,
+            attention_mask=torch.ones_like(tokens),
+            max_new_tokens=most,
+            eos_token_id=ends or None,
+            pad_token_id=0,  # transformers warns without one, although nothing is padded.
+            streamer=SimpleNamespace(put=lambda _: bar.advance(task), end=bar.stop),
+            **drawing,
+        )
+    return [*takewhile(lambda token: token not in ends, text[len(prompt) :].tolist())]

@@ -5,17 +5,13 @@ The script prints JSON. It does not import everstep, so it runs with any version
 
 import json
 import sys
-from pathlib import Path
 
 import torch
 import transformers
 
 
 def logits_error(folder):
-    """The largest difference in float32; None if this transformers lacks the family."""
-    kind = json.loads(Path(folder, "config.json").read_text())["model_type"]
-    if kind not in transformers.CONFIG_MAPPING:
-        return None
+    """The largest difference in float32."""
     # The other implementations lack soft caps and sinks, or need wider experts.
     eager = {"attn_implementation": "eager"}
     if not transformers.__version__.startswith("4."):

@@ -13,19 +13,15 @@ import torch
 from safetensors.torch import save_file
 from typer.testing import CliRunner
 
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.cli.main import app
-from everstep.trainer.config.hf import model_of
-from everstep.trainer.weights.hf_config import hf_config
-from everstep.trainer.weights.torch_dist import FLAGS
+from everstep.trainer.model.torch_records import read_records
+from everstep.trainer.weights.megatron_flags import FLAGS
+from everstep.trainer.weights.torch_dist import TorchDistReader
 from tests import chat
-from tests.e2e.weights.small_models import FAMILIES, small_config
+from tests.e2e.weights.small_models import small_config
 from tests.safetensors_files import weights_in
 
 transformers = pytest.importorskip("transformers")
-
-REFUSED = {"gemma3_text", "olmo2", "olmo3", "minimax_m2", "nemotron_h"}
-REFUSED |= {"qwen3_next", "qwen3_5_text", "qwen3_5_moe_text"}
 
 
 def save_model(folder, family, **arguments):
@@ -92,9 +88,6 @@ def test_mixed_dtypes_are_rounded_with_a_warning_or_kept_in_float32(tmp_path, ll
 
 
 def test_a_failed_write_is_reported_and_leaves_nothing(tmp_path, llama):
-    # This caches the model's measurements, so that only the weights meet the limit.
-    export("hf:hf", "start", "--to", "torch_dist")
-    shutil.rmtree("start")
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (4096, limits[1]))
     try:
@@ -115,8 +108,8 @@ def test_a_model_without_a_tokenizer_gets_no_flags_for_one(tmp_path, llama):
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (["hf:hf", "out", "--step", "0"], "neither optimizer state nor steps"),
-        (["hf:hf", "out", "--optimizer"], "neither optimizer state nor steps"),
+        (["hf:hf", "out", "--step", "0"], "has no steps"),
+        (["hf:hf", "out", "--optimizer"], "has no optimizer state"),
         (["hf:hf", "out", "--to", "hf"], "is a Hugging Face model, not a checkpoint"),
         (["hf", "out"], "run `everstep checkpoint export hf:"),
         (["hf:./absent", "out"], "./absent does not exist"),
@@ -134,6 +127,8 @@ def test_wrong_arguments_are_refused(tmp_path, llama, arguments, why):
     ("keys", "why"),
     [
         ({"model_type": "gpt2"}, "does not know the model_type"),
+        ({"model_type": "olmo2"}, "import it with Megatron Bridge"),
+        ({"router_jitter_noise": 0.1}, "has router_jitter_noise, which"),
         ({"hidden_size": "wide"}, "config.json of hf cannot be used"),
         ({"rope_scaling": 3}, "config.json of hf cannot be used"),
         ({}, "truncated or damaged"),
@@ -147,25 +142,57 @@ def test_the_config_is_checked_before_the_weights(tmp_path, llama, keys, why):
     assert [*tmp_path.iterdir()] == [llama]
 
 
-@pytest.mark.chaos
-@pytest.mark.parametrize("family", FAMILIES)
-def test_each_family_returns_bit_for_bit_or_is_refused(tmp_path, family):
-    save_model("hf", family)
-    if family in REFUSED:
-        said = export("hf:hf", "start", "--to", "torch_dist", code=2)
-        assert "cannot be exported for Megatron-LM" in said
-        return
-    export("hf:hf", "start", "--to", "torch_dist")
-    export("start", "back", "--to", "hf")
-    back, source = (weights_in(tmp_path / name) for name in ("back", "hf"))
-    torch.testing.assert_close(back, source, rtol=0, atol=0)
+@pytest.mark.parametrize(
+    ("keys", "why"),
+    [
+        ({"intermediate_size": 24}, "gate_proj.weight has shape (20, 32), but (24, 32) in the"),
+        ({"num_hidden_layers": 3}, "model.layers.2.input_layernorm.weight is missing"),
+    ],
+)
+def test_weights_that_do_not_fit_the_config_are_refused(tmp_path, llama, keys, why):
+    config = llama / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | keys))
+    assert why in export("hf:hf", "out", "--to", "torch_dist", code=2)
 
 
-def test_the_latent_epsilon_that_megatron_saves_is_accepted_if_it_is_that_of_the_other_norms():
-    named = transformers.AutoConfig.for_model("deepseek_v3", **small_config("deepseek_v3"))
-    model = model_of(named.to_dict())
-    fields = model.as_megatron() | model.megatron | {"vocab_size": model.vocab_size}
-    same = fields | {"attention_latent_norm_epsilon": model.layernorm_epsilon}
-    assert hf_config(same, 8) == hf_config(fields, 8)
-    with pytest.raises(ModelRefused, match=r"attention_latent_norm_epsilon 0\.1 instead"):
-        hf_config(fields | {"attention_latent_norm_epsilon": 0.1}, 8)
+def test_a_tensor_that_the_model_lacks_is_refused(llama):
+    weights = weights_in(llama) | {"model.norm.bias": torch.ones(32)}
+    (llama / "model.safetensors").unlink()
+    save_file(weights, llama / "model.safetensors")
+    said = export("hf:hf", "out", "--to", "torch_dist", code=2)
+    assert "model.norm.bias is not in the model" in said
+
+
+def test_a_model_that_no_flags_describe_is_written_with_a_warning(tmp_path):
+    save_model("hf", "gemma2")
+    assert "has no flags for attn_logit_softcapping" in export("hf:hf", "out", "--to", "torch_dist")
+    assert not (tmp_path / "out" / FLAGS).exists()
+    reader, theirs = TorchDistReader(tmp_path / "out/release"), weights_in(tmp_path / "hf")
+    # These are the names in Megatron Bridge's Gemma 2.
+    for ours, name in {
+        "self_attention.linear_proj.post_layernorm": "post_attention_layernorm",
+        "pre_mlp_layernorm": "pre_feedforward_layernorm",
+        "mlp.linear_fc2.post_layernorm": "post_feedforward_layernorm",
+    }.items():
+        found = reader.read(f"decoder.layers.1.{ours}.weight")
+        assert torch.equal(found, theirs[f"model.layers.1.{name}.weight"])
+
+
+def test_latent_attention_without_latent_queries_has_no_flags(tmp_path):
+    """Megatron would give the queries a norm, which DeepSeek-V2-Lite does not have."""
+    save_model("hf", "deepseek_v2")
+    assert "without q_lora_rank" in export("hf:hf", "out", "--to", "torch_dist")
+    assert not (tmp_path / "out" / FLAGS).exists()
+
+
+@pytest.mark.parametrize(
+    ("dense", "layer"), [([], "decoder.layers"), ([0], "decoder.layers.1")], ids=["all", "some"]
+)
+def test_the_norm_before_experts_is_stored_once_for_both_kinds_of_layers(tmp_path, dense, layer):
+    save_model("hf", "qwen3_moe", mlp_only_layers=dense)
+    export("hf:hf", "out", "--to", "torch_dist")
+    stored = read_records(tmp_path / "out/release/.metadata").storage_data
+    places = {index.fqn: place.offset for index, place in stored.items()}
+    engine, local = f"{layer}.pre_mlp_layernorm.weight", f"{layer}.mlp.linear_fc1.layer_norm_weight"
+    assert places[engine] == places[local]
+    assert ("--moe-layer-freq" in (tmp_path / "out" / FLAGS).read_text()) == bool(dense)

@@ -6,15 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.file import load
 from everstep.trainer.data.builder.data_set import build_set
 from everstep.trainer.data.builder.part import Rules
 from everstep.trainer.data.builder.tokenizers import GPT2_WORDS, O200K_WORDS, WORDS
 from everstep.trainer.data.token_file import open_tokens
 from everstep.trainer.weights import tokenizer_json
-from everstep.trainer.weights.megatron_tokenizer import of_command_line
-from everstep.trainer.weights.trained_tokens import tokens_of
+from everstep.trainer.weights.trained_tokens import tokens_of, tokens_of_pretrained
 from tests import chat
 
 tokenizers = pytest.importorskip("tokenizers")
@@ -22,11 +19,6 @@ tiktoken = pytest.importorskip("tiktoken")
 transformers = pytest.importorskip("transformers")
 
 TEXT = "The cat's 12345 mats,\r\n\n  don't they?\tÜber 猫 🙂 theCat  \n"
-JOB = """
-model: {num_layers: 1, hidden_size: 8, num_attention_heads: 2, vocab_size: 400}
-data: {kind: megatron, path: data}
-train: {steps: 1, global_batch_size: 1, micro_batch_size: 1, seq_length: 8}
-"""
 SOURCE = {
     "model_type": "llama", "num_hidden_layers": 1, "hidden_size": 8, "num_attention_heads": 2,
     "intermediate_size": 8, "vocab_size": 400, "rms_norm_eps": 1e-5,
@@ -39,7 +31,6 @@ RANKS = [bytes([n]) for n in range(256)] + [b"  ", b"\n\n", *WORD_PIECES, b" cat
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("job.yaml").write_text(JOB)
 
 
 def built(tokenizer, records=({"text": TEXT},), append_end=True, **rules):
@@ -50,9 +41,16 @@ def built(tokenizer, records=({"text": TEXT},), append_end=True, **rules):
     return data.read(0, 0, int(data.lengths[0])).tolist()
 
 
-def exported(*settings, flags="", name=None):
-    """The tokens of the job, and its tokenizer as transformers loads it."""
-    tokens = tokens_of(load(Path("job.yaml"), settings), of_command_line(flags.split()), 400, name)
+def exported(**arguments):
+    """The tokens of a job with these arguments, and its tokenizer as transformers loads it."""
+    return loaded_too(tokens_of({"data_path": ["data"], **arguments}, 400, 8, None))
+
+
+def imported(name=None):
+    return loaded_too(tokens_of_pretrained("base", SOURCE, 400, 8, name))
+
+
+def loaded_too(tokens):
     if tokens.tokenizer is None:
         return tokens, None
     (out := Path("out")).mkdir(exist_ok=True)
@@ -122,20 +120,21 @@ def test_ranks_split_text_as_tiktoken_does(words):
     assert ours.decode(ids) == TEXT
 
 
-def test_a_model_that_continues_keeps_the_tokens_of_its_source_and_adds_the_end_of_its_data():
-    *ids, end = built(source(eos_token_id=[259, 257], temperature=0.6), end="<pad>")
-    tokens, loaded = exported("model={hf: base}", "checkpoint.initial=hf:base")
-    assert loaded(TEXT).input_ids == [256, *ids]
-    assert (loaded.eos_token, loaded.chat_template) == (chat.END, chat.TEMPLATE)
-    assert "<e>" in loaded.all_special_tokens
-    wanted = {"bos_token_id": 256, "eos_token_id": [259, 257, end], "pad_token_id": 258}
-    assert (tokens.ids, tokens.generation) == (wanted, wanted | {"temperature": 0.6})
+def test_an_import_keeps_the_tokens_of_its_source():
+    source(eos_token_id=[259, 257], temperature=0.6)
+    Path("bare.json").write_bytes(Path("base/tokenizer.json").read_bytes())
+    for name in (None, "hf:bare.json"):
+        tokens, loaded = imported(name)
+        assert (loaded.eos_token, loaded.chat_template) == (chat.END, chat.TEMPLATE)
+        assert "<e>" in loaded.all_special_tokens
+        wanted = {"bos_token_id": 256, "eos_token_id": [259, 257], "pad_token_id": 258}
+        assert (tokens.ids, tokens.generation) == (wanted, wanted | {"temperature": 0.6})
 
 
-def test_the_source_may_be_named_by_its_folder_alone():
-    built(source(eos_token_id=[259, 257]))
-    tokens, loaded = exported("checkpoint.initial=base")
-    assert (tokens.ends, loaded("").input_ids) == ([259, 257], [256])
+def test_a_tuned_model_keeps_its_start_token_and_adds_the_end_of_its_data():
+    *ids, end = built(source(eos_token_id=[259, 257]), end="<pad>")
+    tokens, loaded = exported(pretrained_checkpoint="start")
+    assert (loaded(TEXT).input_ids, tokens.ends) == ([256, *ids], [259, 257, end])
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 8), (16, 16)])
@@ -146,27 +145,10 @@ def test_the_tokenizer_does_not_truncate_below_the_trained_length(before, after)
     assert exported()[1].model_max_length == after
 
 
-def test_data_and_a_source_that_are_not_found_are_named(capsys, monkeypatch):
-    built(source(eos_token_id=[259, 257]))
-    config = load(Path("job.yaml"), ["model={hf: ./base}", "checkpoint.initial=hf:./base"])
-    capsys.readouterr()
-    assert tokens_of(config, {}, 400, None).ends == [259, 257]
-    assert not capsys.readouterr().err
-    monkeypatch.chdir("base")
-    assert tokens_of(config, {}, 400, None).ends == [257]
-    said = capsys.readouterr().err
-    assert "The data set data was not found" in said and "./base cannot be read" in said
-
-
-@pytest.mark.parametrize("has_tokenizer", [True, False])
-def test_no_id_of_the_source_survives_another_tokenizer(has_tokenizer):
+def test_no_id_of_the_source_survives_an_import_with_another_tokenizer():
     source(eos_token_id=[259, 257], suppress_tokens=[7])
-    if not has_tokenizer:
-        Path("base/tokenizer.json").unlink()
-    end = built(bare_file())[-1]
-    tokens, _ = exported("model={hf: base}")
-    assert tokens.generation == {"eos_token_id": end}
-    assert tokens.ids == {"bos_token_id": None, "eos_token_id": end, "pad_token_id": None}
+    tokens, loaded = imported(bare_file())
+    assert tokens.generation == {"eos_token_id": loaded.convert_tokens_to_ids("<|endoftext|>")}
 
 
 def test_generation_stops_where_the_answers_of_chat_data_end():
@@ -183,8 +165,8 @@ def test_a_tokenizer_that_changed_since_the_data_were_built_is_not_exported(caps
     tokens, loaded = exported()
     assert (loaded, tokens.ends) == (None, [end])
     assert "give it with --tokenizer" in capsys.readouterr().err
-    with pytest.raises(ModelRefused, match="needs 260 ids, but the model has 258"):
-        tokens_of(load(Path("job.yaml")), {}, 258, other)
+    with pytest.raises(ValueError, match="needs 260 ids, but the model has 258"):
+        tokens_of({"data_path": ["data"]}, 258, 8, other)
 
 
 @pytest.mark.parametrize("pattern", ["v1", "v2"])
@@ -197,9 +179,12 @@ def test_megatrons_tiktokenizer_is_converted(pattern):
     ]
     Path("ranks.json").write_text(json.dumps(entries))
     theirs = TikTokenTokenizer("ranks.json", num_special_tokens=10, pattern=pattern, vocab_size=281)
-    flags = "--tokenizer-type TikTokenizer --tokenizer-model ranks.json --vocab-size 281 --lr 1"
     tokens, loaded = exported(
-        flags=f"{flags} --tiktoken-num-special-tokens=10 --tiktoken-pattern {pattern}"
+        tokenizer_type="TikTokenizer",
+        tokenizer_model="ranks.json",
+        vocab_size=281,
+        tiktoken_num_special_tokens=10,
+        tiktoken_pattern=pattern,
     )
     assert loaded(TEXT).input_ids == theirs.text_to_ids(TEXT)
     assert (tokens.ends, tokens.ids["bos_token_id"]) == ([theirs.eod], theirs.bos_id)
@@ -208,15 +193,16 @@ def test_megatrons_tiktokenizer_is_converted(pattern):
 def test_megatrons_other_tokenizers(capsys):
     bare_file()
     theirs = transformers.GPT2Tokenizer(vocab="vocab.json", merges="merges.txt")
-    tokens, loaded = exported(flags="--vocab-file vocab.json --merge-file merges.txt")
+    tokens, loaded = exported(vocab_file="vocab.json", merge_file="merges.txt")
     assert (loaded(TEXT).input_ids, tokens.ends) == (theirs(TEXT).input_ids, [theirs.eos_token_id])
 
     source()
-    flags = "--tokenizer-type HuggingFaceTokenizer --tokenizer-model base --special-tokens <new>"
-    tokens, loaded = exported(flags=flags)
+    tokens, loaded = exported(
+        tokenizer_type="HuggingFaceTokenizer", tokenizer_model="base", special_tokens=["<new>"]
+    )
     assert (loaded("<new>").input_ids, tokens.ends) == ([256, 260], [257])
 
-    tokens, loaded = exported(flags="--tokenizer-type NullTokenizer --null-tokenizer-eod-id 9")
+    tokens, loaded = exported(tokenizer_type="NullTokenizer", null_tokenizer_eod_id=9)
     assert (loaded, tokens.ends) == (None, [9])
-    assert exported(flags="--tokenizer-type BertWordPieceCase")[1] is None
+    assert exported(tokenizer_type="BertWordPieceCase")[1] is None
     assert "cannot convert Megatron's BertWordPieceCase" in capsys.readouterr().err

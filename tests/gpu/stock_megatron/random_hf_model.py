@@ -1,4 +1,4 @@
-"""Saves a random model of transformers in ../hf, and its loss on ../tokens.pt in ../loss.pt.
+"""Saves a random model of transformers in ../hf, and its logits of ../tokens.pt in ../logits.pt.
 
 ../arguments.json has the arguments of its configuration.
 """
@@ -20,4 +20,4 @@ for name, each in model.state_dict().items():
 model.save_pretrained("../hf", max_shard_size="50KB")
 ids = torch.load("../tokens.pt")
 logits = model.eval()(ids[:, :-1], use_cache=False).logits
-torch.save(torch.nn.functional.cross_entropy(logits.mT, ids[:, 1:]), "../loss.pt")
+torch.save(logits, "../logits.pt")

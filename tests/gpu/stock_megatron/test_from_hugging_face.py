@@ -1,4 +1,4 @@
-"""Stock Megatron-LM starts from `checkpoint export hf:DIR`, and has the loss of transformers."""
+"""Stock Megatron-LM starts from `checkpoint export hf:DIR`, and has the logits of transformers."""
 
 import json
 from functools import partial
@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from everstep.trainer.weights.commands import export
-from everstep.trainer.weights.torch_dist import FLAGS
+from everstep.trainer.weights.megatron_flags import FLAGS
 from tests import chat
 from tests.add_ons import add_on
 from tests.e2e.weights.small_models import small_config
@@ -40,12 +40,14 @@ OTHERS = [
     ("llama4_text", {"use_qk_norm": False}, "", 1),
     ("mistral", {}, "", 1),
     ("mixtral", {}, "--moe-grouped-gemm --expert-model-parallel-size 2", 2),
+    ("mixtral", {"sliding_window": 5}, LOCAL_LAYERS, 1),
     ("qwen2", {}, "--pipeline-model-parallel-size 2", 2),
-    ("qwen2_moe", {}, TP2, 2),
+    ("qwen2_moe", {"mlp_only_layers": [0]}, TP2, 2),
     ("qwen3", {}, TP2, 2),
     ("qwen3_moe", {}, "", 1),
     ("deepseek_v2", LATENT | {"q_lora_rank": 10, "topk_method": "greedy"}, "", 1),
     ("deepseek_v3", LATENT | FOUR_EXPERTS | {"num_nextn_predict_layers": 1}, "--no-rope-fusion", 1),
+    ("deepseek_v3", LATENT | FOUR_EXPERTS | {"rope_scaling": None}, "", 1),
     ("glm4_moe", {"n_group": 1, "topk_group": 1}, "", 1),
     ("gpt_oss", {}, "--moe-grouped-gemm", 1),
     ("smollm3", {}, "", 1),
@@ -61,7 +63,7 @@ run = partial(run_stock, transformer_engine=True, checkout=add_on("optional"))
         *(pytest.param(*case, id=case[0], marks=pytest.mark.chaos) for case in OTHERS),
     ],
 )
-def test_megatron_has_the_loss_of_transformers_and_saves_the_same_weights(
+def test_megatron_has_the_logits_of_transformers_and_saves_the_same_weights(
     tmp_path, monkeypatch, family, arguments, flags, ranks
 ):
     monkeypatch.syspath_prepend(add_on("optional"))
@@ -76,8 +78,10 @@ def test_megatron_has_the_loss_of_transformers_and_saves_the_same_weights(
     export(f"hf:{hf}", start, "torch_dist", None, None)
     flags = (start / FLAGS).read_text(), RUN, flags
     stock = run(tmp_path / "stock", *flags, ranks=ranks, script=HERE / "pretrain_on_tokens.py")
-    expected = float(torch.load(tmp_path / "loss.pt"))
-    print(f"{family}: the losses differ by {abs(stock.losses[0] - expected):.1e}")
+    ours, theirs = (torch.load(each / "logits.pt") for each in (stock.folder, tmp_path))
+    print(f"{family}: the logits differ by {(ours - theirs).abs().max():.1e}")
+    torch.testing.assert_close(ours, theirs, atol=1e-4, rtol=0)
+    expected = float(torch.nn.functional.cross_entropy(theirs.mT, ids[:, 1:]))
     assert stock.losses == pytest.approx([expected], abs=1e-5, rel=0)
 
     export(tmp_path / "stock/saved", back, "hf", None, None)

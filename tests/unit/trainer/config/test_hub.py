@@ -1,6 +1,5 @@
 """A model or tokenizer by hub name, directory or file. The hub is a temporary cache directory."""
 
-import json
 import threading
 from pathlib import Path
 
@@ -9,7 +8,6 @@ import pytest
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config import hub
 from everstep.trainer.data.builder.tokenizers import absolute_name, open_tokenizer
-from everstep.trainer.weights.hf_files import INDEX, HfFiles
 from tests import chat
 
 huggingface_hub = pytest.importorskip("huggingface_hub")
@@ -63,13 +61,6 @@ def test_a_record_names_a_local_tokenizer_from_anywhere(tmp_path):
     chat.write_tokenizer(Path("mine"))
     names = [absolute_name(each) for each in ("mine", "hf:mine", "someone/tiny", "byte")]
     assert names == [f"hf:{tmp_path}/mine"] * 2 + ["hf:someone/tiny", "byte"]
-
-
-def test_only_the_shards_of_the_layers_that_are_trained_are_downloaded(folder):
-    (folder / "config.json").write_text('{"model_type": "llama"}')
-    files = {f"model.layers.{n}.mlp.up_proj.weight": f"{n // 2}.safetensors" for n in range(6)}
-    (folder / INDEX).write_text(json.dumps({"weight_map": files}))
-    assert HfFiles("someone/tiny", 3).shards == ["0.safetensors", "1.safetensors"]
 
 
 def test_a_download_reports_to_a_log(folder, monkeypatch):
