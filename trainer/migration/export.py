@@ -20,10 +20,10 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.trainer.migration.locations import checkpoint_of
 from everstep.trainer.migration.model import fields_of, is_built_by_code
 from everstep.trainer.migration.tensors import StoredTensors, megatron_name, megatron_shape
-from everstep.trainer.migration.training import Training
+from everstep.trainer.migration.training import DISTRIBUTED, Training
 from everstep.trainer.weights.megatron_flags import FLAGS, flags_of, why_not_megatron
 from everstep.trainer.weights.new_folder import check_new, progress, whole_or_absent
-from everstep.trainer.weights.torch_dist import TorchDistWriter
+from everstep.trainer.weights.torch_dist import VERSION, TorchDistWriter
 
 EXPERT_PARALLEL: Final = "expert_parallel"
 """The directory in an export that --load needs under expert parallelism."""
@@ -87,8 +87,8 @@ def export(where: str | Path, out: Path, step: int | None = None) -> None:
             chained = {"optimizer": {0: training.optimizer(), 1: experts}}
             _write_for_experts(folder / name, common | chained)
             notes.append(f"With expert parallelism, use --load {out / EXPERT_PARALLEL} instead.")
-    print(f"Wrote {out} at iteration {training.iteration}, after {training.samples:,} samples.")
     print("\n".join(notes), file=sys.stderr)
+    print(f"Wrote {out} at iteration {training.iteration}, after {training.samples:,} samples.")
 
 
 def _of_stage(settings: Mapping[str, Any], training: Training) -> dict[str, Any]:
@@ -145,6 +145,7 @@ def _how_to_continue(out: Path, training: Training) -> Iterator[str]:
     if lost := ", ".join(training.not_kept()):
         yield f"WARNING: Megatron continues without {lost}."
     yield f"To continue, put $(cat {out / FLAGS}) --load {out} after your Megatron script's flags."
+    yield f"Without Transformer Engine and Apex, remove {DISTRIBUTED} from that file."
 
 
 def _data_paths(settings: Mapping[str, Any]) -> list[str]:
@@ -185,7 +186,7 @@ def _write_for_experts(iteration: Path, common: Mapping[str, Any]) -> None:
     """
     second = iteration.with_name(EXPERT_PARALLEL) / iteration.name
     second.mkdir(parents=True)
-    torch.save(common, second / "common.pt")
+    torch.save({"checkpoint_version": VERSION, **common}, second / "common.pt")
     shutil.copyfile(iteration.with_name(TRACKER), second.with_name(TRACKER))
     for file in iteration.iterdir():
         if file.name != "common.pt":
@@ -200,4 +201,5 @@ def _run_config(fields: Mapping[str, Any], training: Training, positions: int) -
     """Return the model's description, which `export --to hf` and `sample` read."""
     dtype = training.train["dtype"]
     job = {"seq_length": positions, "bf16": dtype == "bfloat16", "fp16": dtype == "float16"}
-    return yaml.safe_dump({"model": {**fields, **job}, "tokenizer": {"tokenizer_type": ""}})
+    # This overrides the arguments' tokenizer_type, which is there only to pass Megatron's check.
+    return yaml.safe_dump({"model": {**fields, **job, "tokenizer_type": ""}})

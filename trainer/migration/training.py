@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from ast import literal_eval
 from collections.abc import Iterator
+from copy import deepcopy
 from math import ceil
 from typing import Any, Final
 
@@ -16,6 +17,10 @@ import torch
 from everstep.elastic.checkpoint.manifest import Manifest
 from everstep.trainer.migration.schedule import stages_of
 
+DISTRIBUTED: Final = "--use-distributed-optimizer"
+"""The flag that Transformer Engine's Adam needs, and that torch's must not have. Without it
+Megatron hands Adam a step count for each parameter, which only torch's takes. With it Megatron
+cannot load any checkpoint into torch's."""
 _DECOUPLED: Final = ["*word_embeddings*", "output_layer*"]
 """The parameters of the group that Megatron's --decoupled-lr became."""
 _PRECISIONS: Final = {"bfloat16": ["--bf16"], "float16": ["--fp16"]}
@@ -49,7 +54,8 @@ class Training:
         """Whether the schedule is Megatron's, because the job was a Megatron command."""
         self._loss_scale = manifest.loss_scale
         # A step that overflowed advanced neither Adam nor the schedule.
-        self._overflows, self._overflown_samples = (manifest.loss_scale or ())[3:] or (0, 0)
+        overflows, self._overflown_samples = (manifest.loss_scale or ())[3:] or (0, 0)
+        self._updates = self.iteration - int(overflows)
         self._groups = literal_eval(self.train.get("parameter_groups") or "[]")
 
     def flags(self) -> list[str]:
@@ -60,8 +66,7 @@ class Training:
         lines += _PRECISIONS.get(train["dtype"], [])
         for prefix, (peak, least) in zip(("", "decoupled-"), self._rates(), strict=False):
             lines += [f"--{prefix}lr {peak}", f"--{prefix}min-lr {least}"]
-        # It alone takes Adam's step count from the same place with and without Transformer Engine.
-        lines.append("--use-distributed-optimizer")
+        lines.append(DISTRIBUTED)
         if self.counts_samples:
             # The command may give lengths in samples, which Megatron refuses next to iterations.
             return [*lines, "--use-checkpoint-opt-param-scheduler"]
@@ -152,13 +157,16 @@ class Training:
             "betas": (self.train["adam_beta1"], self.train["adam_beta2"]),
             "eps": self.train["adam_epsilon"],
             "bias_correction": True,
-            "step": self.iteration - int(self._overflows),
+            "step": self._updates,
         }
 
     def _optimizer(self, groups: list[dict[str, Any]]) -> dict[str, Any]:
-        # Megatron's float32 optimizer has its groups at the top, and the others one level down.
-        state: dict[str, Any] = {"param_groups": groups}
-        state["optimizer"] = {"param_groups": [dict(group) for group in groups]}
+        adam = {
+            "param_groups": groups,
+            "state": {"common_step": torch.tensor(self._updates).float()},
+        }
+        # Megatron's float32 optimizer has Adam's state at the top, and the others one level down.
+        state: dict[str, Any] = {**adam, "optimizer": deepcopy(adam)}
         state["param_state_sharding_type"] = "fully_reshardable"
         if self._loss_scale:
             scale, growth, hysteresis, *_ = self._loss_scale

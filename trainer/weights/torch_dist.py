@@ -31,6 +31,8 @@ from everstep.trainer.weights.megatron_flags import flags_of, write_flags
 from everstep.trainer.weights.sources import WeightSource
 
 RELEASE: Final = "release"
+VERSION: Final = 3.0
+"""Megatron's `checkpoint_version`, by which it knows the order of queries, keys and values."""
 TOKENIZER: Final = "tokenizer"
 HF_CONFIG: Final = "hf_config.json"
 """The file in RELEASE with the config.json of the Hugging Face model that it was made of."""
@@ -157,7 +159,7 @@ class TorchDistWriter:
 
     def finish(self, common: Mapping[str, Any] | None = None) -> None:
         """Complete the checkpoint. `common` has its iteration and other state without tensors."""
-        common = {"checkpoint_version": 3.0, "iteration": 0, **(common or {})}
+        common = {"checkpoint_version": VERSION, "iteration": 0, **(common or {})}
         (self._folder / ".metadata").write_bytes(pickle.dumps(self._metadata))
         torch.save(common, self._folder / "common.pt")
         backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
