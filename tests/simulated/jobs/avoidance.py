@@ -1,6 +1,6 @@
 """The oracle's checks of devices to avoid: draining, asked to drain, or quarantined.
 
-Such a device gets no position while other devices are available. As long as nodes only drain, no
+Such a device gets no rank while the job can train on the others. As long as nodes only drain, no
 worker is interrupted, so no step is redone.
 """
 
@@ -13,11 +13,15 @@ from clock import Clock
 from sim_store import SimChange
 
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.bans import Ban, Subject
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import QuarantinedEntry
 from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, Failed, Quiesce
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
+
+_OF_SIZES = Subject.SMALL_LAYOUTS, Subject.FEWER_REPLICAS
 
 
 class Avoidance:
@@ -32,7 +36,9 @@ class Avoidance:
         self._asked: dict[int, tuple[bool, int]] = {}
         self._failed: set[Member] = set()
         self._held: defaultdict[str, dict[str, float]] = defaultdict(dict)
-        self._placed: set[Member] = set()
+        self._placed: frozenset[Member] = frozenset()
+        self._bans: tuple[Ban, ...] = ()
+        self._new_bans: dict[str, tuple[Ban, ...]] = {}
 
     def has_agent(self, node: int) -> bool:
         """Whether the store has a record of an agent of this node."""
@@ -49,30 +55,22 @@ class Avoidance:
                 self._asked[node] = bool(reason), change.revision
             case Failed() as failed:
                 self._failed.add(failed.member)
+            case FailureRecord() as record:
+                self._bans = record.bans
+            case Quiesce(reason=reason) if " leaving: " in reason:
+                # A job that cannot spare its draining nodes stops at once, to save.
+                self.is_calm = False
             case Quiesce(urgent=True, reason=reason):
                 self._clock.check(not self.is_calm, f"a drain alone: {reason}")
-
-    def _copies_without(self, plan: Plan, members: set[Member]) -> int:
-        """How often the state would be held if these had no place; 2 in a job of one replica.
-
-        Each replica with a complete slot counts. Where several teams own experts, each team counts
-        once, since its replicas hold different experts.
-        """
-        shape, ep_groups = self._shape, self._shape.ep_groups
-        if shape.replicas == 1:
-            return 2
-        size = (
-            ep_groups.size
-            if ep_groups and ep_groups.atoms and ep_groups.size < shape.replicas
-            else 1
-        )
-        left = Counter(p.slot_ref for p, member in plan.placement if member not in members)
-        return len({ref.replica // size for ref, count in left.items() if count == shape.stages})
 
     def noted(self, leader: str, note: JournalEntry) -> None:
         """A leader writes to the journal."""
         if isinstance(note, QuarantinedEntry):
             self._held[leader][note.device] = note.release_at
+
+    def bans(self, leader: str, record: FailureRecord) -> None:
+        """A leader is about to store its bans, which its next plan respects already."""
+        self._new_bans[leader] = record.bans
 
     def planned(self, leader: str, plan: Plan, seen: int) -> None:
         """A leader that knows the store up to revision `seen` is about to publish a plan."""
@@ -82,21 +80,30 @@ class Avoidance:
         draining = {record.node for record in known if record.draining}
         draining |= {node for node, (leaves, at) in self._asked.items() if leaves and at <= seen}
         held = {device for device, until in self._held[leader].items() if now < until}
-        placed = {member for _, member in plan.placement}
-        came = placed - self._placed if self._placed else set()
-        self._placed = {member for _, member in plan.participants}
-        avoided = {m for m in placed if m.device.node in draining}
-        quarantined = {m for m in came if str(m.device) in held}
-        if self._copies_without(plan, quarantined) > 1:
-            avoided |= quarantined
+        came = plan.members - self._placed if self._placed else set()
+        self._placed = plan.members
+        avoided = {m for m in plan.members if m.device.node in draining}
+        avoided |= {m for m in came if str(m.device) in held}
         others = {
             member
             for record in known
             for member in record.ready
             if record.node not in draining and str(member.device) not in held
         }
-        enough = len(others - self._failed) >= self._shape.stages
+        bans = self._new_bans.get(leader, self._bans)
         check(
-            not avoided or not enough or not self._shape.rules.tensor_across_nodes,
+            not avoided or not self._suffice(others - self._failed, bans),
             f"{sorted(avoided)} are placed, which were to be avoided",
         )
+
+    def _suffice(self, members: set[Member], bans: tuple[Ban, ...]) -> bool:
+        """Whether the job can train on these alone, in a layout that is not banned."""
+        shape = self._shape
+        banned = {name for ban in bans for name in ban.devices}
+        per_node = Counter(m.device.node for m in members if str(m.device) not in banned)
+        groups = sum(count // shape.tensor for count in per_node.values())
+        if shape.rules.tensor_across_nodes:
+            groups = per_node.total() // shape.tensor
+        may_shrink = not any(ban.subject in _OF_SIZES for ban in bans)
+        replicas = shape.megatron.fewest_replicas if may_shrink else shape.most_replicas
+        return groups >= replicas * shape.stages

@@ -3,31 +3,31 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from network import WAIT_SECONDS
 from random_faults import (
     Kind,
     SimFault,
     new_clock_faults,
     new_faults,
+    new_full_disk_faults,
     new_hardware_faults,
-    new_node_disk_faults,
     new_save_faults,
+    new_silence_faults,
+    new_snapshot_faults,
     new_vacating_faults,
 )
-from sim_agent import DRAIN_SECONDS, SimAgent
+from sim_agent import SimAgent
 from sim_candidate import SimCandidate
+from sim_disk import Trouble
 from sim_hardware import TROUBLES
-from sim_location import LocationTrouble
 from sim_process import Body, Process, Task
-from sim_worker import SimWorker
+from sim_ranks import SimRank, SimWorker
 from store_port import JOB
 
 from everstep.elastic.protocol.keys import key_of
-from everstep.elastic.protocol.messages import DrainRequested
+from everstep.elastic.protocol.messages import DrainRequested, StopRequested
 from everstep.health.classify import Fenced
 from everstep.health.events import DeviceId, FaultKind
 
@@ -35,21 +35,23 @@ if TYPE_CHECKING:
     from world import World
 
 STALL_SECONDS = 15.0
-"""Long before the backend does, the runtime ends a wait that nothing else will end."""
-NOTICED_SECONDS = 5.0
-"""In which it does, behind a fault that kept it from noticing."""
+"""So soon after the last fault, a leader has ended a wait that nothing else would end."""
+SILENCE_SECONDS = 20.0
+"""Longer than a leader waits for a worker's answer."""
 HANG_NOTICED_SECONDS = 4.0
 """After which the peers of a worker that hangs give its connections up."""
 
-_HARMLESS = (
-    Kind.DRAIN,
-    Kind.VACATE,
-    Kind.DISK,
-    Kind.LOCATION,
-    Kind.NODE_DISK,
-    Kind.FORK_SERVER_KILL,
-)
+_HARMLESS = (Kind.DRAIN, Kind.VACATE, Kind.DISK, Kind.FILL_DISK, Kind.FORK_SERVER_KILL)
 """What no worker fails for."""
+_OF_TRAINING = (
+    Kind.SLOW_NETWORK,
+    Kind.STOP,
+    Kind.LOSE_CHECKPOINT,
+    Kind.LOSE_NODES,
+    Kind.DAMAGE,
+    Kind.HANG_GPU,
+    Kind.CUT,
+)
 
 
 class FaultInjector:
@@ -64,19 +66,28 @@ class FaultInjector:
         self._clock = world.clock
         self._faults = new_faults(world.clock.rng, world.shape.steps)
         if world.checkpoints.is_on:
-            self._faults += new_save_faults(world.location.rng, world.shape.steps)
-        if world.checkpoints.local.directory is not None:
-            disk_rng = Random(f"{world.clock.seed} node disks")
-            self._faults += new_node_disk_faults(disk_rng, world.shape.steps)
+            save_rng = Random(f"{world.clock.seed} checkpoints")
+            self._faults += new_save_faults(save_rng, world.shape.steps)
         self._hardware_rng = Random(f"{world.clock.seed} hardware")
         self._faults += new_hardware_faults(self._hardware_rng, world.shape.steps)
         self._vacating_rng = Random(f"{world.clock.seed} vacating")
         self._faults += new_vacating_faults(self._vacating_rng, world.shape.steps)
+        silence_rng = Random(f"{world.clock.seed} silence")
+        self._faults += new_silence_faults(silence_rng, world.shape.steps)
+        disk_rng = Random(f"{world.clock.seed} full disk")
+        self._faults += new_full_disk_faults(disk_rng, world.shape.steps)
         self._clock_rng = Random(f"{world.clock.seed} wall clocks")
-        if sets_clocks:
-            self._faults += new_clock_faults(self._clock_rng, world.shape.steps)
+        # Every fault draws a rank, so those on clocks must come up even if they set nothing.
+        self._faults += new_clock_faults(self._clock_rng, world.shape.steps)
+        self._sets_clocks = sets_clocks
+        self._rng = Random(f"{world.clock.seed} megatron strikes")
+        self._faults += new_snapshot_faults(self._rng, world.shape.steps)
         self._seen: Counter[str] = Counter()
         self.last_fault_at = 0.0
+
+    def has(self, *kinds: Kind) -> bool:
+        """Whether the seed has drawn faults of all these kinds, as often as they are given."""
+        return Counter(kinds) <= Counter(fault.kind for fault in self._faults)
 
     def begin(self) -> None:
         """Those whose time is known are due then."""
@@ -91,11 +102,7 @@ class FaultInjector:
 
     def reached(self, worker: SimWorker, point: str) -> None:
         """A worker's step came to a point."""
-        if point == "computing" and worker.gradient.goes_on:
-            self.happened("reusing gradients")
-        session = worker.machine.session
-        step = session.committed if point == "committed" else session.step
-        self._spring(point, step, worker)
+        self._spring(point, worker.step, worker)
 
     def _spring(self, trigger: str, at: int, worker: SimWorker | None) -> None:
         for fault in self._faults:
@@ -104,27 +111,26 @@ class FaultInjector:
                 self._clock.after(fault.delay, self._inject, fault, worker)
 
     def _inject(self, fault: SimFault, at: SimWorker | None) -> None:
-        fault.done = True
+        workers = self._world.workers()
+        ranks = [w.rank for w in workers if w.rank and not w.dead and not w.rank.is_idle]
+        rank = self._rng.choice(ranks) if ranks else None
         if fault.kind is Kind.CLOCK:
             self._set_clocks(fault.seconds)
-            return
+        elif fault.kind in _OF_TRAINING:
+            self._inject_into_training(fault, rank)
+        else:
+            self._inject_into_cluster(fault, at)
+
+    def _inject_into_cluster(self, fault: SimFault, at: SimWorker | None) -> None:
         world, seconds = self._world, fault.seconds
         self.last_fault_at = self._clock.now + seconds
         if fault.kind not in _HARMLESS:
             world.oracle.avoidance.is_calm = False
         match fault.kind:
             case (
-                Kind.KILL
-                | Kind.HANG
-                | Kind.SLOW
-                | Kind.FALSE_ALARM
-                | Kind.FLAP
-                | Kind.CUT
-                | Kind.LOSE
+                Kind.KILL | Kind.HANG | Kind.FALL_SILENT | Kind.SLOW | Kind.FALSE_ALARM | Kind.FLAP
             ):
                 self._inject_into_workers(fault, at)
-            case Kind.FORGET:
-                self._forget()
             case Kind.PARTITION:
                 self._partition(seconds)
             case Kind.AGENT_KILL | Kind.AGENT_STOP | Kind.AGENT_CUT | Kind.NODE_CUT:
@@ -148,26 +154,94 @@ class FaultInjector:
                     rng.choice(there).report(rng.choice(TROUBLES), rng)
             case Kind.DISK:
                 world.disk.fail(seconds)
-            case Kind.NODE_DISK:
-                world.location.rng.choice(list(world.agents.values())).disk.lose()
-            case Kind.LOCATION:
-                trouble = world.location.rng.choice(list(LocationTrouble))
-                world.location.fail(trouble, seconds)
+            case Kind.FILL_DISK:
+                world.disk.fail(seconds, Trouble.FULL)
             case Kind.OUTAGE:
                 self._clock.log("the store falls silent for %.1f s", seconds)
                 world.store.fall_silent()
-                world.oracle.saves.disturbed(seconds)
                 self._clock.after(seconds, self._store_answers)
 
     def _set_clocks(self, seconds: float) -> None:
         """Set the wall clock of one host, or of all."""
         hosts = [each.clocks for each in (*self._world.candidates, *self._world.agents.values())]
-        joined = [clocks for clocks in hosts if clocks.job is not None]
+        joined = [clocks for clocks in hosts if clocks.job is not None and self._sets_clocks]
         if joined and self._clock_rng.random() < 0.5:
             joined = [self._clock_rng.choice(joined)]
         for clocks in joined:
             self._clock.log("the wall clock of %s is set by %+.0f s", clocks.name, seconds)
             clocks.set_wall(seconds)
+
+    # The ranks and their state.
+
+    def _inject_into_training(self, fault: SimFault, rank: SimRank | None) -> None:
+        world, clock, rng = self._world, self._clock, self._rng
+        match fault.kind:
+            case Kind.SLOW_NETWORK:
+                node = rng.choice(list(world.agents))
+                clock.log("node %d copies slowly for %.1f s", node, 2 * fault.seconds)
+                world.slow_until[node] = clock.now + 2 * fault.seconds, 0.5 + 2.0 * rng.random()
+            case Kind.STOP:
+                clock.log("the job is asked to stop")
+                world.oracle.is_stopped = True
+                Task(operator := Process(clock, "operator"), self._ask_to_stop(operator)).start()
+            case Kind.LOSE_CHECKPOINT if world.save.checkpoints:
+                clock.log("the newest checkpoint is damaged")
+                world.has_lost_files = True
+                del world.save.checkpoints[max(world.save.checkpoints)]
+            case Kind.LOSE_NODES if rank is not None:
+                self._lose_with_buddy(rank, fault.seconds)
+            case Kind.DAMAGE if rank is not None:
+                self._damage(rank)
+            case Kind.HANG_GPU if rank is not None:
+                clock.log("the GPU of %s hangs", rank.member)
+                rank.get_stuck()
+                clock.after(STALL_SECONDS, self._must_be_over, rank)
+            case Kind.CUT if rank is not None:
+                clock.log("a connection of %s breaks", rank.member)
+                if rank.waits_since is not None:
+                    rank.task.advance(rank.task.token, error=ConnectionError("it was reset"))
+            case _:
+                return
+        self.last_fault_at = max(self.last_fault_at, clock.now + fault.seconds)
+        world.oracle.avoidance.is_calm = False
+
+    def _must_be_over(self, rank: SimRank) -> None:
+        early = self.last_fault_at + STALL_SECONDS - self._clock.now
+        if early > 0.0:
+            self._clock.after(early + 0.01, self._must_be_over, rank)
+        else:
+            self._world.oracle.waits_no_more(rank)
+
+    def _ask_to_stop(self, operator: Process) -> Body:
+        request = StopRequested("SIGTERM", save=True)
+        yield self._world.store.put(operator, key_of(JOB, request), request)
+
+    def _lose_with_buddy(self, rank: SimRank, seconds: float) -> None:
+        """A node is lost, and at once or soon another: its buddy, or any."""
+        node, agents = rank.member.device.node, self._world.agents
+        buddy = rank.plan.megatron.buddies.get(node, node)
+        other = self._rng.choice((buddy, self._rng.choice(list(agents))))
+        self._world.disturb(seconds + 3.0)
+        self._lose_node(node, seconds)
+        self._clock.after(3.0 * self._rng.random() ** 2, self._lose_node, other, seconds)
+
+    def _lose_node(self, node: int, seconds: float) -> None:
+        agent = self._world.agents[node]
+        if not agent.process.dead:
+            self._clock.log("agent %d dies, %.1f", node, seconds)
+            agent.kill()
+            self._clock.after(seconds, agent.start)
+
+    def _damage(self, rank: SimRank) -> None:
+        """Bits change in a node's own copies of a rank's shards, and then the rank dies."""
+        worker = next(each for each in self._world.workers() if each.rank is rank)
+        memory = self._world.memories[rank.plan.megatron.servers[rank.member.device.node]]
+        self._clock.log("the shards of %s are damaged on its node", rank.member)
+        held = memory.shards._held.values()
+        memory.damaged |= {(each.snapshot, rank.number) for each in held}
+        # The agent may have given the committed one up for a newer one, which fares no better.
+        memory.damaged.add((self._world.oracle.snapshots.committed, rank.number))
+        self._world.kill(worker, returns=("at once",))
 
     # Workers.
 
@@ -189,9 +263,11 @@ class FaultInjector:
                     world.kill(worker)
             case Kind.HANG:
                 self._hang(victim, fault.seconds)
+            case Kind.FALL_SILENT:
+                self.last_fault_at += SILENCE_SECONDS
+                self._hang(victim, SILENCE_SECONDS, noticed_after=SILENCE_SECONDS)
             case Kind.SLOW:
                 self._clock.log("%s takes its time", victim.member)
-                world.oracle.saves.disturbed(6.0)
                 victim.process.stopped = True
                 self._clock.after(3.0 + 2.7 * rng.random(), self._wake, victim)
             case Kind.FALSE_ALARM:
@@ -199,51 +275,13 @@ class FaultInjector:
                 self._fence(victim)
             case Kind.FLAP:
                 self._flap(victim.member.device, fault.victims + 2)
-            case Kind.CUT:
-                self._clock.log("the connections of %s break", victim.member)
-                for comm in victim.groups.comms.values():
-                    comm.cut(victim.member)
-            case Kind.LOSE if victim.groups.comms:
-                comm = rng.choice(list(victim.groups.comms.values()))
-                comm.lose(victim.member, partial(self._lost, victim))
 
-    def _forget(self) -> None:
-        """All replicas lose the same slot."""
-        placed = [w for w in self._world.workers() if not w.dead and w.machine.layout_generation]
-        if placed:
-            lost = self._world.location.rng.choice(placed).held_at
-            for worker in placed:
-                if (worker.held_at.stage, worker.held_at.slot) == (lost.stage, lost.slot):
-                    self._world.kill(worker)
-
-    def _lost(self, worker: SimWorker) -> float:
-        """A result is lost; returns for how long the backend lets that be."""
-        clock = self._clock
-        step = worker.machine.session.step
-        clock.log("a result does not reach %s in step %d", worker.member, step)
-        self.last_fault_at = max(self.last_fault_at, clock.now)
-        if worker.machine.cold:
-            # How long others may take is not known yet, so only the backend's timeout ends that.
-            self._world.disturb(WAIT_SECONDS)
-            return WAIT_SECONDS
-        self._world.oracle.result_lost_until = clock.now + 2 * STALL_SECONDS
-        clock.after(STALL_SECONDS, self._must_be_over, worker, clock.now)
-        return 2 * STALL_SECONDS
-
-    def _must_be_over(self, worker: SimWorker, since: float) -> None:
-        """A wait is, once whoever ends it has had the time for it behind the last fault."""
-        early = self.last_fault_at + NOTICED_SECONDS - self._clock.now
-        if early > 0.0:
-            self._clock.after(early, self._must_be_over, worker, since)
-        else:
-            self._world.oracle.waits_no_more(worker, since)
-
-    def _hang(self, worker: SimWorker, seconds: float) -> None:
+    def _hang(self, worker: SimWorker, seconds: float, *, noticed_after: float = 1.0) -> None:
         clock = self._clock
         clock.log("%s hangs in step %d", worker.member, worker.step)
         worker.process.stopped = True
         clock.after(HANG_NOTICED_SECONDS, self._give_up, worker)
-        clock.after(1.0 + 8.0 * clock.rng.random(), self._fence_if_hung, worker)
+        clock.after(noticed_after + 8.0 * clock.rng.random(), self._fence_if_hung, worker)
         if clock.rng.random() < 0.4:
             clock.after(seconds, self._wake, worker)
 
@@ -259,9 +297,6 @@ class FaultInjector:
         if not worker.dead and worker.hung:
             self._clock.log("%s goes on", worker.member)
             worker.excused_until = self._clock.now + HANG_NOTICED_SECONDS
-            for each in self._world.workers():
-                if each.waits_since() is not None:
-                    each.waited_until = self._clock.now
             worker.process.resume()
 
     def _fence(self, worker: SimWorker) -> None:
@@ -311,7 +346,7 @@ class FaultInjector:
             return
         returns = rng.random() < 0.8
         self._clock.log("agent %d is to leave, %s", agent.node, seconds if returns else "for ever")
-        self.last_fault_at += DRAIN_SECONDS
+        self.last_fault_at += world.agent_health.drain_timeout_seconds
         agent.process.call(agent.drain, seconds if returns else None)
 
     def _vacate(self, node: int, seconds: float) -> Body:

@@ -1,6 +1,6 @@
-"""The additional invariants of a job on Megatron's loop that may have guests.
+"""The additional invariants of a job that may have guests.
 
-`MegatronOracle` checks that one group of replicas is always full, and that committed steps are lost
+`Oracle` checks that one group of replicas is always full, and that committed steps are lost
 only together with the memory of full replicas. This module adds the following checks:
 
 - Every sample of a step is computed once.
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from megatron_oracle import MegatronOracle
+from oracle import Oracle
 from sim_process import Process
 from sim_store import SimChange
 
@@ -34,7 +34,7 @@ STEPS_TO_GROW = 3
 """So many steps may begin with guests while all devices are there."""
 
 
-class GuestOracle(MegatronOracle):
+class GuestOracle(Oracle):
     """Knows all."""
 
     _world: GuestWorld

@@ -1,4 +1,4 @@
-"""A simulated job on Megatron's loop that loses a GPU early, and may run guests.
+"""A simulated job that loses a GPU early, and may run guests.
 
 The ranks are in `sim_guests`, and `guest_oracle` checks the invariants. In addition to the faults
 of any job, guests die, hang, raise, run out of memory or lose their node at any moment.
@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from fault_injector import FaultInjector
 from guest_oracle import GuestOracle
-from megatron_world import MegatronInjector, MegatronWorld
 from sim_guests import GuestLinks, GuestRank, WholeRank
-from sim_ranks import SimRank, SimSupervisor, Stopped
+from sim_ranks import SimRank, SimWorker, Stopped
 from small_model import small_model
+from world import World
 
 from everstep.elastic.planning.job_shape import GuestRules, JobShape
 from everstep.elastic.protocol.plan import Plan
@@ -24,13 +24,13 @@ GRIDS = (
     *((2, 1, 2, 1, 1), (2, 1, 3, 1, 1), (3, 1, 2, 1, 1), (4, 1, 2, 1, 1), (3, 1, 3, 1, 1)),
     *((2, 2, 2, 1, 1), (1, 1, 4, 2, 1), (1, 1, 6, 3, 1), (1, 2, 4, 2, 1), (2, 1, 4, 2, 2)),
 )
-"""As in `megatron_world`."""
+"""As in `world`."""
 FLAWS = ("model", "raises", "hangs")
 """Why guests never work: the whole ranks find that, or the guests raise, or they hang."""
 MISHAPS = ("dies", "dies", "stops", "hangs", "raises", "runs out of memory", "loses its node")
 
 
-class GuestWorld(MegatronWorld):
+class GuestWorld(World):
     """One run. In a third of them `only_guests_fail` after the first loss, and a fifth have a
     `flaw`. `has_refused`: some rank has refused guests."""
 
@@ -76,7 +76,7 @@ class GuestWorld(MegatronWorld):
     def new_injector(self, *, sets_clocks: bool) -> FaultInjector:
         return GuestInjector(self, sets_clocks=sets_clocks)
 
-    def new_rank(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> SimRank:
+    def new_rank(self, worker: SimWorker, plan: Plan, place: Coordinate) -> SimRank:
         return (GuestRank if plan.guest_of(place.replica) else WholeRank)(worker, plan, place)
 
     def guest_links(self, plan: Plan) -> GuestLinks:
@@ -88,7 +88,7 @@ class GuestWorld(MegatronWorld):
         return self._guest_links[plan.generation]
 
 
-class GuestInjector(MegatronInjector):
+class GuestInjector(FaultInjector):
     """Takes a GPU early in the job, and injects faults into the guests of some generations."""
 
     _world: GuestWorld
@@ -100,7 +100,7 @@ class GuestInjector(MegatronInjector):
         self._first_loss: int | None = self._rng.randint(0, 3)
         self._mishaps = self._rng.choices(MISHAPS, k=self._rng.randint(0, 3))
 
-    def reached(self, worker: SimSupervisor, point: str) -> None:
+    def reached(self, worker: SimWorker, point: str) -> None:
         super().reached(worker, point)
         if worker.step == self._first_loss:
             self._first_loss = None

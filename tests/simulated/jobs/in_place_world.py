@@ -1,4 +1,4 @@
-"""Simulated jobs on Megatron's loop whose ranks keep their processes, and whose spares warm up.
+"""Simulated jobs whose ranks keep their processes, and whose spares warm up.
 
 Besides the faults of any job, ranks fail to leave their step, and spares and new ranks fail to warm
 up. In some jobs, a process that runs the script again always has a flaw. The invariants of those
@@ -18,10 +18,10 @@ from random import Random
 
 from clock import Clock
 from guest_world import GuestWorld
-from megatron_world import MegatronWorld
 from outage_world import OutageWorld
 from sim_ranks import Stopped
-from update_world import CheckingSupervisor, UpdateWorld
+from update_world import CheckingWorker, UpdateWorld
+from world import World
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
@@ -45,7 +45,7 @@ FLAWS = ("raises", "crashes", "hangs", "never starts", "disconnects", "refuses g
 STALE = "stale state of the first run"
 
 
-class KeepingSupervisor(CheckingSupervisor):
+class KeepingWorker(CheckingWorker):
     """A worker whose process outlives its `rank`. `_commands` are those that it has run."""
 
     def __init__(self, *args):
@@ -225,13 +225,13 @@ class Staying:
         return replace(shape.with_megatron(why_new_processes=""), steps=shape.steps + 4)
 
     def new_worker(self, *args):
-        return KeepingSupervisor(self, *args)
+        return KeepingWorker(self, *args)
 
     def new_oracle(self):
         return type("Oracle", (AttemptsOracle, type(super().new_oracle())), {})(self)
 
 
-class InPlaceWorld(Staying, MegatronWorld):
+class InPlaceWorld(Staying, World):
     """A job with all kinds of faults."""
 
 
@@ -270,7 +270,7 @@ class InPlaceOutageWorld(OutageWorld):
         return super().draw_shape().with_megatron(why_new_processes="")
 
     def new_worker(self, *args):
-        return KeepingSupervisor(self, *args)
+        return KeepingWorker(self, *args)
 
 
 WORLDS = InPlaceWorld, InPlaceGuestWorld, InPlaceUpdateWorld, LosingWorld

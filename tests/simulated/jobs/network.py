@@ -12,9 +12,6 @@ from clock import Clock
 
 from everstep.elastic.protocol.topology import Member
 
-WAIT_SECONDS = 4.0
-"""Timeout of a collective that hangs."""
-
 
 class Network:
     """All nodes reach each other, until some are cut off."""
@@ -24,11 +21,6 @@ class Network:
         self._serves = serves
         self._cuts: list[frozenset[tuple[int, int]]] = []
         self._held: list[tuple[Callable[..., None], tuple[object, ...]]] = []
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether nobody is cut off."""
-        return not self._cuts
 
     def cut(self, sources: Collection[int], targets: Collection[int], seconds: float) -> None:
         """What the nodes `sources` send does not reach `targets`, for so long."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from sim_candidate import SimCandidate
 from sim_disk import Trouble
 from sim_process import Body, Process, Task
-from sim_ranks import SimSupervisor
+from sim_ranks import SimWorker
 from sim_save import Outage
 from store_port import JOB
 
@@ -61,7 +61,7 @@ class OutageInjector:
             if awaited == trigger and at == self._seen[trigger]:
                 self._clock.after(self._clock.delay(1.0), action)
 
-    def reached(self, worker: SimSupervisor, point: str) -> None:
+    def reached(self, worker: SimWorker, point: str) -> None:
         self.happened(point)
 
     def _burst(self) -> None:
@@ -171,7 +171,7 @@ class OutageInjector:
 
     # Blows.
 
-    def _busy_worker(self) -> list[SimSupervisor]:
+    def _busy_worker(self) -> list[SimWorker]:
         busy = [w for w in self._world.workers() if w.rank and not w.dead and not w.rank.is_idle]
         return self._rng.sample(busy, min(1, len(busy)))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from megatron_oracle import MegatronOracle
+from oracle import Oracle
 from sim_process import Process
 from sim_save import Shard
 from sim_store import SimChange
@@ -34,7 +34,7 @@ SLOW_SECONDS = 20.0
 """An agent whose lease lives may be silent for this long, and keep its place."""
 
 
-class OutageOracle(MegatronOracle):
+class OutageOracle(Oracle):
     def __init__(self, world: OutageWorld) -> None:
         super().__init__(world)
         self.avoidance.is_calm = False

@@ -1,4 +1,4 @@
-"""A run on Megatron's loop that meets outages of minutes, and is started again whenever it ends.
+"""A run that meets outages of minutes, and is started again whenever it ends.
 
 It has the product's default deadlines. Each start is an `OutageWorld` with a new store and new
 processes, so only the run's files and --save connect it to the one before.

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 from clock import Clock
-from megatron_world import MegatronWorld
 from outage_faults import OutageInjector
 from outage_oracle import OutageOracle
 from repeated_errors import CrashingScript
 from sim_agent import SimAgent
 from sim_candidate import SimCandidate
 from sim_process import Body, Wait
-from sim_ranks import SimRank, SimSupervisor
+from sim_ranks import SimRank, SimWorker
 from sim_save import Outage, Shard
 from sim_snapshots import SimMemory
 from store_port import JOB
+from world import World
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -43,7 +43,7 @@ STUCK_SECONDS = 1500.0
 """After the last fault, a job may wait ten minutes for absent snapshots, and as long for GPUs."""
 
 
-class OutageWorld(MegatronWorld):
+class OutageWorld(World):
     """`is_calm`: nothing new goes wrong. `is_canceled`: no process is started any more."""
 
     grids = ((1, 1, 2, 1, 1), (1, 1, 3, 1, 1), (1, 1, 3, 1, 1), (1, 1, 4, 1, 1), (2, 1, 2, 1, 1))
@@ -83,7 +83,7 @@ class OutageWorld(MegatronWorld):
     def new_memory(self, node: int, _: str, notify: Callable[..., None]) -> SimMemory:
         return WatchedMemory(self.agents[node], notify)
 
-    def new_rank(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> SimRank:
+    def new_rank(self, worker: SimWorker, plan: Plan, place: Coordinate) -> SimRank:
         return PacedRank(worker, plan, place)
 
     def finish(self, finish: Finish, seen: int) -> None:

@@ -1,4 +1,4 @@
-"""Simulated jobs on Megatron's loop that meet only trouble which they must outlast.
+"""Simulated jobs that meet only trouble which they must outlast.
 
 On top of each world's own invariants: **if the faults stop within the job's patience, and enough
 GPUs are healthy, the job finishes**, in its first start. Storage and links fail and flap, ranks are
@@ -16,11 +16,11 @@ from unittest.mock import patch
 from clock import Clock
 from guest_world import GuestWorld
 from in_place_world import InPlaceGuestWorld, InPlaceOutageWorld, InPlaceWorld
-from megatron_world import MegatronWorld
 from outage_faults import OutageInjector
 from outage_run import OutageRun
 from sim_ranks import Stopped
 from sim_save import Outage
+from world import World
 
 TEST = "test_patience_simulation.py"
 OF_STORAGE = ("raises", "raises", "raises on rank 0", "has a bus error", "hangs")
@@ -187,7 +187,7 @@ class DefaultsWorld(MustFinish, InPlaceOutageWorld):
 
 WORLDS = [
     type(f"Patient{kind.__name__}", (Patient, kind), {})
-    for kind in (MegatronWorld, GuestWorld, InPlaceWorld, InPlaceGuestWorld)
+    for kind in (World, GuestWorld, InPlaceWorld, InPlaceGuestWorld)
 ]
 
 

@@ -13,13 +13,14 @@ class Kind(StrEnum):
     """What a fault does."""
 
     KILL = "kill workers"
-    FORGET = "kill all workers in one slot"
+    LOSE_NODES = "lose two nodes with their memory"
     HANG = "stop a worker"
+    FALL_SILENT = "stop a worker, which its agent notices late"
     SLOW = "let a worker take its time"
     FALSE_ALARM = "fence a worker that works"
     FLAP = "kill the workers of one device again and again"
-    CUT = "break a worker's connections"
-    LOSE = "lose a result that a worker waits for"
+    CUT = "break a rank's connection"
+    HANG_GPU = "let the GPU of a rank hang"
     PARTITION = "cut nodes off from nodes"
     AGENT_KILL = "kill an agent"
     AGENT_STOP = "stop an agent"
@@ -33,8 +34,8 @@ class Kind(StrEnum):
     LEADER_CUT = "cut the leader off from the store"
     OUTAGE = "silence the store"
     DISK = "let the disk fail that the run's files are on"
-    LOCATION = "let the location of checkpoints fail"
-    NODE_DISK = "lose the disk of a node"
+    FILL_DISK = "fill that disk, which cuts lines short"
+    LOSE_CHECKPOINT = "lose the newest checkpoint"
     CLOCK = "set the wall clocks of hosts"
     HARDWARE = "let the hardware of a node report trouble"
     SLOW_NETWORK = "let a node copy its snapshots slowly"
@@ -42,7 +43,7 @@ class Kind(StrEnum):
     STOP = "ask the job to stop"
 
 
-_WORKERS = (Kind.KILL,) * 10 + (Kind.HANG,) * 3 + (Kind.CUT, Kind.LOSE) * 2
+_WORKERS = (Kind.KILL,) * 10 + (Kind.HANG,) * 3 + (Kind.CUT, Kind.HANG_GPU) * 2
 _WORKERS += (Kind.FALSE_ALARM, Kind.FLAP, Kind.SLOW, Kind.FORK_SERVER_KILL, Kind.FORK_SERVER_KILL)
 _LEADER = (Kind.LEADER_KILL,) * 4 + (Kind.LEADER_STOP,) * 2 + (Kind.LEADER_CUT,)
 _REST = (
@@ -63,7 +64,7 @@ _NARROW = (
     # Devices are quarantined, and nothing else excuses their use.
     (Kind.FLAP,),
     # Nodes wait for long, and go on.
-    (Kind.SLOW, Kind.SLOW, Kind.SLOW, Kind.LOSE),
+    (Kind.SLOW, Kind.SLOW, Kind.SLOW, Kind.HANG_GPU),
 )
 """Kinds that some runs are limited to."""
 
@@ -86,9 +87,9 @@ class SimFault:
     """Something bad that happens once, when its trigger comes.
 
     `trigger`: "time" (at `at` seconds), the name of a phase that a controller enters (for the
-    `at`-th time), a point of a step (in step `at`), "reusing gradients" (the `at`-th time that a
-    worker continues a step with gradients that it kept), or a kind of key that is written, or
-    deleted ("no ..."), for the `at`-th time. `seconds` is the duration of a temporary fault.
+    `at`-th time), a point of a step (in step `at`), or something that happens for the `at`-th
+    time: an activity such as "restoring", or a kind of key that is written or deleted ("no ...").
+    `seconds` is the duration of a temporary fault.
     """
 
     trigger: str
@@ -147,36 +148,28 @@ def _faults_on_processes(rng: Random, steps: int) -> list[SimFault]:
         faults.append(SimFault("voted", at, Kind.FORK_SERVER_KILL, 3, 0.0, 0.0))
         faults.append(SimFault("voted", at, Kind.KILL, 1, 0.5 + rng.random(), 0.5))
     if rng.random() < 0.4:
-        # Somebody is lost in a step that goes on from what is left of its last attempt.
+        # Somebody is lost while the network is tested.
         at, delay = rng.randint(1, 6), 0.8 * rng.random()
-        faults.append(SimFault("reusing gradients", at, Kind.KILL, 1, delay, 0.5))
+        faults.append(SimFault("testing", at, Kind.KILL, 1, delay, 0.5))
     return faults
 
 
 def new_save_faults(rng: Random, steps: int) -> list[SimFault]:
-    """Somebody is lost in the middle of a save, and now and then the location fails."""
+    """Somebody is lost in the middle of a save, and now and then a checkpoint."""
     faults: list[SimFault] = []
     if rng.random() < 0.3:
-        faults.append(_new_fault(rng, steps, Kind.LOCATION))
+        faults.append(_new_fault(rng, steps, Kind.LOSE_CHECKPOINT))
     if rng.random() < 0.4:
         # Nobody holds some of the state any more, again and again.
-        faults += [_new_fault(rng, steps, Kind.FORGET) for _ in range(rng.randint(1, 3))]
+        faults += [_new_fault(rng, steps, Kind.LOSE_NODES) for _ in range(rng.randint(1, 3))]
         if rng.random() < 0.5:
-            kind = rng.choice((Kind.KILL, Kind.FORGET, Kind.LEADER_KILL, Kind.LEADER_STOP))
+            kind = rng.choice((Kind.KILL, Kind.LOSE_NODES, Kind.LEADER_KILL, Kind.LEADER_STOP))
             at, delay = rng.randint(1, 3), 0.5 * rng.random()
             faults.append(SimFault("restoring", at, kind, 1, delay, 8.0 * rng.random()))
     for _ in range(rng.choice((0, 0, 1, 2))):
         kind = rng.choice((Kind.KILL, Kind.KILL, Kind.HANG, Kind.LEADER_KILL, Kind.LEADER_STOP))
         trigger, at = rng.choice(("saving", "finalizing")), rng.randint(1, 8)
         faults.append(SimFault(trigger, at, kind, 1, 0.5 * rng.random(), 8.0 * rng.random()))
-    return faults
-
-
-def new_node_disk_faults(rng: Random, steps: int) -> list[SimFault]:
-    """Some nodes lose their disks; now and then all that hold a shard are lost soon after."""
-    faults = [_new_fault(rng, steps, Kind.NODE_DISK) for _ in range(rng.choice((0, 0, 1, 2)))]
-    if rng.random() < 0.5:
-        faults.append(_new_fault(rng, steps, Kind.FORGET))
     return faults
 
 
@@ -191,9 +184,23 @@ def new_vacating_faults(rng: Random, steps: int) -> list[SimFault]:
     return [_new_fault(rng, steps, Kind.VACATE) for _ in range(rng.choice((0, 0, 1, 3)))]
 
 
-def new_megatron_faults(rng: Random, steps: int) -> list[SimFault]:
+def new_silence_faults(rng: Random, steps: int) -> list[SimFault]:
+    """In some runs, the leader misses a worker's answer before the agent misses its heartbeats."""
+    return [_new_fault(rng, steps, Kind.FALL_SILENT)] if rng.random() < 0.1 else []
+
+
+def new_full_disk_faults(rng: Random, steps: int) -> list[SimFault]:
+    """In some runs, the disk is full for a few steps, and in half of those the leader dies then."""
+    if rng.random() > 0.08:
+        return []
+    full = SimFault("computing", rng.randrange(steps // 2), Kind.FILL_DISK, 1, 0.0, 3.0)
+    kill = replace(full, kind=Kind.LEADER_KILL, delay=full.seconds * rng.random())
+    return [full, kill] if rng.random() < 0.5 else [full]
+
+
+def new_snapshot_faults(rng: Random, steps: int) -> list[SimFault]:
     """Copies fall behind or are damaged, nodes are lost with their memory, and jobs are stopped."""
-    chances = {Kind.SLOW_NETWORK: 0.5, Kind.DAMAGE: 0.15, Kind.FORGET: 0.15, Kind.STOP: 0.15}
+    chances = {Kind.SLOW_NETWORK: 0.5, Kind.DAMAGE: 0.15, Kind.LOSE_NODES: 0.15, Kind.STOP: 0.15}
     faults = [_new_fault(rng, steps, k) for k, chance in chances.items() if rng.random() < chance]
     kinds = Kind.AGENT_KILL, Kind.AGENT_KILL, Kind.KILL, Kind.LEADER_KILL, Kind.DRAIN
     for trigger in ("restoring", "writing"):

@@ -13,8 +13,8 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from megatron_world import Script
 from sim_ranks import SimRank, Stopped
+from sim_script import Script
 
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member

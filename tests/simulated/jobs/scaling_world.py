@@ -1,4 +1,4 @@
-"""Simulated jobs on either loop that are asked to scale, and whose nodes join late.
+"""Simulated jobs that are asked to scale, and whose nodes join late.
 
 All faults and invariants of the underlying worlds apply. A third of the runs have no faults. In
 those runs, every plan must have full replicas, and the last request must be fulfilled.
@@ -13,7 +13,6 @@ from typing import Any
 
 from fault_injector import FaultInjector
 from guest_world import GuestWorld
-from megatron_world import MegatronWorld
 from sim_agent import SimAgent
 from sim_process import Body, Process, Task
 from sim_store import SimChange
@@ -44,24 +43,19 @@ class Scaled:
         if self.is_undisturbed:
             self.injector._faults, self.injector._first_loss = [], None
             self.injector._mishaps, self.flaw = [], ""
-            self.numbers._is_odd = False
-            if hasattr(self, "script"):
-                self.script.trouble = ""
+            self.script.trouble = ""
         steps = range(self.shape.steps - STEPS_TO_SETTLE)
         self._request_steps = set(rng.sample(steps, rng.randint(0, 4)))
 
     def draw_shape(self) -> JobShape:
         shape, rng = super().draw_shape(), self._scaling_rng
-        ep_groups, rules = shape.ep_groups, shape.megatron
-        self._together = ep_groups.size if ep_groups else rules.replicas_together if rules else 1
-        extra = 0 if ep_groups and ep_groups.mirrors else rng.choice((0, 1, 2, 2))
-        most = shape.replicas + extra * self._together
+        self._together = shape.megatron.replicas_together
+        most = shape.replicas + rng.choice((0, 1, 2, 2)) * self._together
         return replace(
             shape,
             steps=shape.steps + STEPS_TO_SETTLE,
             global_batch_size=shape.global_batch_size * -(-most // shape.replicas),
-            ep_groups=ep_groups and replace(ep_groups, replicas=most),
-            scaling=ReplicaRange(shape.replicas, rules.fewest_replicas if rules else 1, most),
+            scaling=ReplicaRange(shape.replicas, shape.megatron.fewest_replicas, most),
         )
 
     def draw_devices(self) -> tuple[DeviceId, ...]:
@@ -161,15 +155,11 @@ class Scaled:
 
 
 class ScaledWorld(Scaled, World):
-    """On everstep's loop."""
-
-
-class ScaledMegatronWorld(Scaled, MegatronWorld):
-    """On Megatron's loop."""
+    """A job with all kinds of faults."""
 
 
 class ScaledGuestWorld(Scaled, GuestWorld):
-    """On Megatron's loop, with guests."""
+    """A job that may run guests."""
 
     def new_injector(self, *, sets_clocks: bool) -> FaultInjector:
         # Its oracle would wait for all nodes, and for a job whose size never changes.

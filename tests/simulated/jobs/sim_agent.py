@@ -19,8 +19,8 @@ from sim_hardware import SimHardware
 from sim_loop import SimLoop
 from sim_node_disk import SimNodeDisk
 from sim_process import Process
+from sim_ranks import SimWorker
 from sim_watch import Watch
-from sim_worker import SimWorker
 from store_port import JOB, StorePort
 
 from everstep.elastic.agent import events
@@ -29,7 +29,6 @@ from everstep.elastic.agent.events import Departure, Event, Notice
 from everstep.elastic.agent.processes import NodeSpec
 from everstep.elastic.agent.spawn import ServerEvent
 from everstep.elastic.config.device_rules import load_rules
-from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import Adopt, AgentMessage, FaultFired
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.topology import Member
@@ -39,10 +38,7 @@ from everstep.health.events import DeviceId
 if TYPE_CHECKING:
     from world import World
 
-DRAIN_SECONDS = 20.0
-"""How long an agent that is to leave waits for the others."""
 RULES = load_rules()
-HEALTH = HealthConfig(drain_timeout_seconds=DRAIN_SECONDS, lease_seconds=3.0)
 
 
 class SimAgent:
@@ -56,7 +52,6 @@ class SimAgent:
         self.process = Process(world.clock, f"agent {node}")
         self.process.dead = True
         self.clocks = SimClocks(world.clock, f"node {node}")
-        has_save = world.checkpoints.is_on and world.shape.megatron is not None
         self._spec = NodeSpec(
             JOB,
             node,
@@ -70,9 +65,9 @@ class SimAgent:
             self.clocks,
             0.0,
             rules=RULES,
-            has_snapshots=world.shape.megatron is not None,
+            has_snapshots=True,
             rack=f"rack{node % 3}" if world.clock.seed % 2 else "",
-            save=world.checkpoints.location if has_save else "",
+            save=world.checkpoints.location if world.checkpoints.is_on else "",
             save_seconds=world.checkpoints.timeout_seconds,
         )
         self.devices = devices
@@ -163,6 +158,8 @@ class SimAgent:
             clock.fail(error)
             return
         clock.log("agent %d ends: %s", self.node, departure)
+        if departure is Departure.DRAINED:
+            self.world.oracle.let_go(self.node, self.life)
         self._exits(departure)
 
     def _exits(self, departure: Departure) -> None:

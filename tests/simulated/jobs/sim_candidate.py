@@ -13,17 +13,14 @@ from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from builders import factory_for
 from clock import Clock
 from msgspec import structs
 from sim_clocks import SimClocks
-from sim_location import SimKeeper
 from sim_loop import SimLoop
 from sim_process import Process
 from store_port import JOB, StorePort
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
-from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import (
     AgentGone,
@@ -43,20 +40,6 @@ from everstep.elastic.run_files.journal import Listener, Recorder
 
 if TYPE_CHECKING:
     from world import World
-
-LIMITS = HealthConfig(
-    spawn_timeout_seconds=60.0,
-    quiesce_timeout_seconds=6.0,
-    rebuild_timeout_seconds=5.0,
-    collective_timeout_seconds=3.0,
-    corroboration_seconds=1.0,
-    agent_timeout_seconds=1.0,
-    max_recoveries=200,
-    max_fruitless_recoveries=50,
-    flap_window_seconds=20.0,
-    quarantine_seconds=10.0,
-    quarantine_max_seconds=20.0,
-)
 
 
 class SimCandidate:
@@ -111,16 +94,10 @@ class SimCandidate:
             self._open_recorder,
             await self.clocks.join(store, JOB),
             agent_refuses=self._agent_refuses,
-            checkpoints=self._keeper(),
             save=self.world.save,
             open_journal=lambda: self._open_recorder(SimpleNamespace(plans={})),
         )
         self.world.finish(await self._candidate.run(), self.known)
-
-    def _keeper(self) -> SimKeeper | None:
-        world = self.world
-        is_kept = world.checkpoints.is_on and world.shape.megatron is None
-        return SimKeeper(world.location, world.removes) if is_kept else None
 
     def _make_controller(self, recorded: JobSnapshot, now: float) -> Controller:
         world = self.world
@@ -185,9 +162,7 @@ class _Observed(Controller):
     def __init__(self, host: SimCandidate, recorded: JobSnapshot, now: float) -> None:
         world = host.world
         settings = world.limits, now, recorded, world.checkpoints, world.reruns
-        super().__init__(
-            host.shape, world.devices, *settings, factory_for(host.shape, world.staging)
-        )
+        super().__init__(host.shape, world.devices, *settings)
         self._host = host
         self._process = host.process
 

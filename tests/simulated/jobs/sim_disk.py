@@ -27,12 +27,12 @@ class Trouble(StrEnum):
 
 
 class SimDisk:
-    """`has_failed`: it did at some time. `healthy_since`: when it last recovered."""
+    """`has_failed`: it did at some time."""
 
     def __init__(self, clock: Clock) -> None:
         self.trouble: Trouble | None = None
         self.has_failed = False
-        self.healthy_since = 0.0
+        self._healthy_since = 0.0
         self.clock = clock
         self._until = 0.0
 
@@ -43,6 +43,11 @@ class SimDisk:
         self._until = max(self._until, self.clock.now + seconds)
         self.clock.log("the disk is %s for %.1f s", self.trouble, seconds)
         self.clock.after(seconds, self._recover)
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the last attempt to write may have failed, if only just before it recovered."""
+        return bool(self.trouble) or self.clock.now < self._healthy_since + 1.0
 
     def open(self, path: Path) -> io.RawIOBase:
         """Open a file as `elastic.run_files.lines.open_file` does."""
@@ -59,7 +64,7 @@ class SimDisk:
     def _recover(self) -> None:
         if self.clock.now >= self._until:
             self.trouble = None
-            self.healthy_since = self.clock.now
+            self._healthy_since = self.clock.now
             self.clock.log("the disk works again")
 
 

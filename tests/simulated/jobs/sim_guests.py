@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 from sim_process import Body, Wait
-from sim_ranks import Collectives, SimRank, SimSupervisor, Stopped
+from sim_ranks import Collectives, SimRank, SimWorker, Stopped
 from sim_snapshots import Shard
 
 from everstep.elastic.protocol.messages import GuestsRefused, RecoveryPhase, StepDone
@@ -66,7 +66,7 @@ class _Linked(SimRank):
 
     _world: GuestWorld
 
-    def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
+    def __init__(self, worker: SimWorker, plan: Plan, place: Coordinate) -> None:
         super().__init__(worker, plan, place)
         self._guest_links = self._world.guest_links(plan)
         self._orders, self._next_step = 0, plan.resume_step
@@ -99,7 +99,7 @@ class _Linked(SimRank):
 class WholeRank(_Linked):
     """A rank of Megatron's world."""
 
-    def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
+    def __init__(self, worker: SimWorker, plan: Plan, place: Coordinate) -> None:
         super().__init__(worker, plan, place)
         self._committed: list[StepDone] = []
 
@@ -151,7 +151,7 @@ class WholeRank(_Linked):
 class GuestRank(_Linked):
     """A rank of a guest. Its `state` only says which step it works on."""
 
-    def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
+    def __init__(self, worker: SimWorker, plan: Plan, place: Coordinate) -> None:
         super().__init__(worker, plan, place)
         self._has_computed = False
 

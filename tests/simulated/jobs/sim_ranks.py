@@ -1,6 +1,6 @@
-"""Simulated workers and ranks of Megatron's loop, with the real `Restarts`, `Pace` and `Commits`.
+"""Simulated workers and ranks, with the real `Restarts`, `Pace` and `Commits`.
 
-`SimSupervisor` does what `trainer.megatron_loop.worker.supervisor` does, and `SimRank` what
+`SimWorker` does what `trainer.megatron_loop.worker.supervisor` does, and `SimRank` what
 `trainer.megatron_loop.rank.steps` does, in virtual time. The real `decide_step_end` says what
 follows each step. As with NCCL, a collective has no timeout: who waits for a dead rank gets an
 error in some jobs, and waits for ever in the others.
@@ -68,7 +68,7 @@ from everstep.trainer.megatron_loop.votes import step_end
 from everstep.trainer.megatron_loop.votes.step_end import EXIT, PAUSE, SAVE, Facts, StepEnd, Then
 
 if TYPE_CHECKING:
-    from megatron_world import MegatronWorld
+    from world import World
 
 POLL_SECONDS = 0.2
 STEP_METRICS = StepMetrics(1.0, 1.0, 1, "")
@@ -83,22 +83,22 @@ class Stopped(Exception):
         self.report = report
 
 
-class SimSupervisor:
+class SimWorker:
     """One worker. Its rank runs in the same simulated process, as both hang and die together."""
 
     def __init__(
         self,
-        world: MegatronWorld,
+        world: World,
         member: Member,
         clocks: SimClocks,
-        wrote: Callable[[SimSupervisor], None],
+        wrote: Callable[[SimWorker], None],
     ) -> None:
         self.world, self.member, self.clocks = world, member, clocks
         self.process = Process(world.clock, str(member))
         self.link = SimLink(partial(wrote, self))
         self.rank: SimRank | None = None
         self.save_request: SaveRequested | None = None
-        self.excused_until = self.waited_until = 0.0
+        self.excused_until = 0.0
         self.has_hung_gpu = False
         may_stay = not world.shape.megatron.why_new_processes
         self._restarts = restarts.Restarts(
@@ -135,12 +135,12 @@ class SimSupervisor:
         """Since when its rank has been waiting for others, if it is."""
         return self.rank.waits_since if self.rank is not None else None
 
-    def doing(self) -> tuple[int, int, bool, StackSnapshot | None] | None:
-        """As `SimWorker.doing`. No step is cold, so that a stall is noticed soon."""
+    def doing(self) -> tuple[int, int, StackSnapshot] | None:
+        """The step, the generation and the stack in its heartbeats, unless it awaits a plan."""
         rank = self.rank
         if rank is None or rank.is_idle:
             return None
-        return self.step + 1, rank.plan.generation, False, rank.stack_snapshot()
+        return self.step + 1, rank.plan.generation, rank.stack_snapshot()
 
     @property
     def awaits_step(self) -> bool:
@@ -157,6 +157,7 @@ class SimSupervisor:
                 self._decide(message)
             case RunPairTest() if self._restarts.admit_test(message):
                 self.world.clock.check(self.rank is None, "%s tests while it trains", self.member)
+                self.world.injector.happened("testing")
                 seconds, error = self.world.all_reduce(message)
                 self.process.after(
                     seconds, self.link.send, PairTested(message.at, self.member, seconds, error)
@@ -212,7 +213,7 @@ class Collectives:
     """The operations in which some `members` of one generation meet, by name. Others may wait for
     the results too."""
 
-    def __init__(self, world: MegatronWorld, members: Iterable[Member]) -> None:
+    def __init__(self, world: World, members: Iterable[Member]) -> None:
         self._world, self._members = world, tuple(members)
         self._words: dict[object, dict[Member, frozenset[object]]] = {}
         self._waiting: list[tuple[object, Member, Task, int]] = []
@@ -266,7 +267,7 @@ class SimRank:
     counts its collectives.
     """
 
-    def __init__(self, worker: SimSupervisor, plan: Plan, place: Coordinate) -> None:
+    def __init__(self, worker: SimWorker, plan: Plan, place: Coordinate) -> None:
         self.plan, self.member, self.place = plan, worker.member, place
         self.number, self.size = plan.megatron_rank(place), len(plan.whole_placement)
         self.state = Shard(plan.resume_step - 1)
@@ -360,7 +361,7 @@ class SimRank:
         yield from self._meet("loaded")
         self._commits.awaits_slot = plan.in_place and len(plan.holders) == self.size
         if plan.commits_on_load:
-            self._world.oracle.commits_loaded(self.plan)
+            self._world.oracle.snapshots.commits_loaded(self.plan)
             if plan.fallback:
                 self._memory.keep(self.plan.generation, plan.restore)
             self._report(self.state.step)

@@ -1,4 +1,4 @@
-"""The --save directory of a job on Megatron's loop, on storage that may be slow or fail."""
+"""The --save directory of a job, on storage that may be slow or fail."""
 
 from __future__ import annotations
 

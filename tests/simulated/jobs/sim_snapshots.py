@@ -1,4 +1,4 @@
-"""Simulated snapshot memory of an agent of a job on Megatron's loop.
+"""The simulated snapshot memory of an agent.
 
 What a node holds is decided by the product's `HeldShards`. Simulated are the time that copies take
 and the network that they cross. A shard has no tensors: it says after which step it was taken.
@@ -21,8 +21,8 @@ from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots.held_shards import HeldShards, SlotId
 
 if TYPE_CHECKING:
-    from megatron_world import MegatronWorld
     from sim_agent import SimAgent
+    from world import World
 
 
 class SimMemory:
@@ -40,7 +40,7 @@ class SimMemory:
         self.own_slots: set[SlotId] = set()
         self.address = ""
         self._notify = notify
-        self._world: MegatronWorld = host.world
+        self._world: World = host.world
         self._is_closed = False
 
     @property
@@ -76,7 +76,7 @@ class SimMemory:
 
     def clear(self, slot: SlotId) -> None:
         """A slot is about to be overwritten. Raises Refused."""
-        self._world.oracle.overwrites(self, slot)
+        self._world.oracle.snapshots.overwrites(self, slot)
         self.shards.clear(slot)
 
     def add(self, slot: SlotId, world_size: int, shard: Shard) -> None:

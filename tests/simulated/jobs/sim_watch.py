@@ -10,25 +10,15 @@ import math
 from collections.abc import Iterable
 
 from sim_clocks import SimClocks
-from sim_worker import SimWorker
+from sim_ranks import SimWorker
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.topology import Member
 from everstep.health.heartbeat import Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness, Stalled
 
-LOOK_SECONDS = 0.5
 FLUSH_SECONDS = 3.0
 """So that some steps fall between two heartbeats, as they do where steps are short."""
-SETTINGS = HealthConfig(
-    heartbeat_seconds=LOOK_SECONDS,
-    heartbeat_timeout_seconds=1000.0,
-    stopped_timeout_seconds=1000.0,
-    spawn_timeout_seconds=1000.0,
-    progress_floor_seconds=2.0,
-    progress_factor=2.0,
-    progress_initial_seconds=60.0,
-)
 _LEARNED = (Span(Activity.COMPUTING, 0, 0, cold=False, own_seconds=0.1, longest_wait_seconds=0.1),)
 
 
@@ -66,13 +56,14 @@ class Watch:
 def _heartbeat(worker: SimWorker) -> Heartbeat:
     doing, since = worker.doing(), worker.waits_since()
     activity = Activity.AWAITING_PLAN if doing is None else Activity.COMPUTING
-    if doing is not None and getattr(worker, "awaits_step", False):
+    if doing is not None and worker.awaits_step:
         activity = Activity.AWAITING_STEP
-    step, generation, cold, stack_snapshot = doing or (0, 0, False, None)
+    step, generation, stack_snapshot = doing or (0, 0, None)
     return Heartbeat(
         worker.member.device,
         worker.member.incarnation,
-        Span(activity, step, generation, cold, 0.0, 0.0),
+        # No step is cold, so that a stall is noticed soon.
+        Span(activity, step, generation, False, 0.0, 0.0),
         worker.world.clock.now - since if since is not None else None,
         _LEARNED,
         stack_snapshot=stack_snapshot,

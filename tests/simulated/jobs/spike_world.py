@@ -1,4 +1,4 @@
-"""Simulated jobs on Megatron's loop whose data has a stretch of bad batches.
+"""Simulated jobs whose data has a stretch of bad batches.
 
 The ranks rerun the first bad step on the same and on other GPUs, and then ask for a skip, or train
 on and ask for a rollback. In some jobs, a user asks for a rollback too. The faults and invariants
@@ -17,11 +17,11 @@ from random import Random
 
 from clock import Clock
 from in_place_world import Staying
-from megatron_oracle import MegatronOracle
-from megatron_world import MegatronWorld
+from oracle import Oracle
 from sim_process import Process, Task
 from sim_ranks import SimRank, Stopped
 from store_port import JOB
+from world import World
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -83,7 +83,7 @@ class SpikingRank(SimRank):
         return Anomaly(plan.generation, self.member, step, 0, AnomalyKind.SPIKE, *found, *rest)
 
 
-class SpikeOracle(MegatronOracle):
+class SpikeOracle(Oracle):
     def __init__(self, world):
         super().__init__(world)
         self._planned = set()
@@ -141,7 +141,7 @@ class SpikeOracle(MegatronOracle):
         self._clock.check(self._skipped <= self._journaled_skips, "the journal lacks a skip")
 
 
-class _BadDataWorld(MegatronWorld):
+class _BadDataWorld(World):
     def __init__(self, seed):
         super().__init__(seed)
         rng, steps = Random(f"{seed} spikes"), self.shape.steps

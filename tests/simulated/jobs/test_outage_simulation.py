@@ -1,4 +1,4 @@
-"""A run on Megatron's loop keeps its state through outages, terminations and errors that repeat.
+"""A run keeps its state through outages, terminations and errors that repeat.
 
 CI plays 100 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.

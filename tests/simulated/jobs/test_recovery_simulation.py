@@ -1,8 +1,7 @@
 """Recovery under every interleaving that a seed can think of, with the real decisions.
 
 CI plays 200 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
-EVERSTEP_SIM_SEED plays one alone. Two of seven seeds are jobs on Megatron's own loop, and half of
-those may have guests.
+EVERSTEP_SIM_SEED plays one alone. Half of the jobs may have guests.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from collections.abc import Sequence
 import pytest
 from clock import Violation
 from guest_world import GuestWorld
-from megatron_world import MegatronWorld
 from random_faults import Kind, SimFault
 from seed_count import SEEDS
 from world import Ended, World
@@ -26,7 +24,7 @@ HALVES = range(2)
 
 
 def world_of(seed: int, *, sets_clocks: bool = True) -> World:
-    kind = {5: MegatronWorld, 6: GuestWorld}.get(seed % 7, World)
+    kind = GuestWorld if seed // 2 % 2 else World
     return kind(seed, sets_clocks=sets_clocks)
 
 
@@ -45,29 +43,25 @@ def few_plans(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("half", HALVES)
 def test_all_invariants_hold_for_all_seeds(half: int) -> None:
-    played: dict[type[World], list[Ended]] = {World: [], MegatronWorld: []}
+    ended: list[Ended] = []
     with_guests = 0
     for world in map(world_of, seeds(half)):
-        played[World if type(world) is World else MegatronWorld].append(world.run())
+        ended.append(world.run())
         with_guests += any(plan.guests for plan in world.oracle.plans.values())
-    if len(seeds(half)) < 100:
+    if len(ended) < 100:
         return
-    # The seeds must exercise recovery, and mostly a recovery that succeeds.
-    for kind, least_completed in ((World, 0.6), (MegatronWorld, 0.4)):
-        ended = played[kind]
-        outcomes = Counter(each.outcome for each in ended)
-        assert outcomes["completed"] > least_completed * len(ended), outcomes
-        assert outcomes["halted"] > 0, outcomes
-        assert sum(each.generations for each in ended) > 2 * len(ended)
-        assert sum(each.leaders for each in ended) > 1.3 * len(ended)
-    assert sum(each.kept_gradient_plans for each in played[World]) > 0.1 * len(played[World])
-    assert any(each.outcome == "saved" for each in played[MegatronWorld])
-    assert with_guests > 0.25 * len(played[MegatronWorld])
+    # The seeds must exercise recovery, and often a recovery that succeeds.
+    outcomes = Counter(each.outcome for each in ended)
+    assert outcomes["completed"] > 0.4 * len(ended), outcomes
+    assert outcomes["halted"] and outcomes["saved"], outcomes
+    assert sum(each.generations for each in ended) > 2 * len(ended)
+    assert sum(each.leaders for each in ended) > 1.3 * len(ended)
+    assert with_guests > 0.25 * len(ended)
 
 
 def test_steps_that_a_node_trained_without_its_lease_are_logged(monkeypatch) -> None:
     def play() -> Ended:
-        world = MegatronWorld(185)
+        world = World(185)
         world.injector._faults = [SimFault("voted", 3, Kind.AGENT_CUT, 2, 0.0, 5.0)]
         # The injector would mostly spare a job's only node.
         world.injector._pick = lambda agents, _: agents[0]
@@ -112,7 +106,7 @@ def test_wall_clocks_that_are_set_change_no_decision(monkeypatch: pytest.MonkeyP
     assert noted > 0
 
 
-@pytest.mark.parametrize("seed", [8, 12, 13])
+@pytest.mark.parametrize("seed", [8, 10, 13])
 def test_a_seed_tells_the_same_story_twice(seed: int) -> None:
     first, second = world_of(seed), world_of(seed)
     assert first.run() == second.run()

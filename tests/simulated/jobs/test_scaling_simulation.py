@@ -7,11 +7,11 @@ longer runs play a twentieth for each kind of job.
 import os
 
 import pytest
-from scaling_world import ScaledGuestWorld, ScaledMegatronWorld, ScaledWorld
+from scaling_world import ScaledGuestWorld, ScaledWorld
 from seed_count import SEEDS
 
 
-@pytest.mark.parametrize("kind", [ScaledWorld, ScaledMegatronWorld, ScaledGuestWorld])
+@pytest.mark.parametrize("kind", [ScaledWorld, ScaledGuestWorld])
 def test_all_invariants_hold_while_a_job_is_scaled(kind, monkeypatch):
     monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 2)
     if chosen := os.environ.get("EVERSTEP_SIM_SEED"):

@@ -1,4 +1,4 @@
-"""Longer jobs in which devices become slow, and some of them recover.
+"""Longer jobs in which GPUs become slow, and some of them recover.
 
 Every second seed also has its usual faults.
 """
@@ -8,31 +8,51 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-import world as worlds
+from clock import Clock
+from msgspec import structs
+from sim_ranks import SimRank
+from world import World
 
-from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.elastic.run_files.lines import read_lines
 
-SEEDS, STEPS = int(os.environ.get("EVERSTEP_SIM_SEEDS", "400")) // 40, 90
+CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
+SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "400")) // 40)
+STEPS, SLOW_FROM, RECOVERED = 90, 15, 40
 
 
-class SlowWorld(worlds.World):
+class MeasuredRank(SimRank):
+    def _step(self, step):
+        yield from super()._step(step)
+        seconds = self._world.own_seconds(self.member.device, step)
+        self._unreported[-1] = structs.replace(self._unreported[-1], own_seconds=seconds)
+
+
+class SlowWorld(World):
+    """`slow` has the factor of each slow GPU, and the step in which it has recovered."""
+
     def __init__(self, seed):
         super().__init__(seed)
         self.rng = rng = Random(f"{seed} slow")
         slow = rng.sample(self.devices, 1 + (len(self.devices) > 7))
-        self.slow = {device: (rng.choice((1.3, 2, 5)), rng.choice((55, STEPS))) for device in slow}
-        if seed % 2:
-            self.injector._faults.clear()
+        self.slow = {it: (rng.choice((1.3, 2, 5)), rng.choice((RECOVERED, STEPS))) for it in slow}
+        self.is_calm = seed % 2 == 1
+        if self.is_calm:
+            self.injector._faults, self.script.trouble, self.script.step = [], "", 1
 
-    def own_seconds(self, worker, step):
-        # A job that commits steps is not stuck.
+    def new_clock(self, seed):
+        return Clock(seed, "test_slow_devices.py")
+
+    def draw_shape(self):
+        return replace(super().draw_shape(), steps=STEPS)
+
+    def new_rank(self, *args):
+        return MeasuredRank(*args)
+
+    def own_seconds(self, device, step):
+        # A job that trains is not stuck.
         self.injector.last_fault_at = max(self.injector.last_fault_at, self.clock.now)
-        plan, replica = worker.machine.plan, worker.machine.coordinate.replica
-        factor, until = self.slow.get(worker.member.device, (1, 0))
-        work = dict(zip(plan.rows, plan.batch_split, strict=True)).get(replica, 1)
-        work /= len(plan.rows.get(replica, "1"))
-        return work * factor ** (25 <= step < until) * self.rng.lognormvariate(0, 0.02)
+        factor, until = self.slow.get(device, (1, 0))
+        return 0.1 * factor ** (SLOW_FROM <= step < until) * self.rng.lognormvariate(0, 0.02)
 
     def _play(self):
         ended = super()._play()
@@ -40,36 +60,23 @@ class SlowWorld(worlds.World):
         return ended
 
 
-@pytest.mark.parametrize("seconds", [None, 3.0])
-def test_only_the_slow_are_named_no_replica_starves_and_nothing_flaps(monkeypatch, seconds):
-    draw = worlds._shape
-
-    def longer(clock):
-        shape = draw(clock)
-        return replace(shape, steps=STEPS, global_batch_size=24 - 24 % shape.replicas)
-
-    monkeypatch.setattr(worlds, "_shape", longer)
-    limits = worlds.World.limits.model_copy(update={"straggler_seconds": seconds})
-    monkeypatch.setattr(worlds.World, "limits", limits)
-    remedies = []
-    for seed in range(SEEDS):
-        (world := SlowWorld(seed)).run()
+@pytest.mark.parametrize("seconds", [None, 1.0])
+def test_only_slow_gpus_are_named_or_left_out_and_nothing_flaps_for_all_seeds(monkeypatch, seconds):
+    limits = World.limits.model_copy(update={"straggler_seconds": seconds})
+    monkeypatch.setattr(World, "limits", limits)
+    left_out = 0
+    for seed in SEEDS:
+        ended = (world := SlowWorld(seed)).run()
         named = {each["device"] for each in world.journal if each["event"] == "straggler"}
         assert named <= set(map(str, world.slow)), seed
-        own = [
-            e["reason"]
-            for e in world.journal
-            if e["event"] == "quiesce" and "faster" in e["reason"]
-        ]
-        # For each: less work, its place, and both once more when it was tried again.
-        assert len(own) <= (5 if seconds else 2) * len(world.slow), (seed, own)
-        plans = list(world.oracle.plans.values())
-        assert all(min(plan.batch_split) >= 1 for plan in plans), seed
-        if seed % 2 and not seconds and len(plans[-1].placement) == world.shape.workers:
-            # Of two, each may be the only peer of the other.
-            assert bool(named) == any(m.device in world.slow for m in plans[-1].members), seed
-            if own and all(until < STEPS for _, until in world.slow.values()):
-                assert len(set(plans[-1].batch_split)) == 1, f"{seed}: work comes back with speed"
-        assert seconds or not own or world.shape.split_batch_by is SplitBatchBy.SPEED
-        remedies += own
-    assert any(("without" if seconds else "rebalanced batch") in each for each in remedies)
+        pauses = [each["reason"] for each in world.journal if each["event"] == "quiesce"]
+        own = [reason for reason in pauses if "faster without" in reason]
+        # A GPU rests twice as long each time, which only another leader forgets.
+        assert len(own) <= (3 * len(world.slow) * ended.leaders if seconds else 0), (seed, own)
+        left_out += len(own)
+        if world.is_calm:
+            first, *_, last = 2 * [*world.oracle.plans.values()]
+            assert bool(named) == any(m.device in world.slow for m in first.members), seed
+            has_recovered = all(until < STEPS for _, until in world.slow.values())
+            assert len(last.members) == len(first.members) or not has_recovered, seed
+    assert left_out or not seconds or len(SEEDS) < 10

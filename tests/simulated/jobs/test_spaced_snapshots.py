@@ -1,4 +1,4 @@
-"""All invariants of Megatron's loop also hold if only some steps get a snapshot.
+"""All invariants also hold if only some steps get a snapshot.
 
 CI plays 40 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
@@ -9,13 +9,13 @@ import os
 import pytest
 from guest_world import GuestWorld
 from in_place_world import InPlaceWorld
-from megatron_world import MegatronWorld
 from outage_faults import NOTICE_SECONDS, OutageInjector
 from outage_run import OutageRun
 from outage_world import OutageWorld, PacedRank
-from scaling_world import ScaledMegatronWorld
+from scaling_world import ScaledWorld
 from spike_world import SpikeWorld
 from update_world import UpdateWorld
+from world import World
 
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.snapshots.pace import Pace
@@ -24,12 +24,12 @@ CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
 SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "40")))
 RARE_SEEDS = 394, 1850
 """An XID coincides with an injected kill, and a job halts while storage and all nodes are away."""
-WORLDS = MegatronWorld, InPlaceWorld, GuestWorld, SpikeWorld, UpdateWorld, ScaledMegatronWorld
+WORLDS = World, InPlaceWorld, GuestWorld, SpikeWorld, UpdateWorld, ScaledWorld
 
 
 def seeds_with_intervals(monkeypatch):
     for seed in SEEDS if CHOSEN else sorted({*SEEDS, *RARE_SEEDS}):
-        monkeypatch.setattr(MegatronWorld, "snapshot_interval", 2 + seed % 5)
+        monkeypatch.setattr(World, "snapshot_interval", 2 + seed % 5)
         yield seed
 
 

@@ -5,7 +5,6 @@ import os
 from collections import Counter
 
 import pytest
-from stage_world import StageWorld
 from update_world import UpdateWorld
 
 from everstep.elastic.controller.updates import Updates
@@ -31,11 +30,3 @@ def test_a_controller_that_never_applies_an_update_is_found(monkeypatch):
     with pytest.raises(AssertionError, match="the state has steps of"):
         for seed in SEEDS:
             UpdateWorld(seed).run()
-
-
-def test_no_update_on_eversteps_loop_changes_a_step_that_is_done():
-    chosen, outcomes = os.environ.get("EVERSTEP_SIM_SEED"), Counter()
-    for seed in [int(chosen)] if chosen else SEEDS[: max(12, len(SEEDS) // 3)]:
-        (world := StageWorld(seed)).run()
-        outcomes += world.outcomes
-    assert chosen or {"update_applied", "update_reverted", "update_refused"} <= {*outcomes}

@@ -1,4 +1,4 @@
-"""A simulated job on Megatron's own loop whose user asks for updates while things fail.
+"""A simulated job whose user asks for updates while things fail.
 
 Beyond what holds in any such job: the state that a plan loads was made by its command or an earlier
 one, an update that cannot take a step is never applied, and the journal has one outcome of each.
@@ -10,11 +10,11 @@ import json
 from collections import Counter
 
 from journals import OUTCOMES
-from megatron_oracle import MegatronOracle
-from megatron_world import MegatronWorld
+from oracle import Oracle
 from sim_process import Process, Task
-from sim_ranks import SimRank, SimSupervisor
+from sim_ranks import SimRank, SimWorker
 from store_port import JOB
+from world import World
 
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.keys import key_of
@@ -30,7 +30,7 @@ KINDS = ("good", "good", "good", "unreadable", "raises 0", "raises 1", "raises 2
 """What an update's id begins with. The number is the step of its trial in which it raises."""
 
 
-class UpdateWorld(MegatronWorld):
+class UpdateWorld(World):
     def __init__(self, seed):
         super().__init__(seed)
         self.outcomes = Counter()
@@ -49,13 +49,13 @@ class UpdateWorld(MegatronWorld):
         return UpdateOracle(self)
 
     def new_worker(self, *args):
-        return CheckingSupervisor(self, *args)
+        return CheckingWorker(self, *args)
 
     def new_rank(self, worker, plan, place):
         return (TryingRank if plan.megatron.trial else SimRank)(worker, plan, place)
 
 
-class CheckingSupervisor(SimSupervisor):
+class CheckingWorker(SimWorker):
     def receive(self, message):
         if not isinstance(message, CheckUpdate):
             super().receive(message)
@@ -88,7 +88,7 @@ class TryingRank(SimRank):
             self.raises(step, "KeyError: it is the update's fault")
 
 
-class UpdateOracle(MegatronOracle):
+class UpdateOracle(Oracle):
     def _check_plan(self, plan):
         super()._check_plan(plan)
         earlier = [each for number, each in self.plans.items() if number < plan.generation]

@@ -1,115 +1,108 @@
 """A simulated cluster in virtual time around the product's own decisions.
 
-Real: candidates for the lead, their terms, the controller and the files of the run; the machines of
-agents and workers; planner, layouts and reshard plans. Simulated: the processes of all of these
-(`sim_candidate`, `sim_loop`, `sim_agent`, `sim_worker`), communicators (`links`) over a network,
-and the store (`sim_store`). The `fault_injector` decides what goes wrong; the `oracle` checks what
-must hold, and its first violation ends the run.
+Real: candidates for the lead, their terms, the controller, the planner and the files of the run,
+and the state machines of agents and workers. Simulated: the processes of all of these
+(`sim_candidate`, `sim_loop`, `sim_agent`, `sim_ranks`), the training state (`sim_snapshots`,
+`sim_save`), the network, and the store (`sim_store`). The `fault_injector` decides what goes wrong.
+The `oracle` checks what must hold, and its first violation ends the run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from builders import fault, job_shape
+from builders import fault
 from clock import Clock
+from deadlines import AGENT_LIMITS, LIMITS, WATCH_LIMITS
 from fault_injector import FaultInjector
-from links import Comm
 from network import Network
 from oracle import Oracle
-from sim_agent import HEALTH, SimAgent
-from sim_candidate import LIMITS, SimCandidate
+from sim_agent import SimAgent
+from sim_candidate import SimCandidate
 from sim_disk import SimDisk
-from sim_location import SimLocation
-from sim_numbers import SimNumbers
 from sim_process import Process
+from sim_ranks import Collectives, SimRank, SimWorker
 from sim_save import SaveDirectory
+from sim_script import Script
+from sim_snapshots import SimMemory
 from sim_store import SimChange, SimStore
-from sim_watch import SETTINGS
-from sim_worker import SimWorker
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.config.checkpoint import CheckpointConfig, LocalCheckpointConfig
+from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.controller import DEFAULT_RERUNS
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.faults.schema import Fault
-from everstep.elastic.planning.job_shape import JobShape, PlacementRules, SplitBatchBy
-from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.planning.job_shape import (
+    JobShape,
+    MegatronRules,
+    PlacementRules,
+    megatron_shape,
+)
 from everstep.elastic.protocol.keys import job_prefix
+from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.atoms import EXPERT, AtomCounts
-from everstep.ntp.layout.expert_parallel import EpGroups
-from everstep.ntp.layout.groups import GroupKey
-from everstep.trainer.own_loop.controller.stage_updates import NO_STAGING
+from everstep.ntp.layout.groups import Coordinate
 
 STUCK_SECONDS = 120.0
 """Virtual time after the last fault, or its end, in which a job must be completed or halted."""
 
-GRIDS = ((2, 1, 2), (2, 1, 2), (3, 1, 2), (2, 1, 3), (4, 1, 2), (1, 1, 3), (2, 2, 2), (2, 3, 2))
-"""Tensor-parallel degree, pipeline stages and replicas."""
-MIRRORED_GRIDS = (
-    *((2, 1, 4), (1, 1, 4), (1, 1, 5), (2, 1, 5)),
-    *((1, 1, 6), (1, 1, 6), (1, 2, 4), (2, 2, 2)),
+GRIDS = (
+    *((1, 1, 3, 1, 1), (1, 1, 4, 1, 1), (2, 1, 2, 1, 1), (2, 1, 3, 1, 1), (1, 2, 3, 1, 1)),
+    *((2, 2, 2, 1, 1), (1, 1, 4, 2, 2), (1, 2, 4, 2, 1), (1, 1, 6, 2, 1)),
 )
-"""The same for jobs with mirrors, most of which have enough replicas for two optimizer shards."""
-EP_GROUPS = (
-    *((2, 1, 2, 2, 1, True), (1, 1, 4, 2, 1, True), (1, 2, 4, 2, 1, True), (2, 2, 2, 2, 1, True)),
-    *((1, 1, 4, 4, 2, True), (2, 1, 4, 2, 2, True), (2, 1, 3, 3, 3, False), (1, 2, 4, 2, 2, False)),
-)
-"""The same, the replicas of a team and of a context group, and whether teams own experts."""
+"""Tensor-parallel size, stages, replicas, replicas that go together, and context-parallel size."""
 SPARES = (0, 0, 0, 1, 2)
 """Devices beyond the grid."""
 FAULTS_OF_A_KIND = 6
 """Injected faults with the same effect."""
+RETURN_SECONDS = 20.0
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """How a simulated run ended.
-
-    `kept_gradient_plans` counts the plans that keep gradients of a step, `leaders` the terms of
-    leaders, `checkpoints` those that were complete, `restores` how often the job went back.
-    """
+    """How a simulated run ended. `leaders` counts the terms of leaders."""
 
     outcome: str
     reason: str
     generations: int
-    kept_gradient_plans: int
     leaders: int
-    checkpoints: int
-    restores: int
     at: float
 
 
 class World:
-    """One run. `sets_clocks`: faults set wall clocks too."""
+    """One run. With `sets_clocks`, faults set wall clocks too."""
 
-    staging, reruns = NO_STAGING, DEFAULT_RERUNS
-    limits, agent_health, watch_settings = LIMITS, HEALTH, SETTINGS
-    """The deadlines of controllers, agents and heartbeats. They are short, as the steps are."""
-    save: SaveDirectory | None = None
+    grids = GRIDS
+    reruns = DEFAULT_RERUNS
+    limits, agent_health, watch_settings = LIMITS, AGENT_LIMITS, WATCH_LIMITS
+    snapshot_interval = 1
+    """The steps between two snapshots, once a plan has committed one."""
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
+        self._rng = rng = Random(f"{seed} megatron")
+        self.memories: dict[str, SimMemory] = {}
+        """The snapshot memories of all agents so far, by address."""
+        self.has_lost_files = False
+        self.notices_lost_peers = rng.random() < 0.5
+        self.slow_until: dict[int, tuple[float, float]] = {}
+        self._collectives: dict[int, Collectives] = {}
         self.clock = clock = self.new_clock(seed)
         self.shape = self.draw_shape()
         self.devices = self.draw_devices()
         self.disk = SimDisk(clock)
-        self.location = SimLocation(clock)
+        self.save = SaveDirectory(clock)
         self.checkpoints = self.draw_checkpoints()
         self.oracle = self.new_oracle()
         self.store = SimStore(clock, self._observe)
         self.network = Network(clock, self._serves)
-        self.numbers = SimNumbers(clock.seed, len(self.devices) > self.shape.workers)
         self.finished: Finish | None = None
         self.exits: dict[Member, tuple[int, str]] = {}
         """The exit status and the exception of each worker that crashed and was not killed."""
@@ -121,9 +114,7 @@ class World:
         }
         self.candidates = [SimCandidate(self, f"controller {n}") for n in ("A", "B", "C")]
         self.injector = self.new_injector(sets_clocks=sets_clocks)
-        self._communicators: dict[tuple[int, GroupKey], Comm] = {}
-        self._digests: dict[int, tuple[Plan, str]] = {}
-        self._terms = 0
+        self.script = Script(self, rng)
 
     def new_clock(self, seed: int) -> Clock:
         """Its time."""
@@ -131,20 +122,46 @@ class World:
 
     def draw_shape(self) -> JobShape:
         """The job."""
-        shape, seed = _shape(self.clock), self.clock.seed
-        return _in_ep_groups(shape, Random(f"{seed} teams")) if seed % 5 == 4 else shape
+        rng = self._rng
+        tensor, stages, replicas, together, context = rng.choice(self.grids)
+        rules = MegatronRules(
+            replicas_together=together,
+            fewest_replicas=rng.choice((together, together, together, replicas)),
+            adjacent_replicas=rng.choice((0, together)),
+            context=context,
+        )
+        batch, steps = replicas // context * rng.randint(1, 3), rng.randint(8, 14)
+        placement = PlacementRules(tensor_across_nodes=rng.random() < 0.7)
+        return megatron_shape(
+            tensor, stages, replicas, batch, 1, steps, placement, rules, None, RETURN_SECONDS
+        )
 
     def draw_devices(self) -> tuple[DeviceId, ...]:
         """Its cluster."""
-        return _devices(self.clock, self.shape)
+        shape, rng = self.shape, self._rng
+        size = shape.workers + rng.choice(SPARES) * rng.choice((1, shape.tensor))
+        smallest = 1 if shape.rules.tensor_across_nodes else shape.tensor
+        per_node = rng.choice((smallest, shape.tensor, shape.tensor, 2 * shape.tensor, size))
+        return tuple(DeviceId(rank // per_node, rank % per_node) for rank in range(size))
 
     def draw_checkpoints(self) -> CheckpointConfig:
-        """When it saves."""
-        return _with_local_tier(_checkpoints(self.location.rng), self.clock.seed)
+        """Three of four jobs have a --save."""
+        if self._rng.random() < 0.25:
+            return NO_SAVES
+        return CheckpointConfig(
+            location="/save",
+            every_steps=self._rng.choice((3, 5, 100)),
+            every_seconds=self._rng.choice((None, None, 4.0)),
+            timeout_seconds=40.0,
+        )
+
+    def all_reduce(self, order: RunPairTest) -> tuple[float, str]:
+        """How long a pair of nodes takes for its test, and its error."""
+        return 0.5, ""
 
     def new_oracle(self) -> Oracle:
         """What checks the run."""
-        return Oracle(self.clock, self.disk, self.shape, self.location, self.checkpoints)
+        return Oracle(self)
 
     def new_injector(self, *, sets_clocks: bool) -> FaultInjector:
         """What disturbs it."""
@@ -154,9 +171,13 @@ class World:
         """A worker process, for an agent."""
         return SimWorker(self, *args)
 
-    def new_memory(self, *args: Any) -> Any:
-        """The snapshot memory of an agent, which this job never starts."""
-        return SnapshotServer(*args)
+    def new_memory(self, node: int, _: str, notify: Callable[..., None]) -> SimMemory:
+        """The snapshot memory of an agent."""
+        return SimMemory(self.agents[node], notify)
+
+    def new_rank(self, worker: SimWorker, plan: Plan, place: Coordinate) -> SimRank:
+        """The process that a worker forks."""
+        return SimRank(worker, plan, place)
 
     def start_agent(self, agent: SimAgent) -> None:
         """Have a node come up."""
@@ -185,19 +206,8 @@ class World:
                 raise clock.violation("stuck")
         finished = self.finished
         self.oracle.reads(self.run_dir, finished)
-        return Ended(
-            finished.outcome,
-            finished.reason,
-            max(self.oracle.plans, default=0),
-            sum(
-                isinstance(plan, OwnLoopPlan) and plan.kept_gradients is not None
-                for plan in self.oracle.plans.values()
-            ),
-            self._terms,
-            self.oracle.saves.finalized_ones,
-            self.oracle.restores,
-            clock.now,
-        )
+        generations = max(self.oracle.plans, default=0)
+        return Ended(finished.outcome, finished.reason, generations, self.oracle.leaders, clock.now)
 
     def finish(self, finish: Finish, seen: int) -> None:
         """A leader ended the job, knowing the store up to revision `seen`."""
@@ -206,12 +216,7 @@ class World:
 
     def disturb(self, seconds: float) -> None:
         """Something that slows everything down begins, and lasts so long."""
-        self.oracle.saves.disturbed(seconds)
         self.oracle.calm_at = max(self.oracle.calm_at, self.clock.now + seconds)
-
-    def own_seconds(self, worker: SimWorker, step: int) -> float:
-        """What a worker measures of its work: nothing, as these jobs are too short to judge it."""
-        return 0.0
 
     # Processes.
 
@@ -247,40 +252,22 @@ class World:
 
     def abort(self, worker: SimWorker) -> None:
         """The connections of a worker are gone."""
-        for comm in self._communicators.values():
-            comm.cut(worker.member)
+        if worker.rank is not None:
+            worker.rank.abort()
 
-    def removes(self, checkpoint: CheckpointId) -> None:
-        """A leader removes the folder of a checkpoint. Who was cut off counts as lost, and what it
-        writes there is of no use."""
-        folder, is_known = (Tier.SHARED, checkpoint), self.oracle.avoidance.has_agent
-        writing = (
-            worker
-            for worker in self.workers()
-            if not worker.dead
-            and worker.writer.writes == folder
-            and is_known(worker.member.device.node)
-        )
-        self.oracle.saves.removes(checkpoint, {worker.held_at for worker in writing})
+    # What ranks meet in.
 
-    # What workers meet in.
+    def collectives(self, plan: Plan) -> Collectives:
+        """Where the ranks of Megatron's world meet."""
+        if plan.generation not in self._collectives:
+            members = (member for _, member in plan.whole_placement)
+            self._collectives[plan.generation] = Collectives(self, members)
+        return self._collectives[plan.generation]
 
-    def communicator(self, plan: Plan, key: GroupKey, members: tuple[Member, ...]) -> Comm:
-        """The communicator that all members of a generation build together."""
-        name = plan.generation, key
-        if name not in self._communicators:
-            star = self.clock.rng.random() < 0.5
-            self._communicators[name] = Comm(
-                self.clock, self.network, members, plan.rendezvous, star
-            )
-        return self._communicators[name]
-
-    def digest(self, plan: Plan) -> str:
-        """`Plan.digest`, likewise."""
-        if id(plan) not in self._digests:
-            # Kept with the plan, whose identity is its own only as long as it lives.
-            self._digests[id(plan)] = plan, plan.digest
-        return self._digests[id(plan)][1]
+    def copy_seconds(self, node: int) -> float:
+        """How much longer than usual the node takes to copy a shard to its buddy."""
+        until, seconds = self.slow_until.get(node, (0.0, 0.0))
+        return seconds if self.clock.now < until else 0.0
 
     def agent_at(self, rendezvous: str) -> tuple[int, int]:
         """The node and the life of the agent whose rendezvous has that address."""
@@ -305,84 +292,11 @@ class World:
         self.oracle.observe(process, change, before)
         kind = change.key.removeprefix(job_prefix("job")).partition("/")[0]
         if kind == "leader" and change.value is not None:
-            self._terms += 1
-            self.oracle.saves.led()
             self.oracle.led()
         self.injector.happened(kind if change.value is not None else f"no {kind}")
-
-
-def _shape(clock: Clock) -> JobShape:
-    rng = clock.rng
-    # Half of the jobs have the distributed optimizer.
-    copies = (0, 2, 0, 2, 0, 3, 1, 0)[clock.seed % 8]
-    tensor, stages, replicas = rng.choice(MIRRORED_GRIDS if copies > 1 else GRIDS)
-    return job_shape(
-        tensor=tensor,
-        stages=stages,
-        replicas=replicas,
-        counts=AtomCounts(4, rng.randint(4, 7), rng.randint(4, 6)),
-        global_batch_size=2 * rng.randint(replicas, 6),
-        steps=rng.randint(6, 12),
-        split_batch_by=list(SplitBatchBy)[clock.seed % len(SplitBatchBy)],
-        rules=PlacementRules(tensor_across_nodes=clock.seed % 4 != 0),
-        optimizer_copies=min(replicas, copies),
-    )
-
-
-def _in_ep_groups(shape: JobShape, rng: Random) -> JobShape:
-    """A fifth of the jobs share experts, sequences or both."""
-    tensor, stages, replicas, size, context, shares_experts = rng.choice(EP_GROUPS)
-    atoms = rng.randint(size * tensor, 12) * shares_experts
-    mirrors = rng.choice((1, 1, 1, 2, 0)) if atoms and size == replicas else 0
-    return replace(
-        shape,
-        tensor=tensor,
-        stages=stages,
-        replicas=replicas,
-        sizes=(replace(shape.sizes[0], expert=4),) * stages,
-        global_batch_size=max(shape.global_batch_size, replicas // context),
-        split_batch_by=rng.choice((SplitBatchBy.DEGREE, SplitBatchBy.EQUAL)),
-        rules=replace(shape.rules, packs_ep_groups=rng.random() < 0.5),
-        optimizer_copies=min(replicas, shape.optimizer_copies),
-        ep_groups=EpGroups(
-            replicas, size, context, EXPERT, atoms, mirrors, tuple(range(tensor + 1))
-        ),
-    )
-
-
-def _checkpoints(rng: Random) -> CheckpointConfig:
-    """Half of the jobs save, by steps or by seconds."""
-    if rng.random() < 0.5:
-        return NO_SAVES
-    interval = rng.choice(
-        ({"every_steps": 1}, {"every_steps": 3}, {"every_seconds": 2.0}, {"every_seconds": "auto"})
-    )
-    return CheckpointConfig(
-        **interval,
-        keep=rng.choice((1, 2, 3)),
-        keep_every=rng.choice((None, None, 4)),
-        retry_after_failure=rng.random() < 0.7,
-        timeout_seconds=40.0,
-    )
-
-
-def _with_local_tier(settings: CheckpointConfig, seed: int) -> CheckpointConfig:
-    """A third of the jobs that save do so on the disks of the nodes too."""
-    rng = Random(f"{seed} local tier")
-    if not settings.is_on or rng.random() > 1 / 3:
-        return settings
-    interval = rng.choice(({"every_steps": 1}, {"every_steps": 2}, {"every_seconds": 1.0}))
-    local = LocalCheckpointConfig(directory="/disk", keep=rng.choice((1, 2)), **interval)
-    return settings.model_copy(update={"local": local})
 
 
 def _faults(steps: int) -> tuple[Fault, ...]:
     """Faults that fail a worker, some for each step at which a device may heal, by id."""
     heals = [heal for heal in (None, *range(1, steps)) for _ in range(FAULTS_OF_A_KIND)]
     return tuple(fault(id=id, heal_at_step=heal) for id, heal in enumerate(heals, start=1))
-
-
-def _devices(clock: Clock, shape: JobShape) -> tuple[DeviceId, ...]:
-    size = shape.workers + clock.rng.choice(SPARES)
-    per_node = clock.rng.choice((1, shape.tensor, shape.tensor * shape.stages, size))
-    return tuple(DeviceId(rank // per_node, rank % per_node) for rank in range(size))

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 import pytest
-from random_faults import Kind, SimFault
+from random_faults import Kind
 from sim_agent import SimProcesses
-from sim_worker import SimWorker
-from violations import first_violation
+from sim_ranks import SimWorker
+from violations import assert_found
 from world import World
 
 from everstep.elastic.agent import events
@@ -27,16 +27,8 @@ Node = tuple[World, int]
 def test_a_fence_that_also_kills_those_who_answered_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def with_unnoticed_hang(seed: int) -> World:
-        world = World(seed)
-        world.injector._faults = [SimFault("computing", 2, Kind.HANG, 1, 0.0, 60.0)]
-        world.injector._fence_if_hung = lambda _: None
-        return world
-
-    for seed in range(8):
-        with_unnoticed_hang(seed).run()
     monkeypatch.setattr(AgentMachine, "_has_answered", lambda machine, member: False)
-    assert "is fenced, but works" in first_violation(seeds=8, world=with_unnoticed_hang)[0]
+    assert_found(monkeypatch, "is fenced, but works", Kind.FALL_SILENT)
 
 
 def test_a_failure_that_is_reported_before_its_process_is_dead_is_found(
@@ -48,8 +40,7 @@ def test_a_failure_that_is_reported_before_its_process_is_dead_is_found(
         return machine._worker_ended(events.WorkerEnded(member, exited, 0.0))
 
     monkeypatch.setattr(NodeDevices, "kill", report_only)
-    found = first_violation()[0]
-    assert "is reported, but lives" in found or "ended, and wrote" in found
+    assert_found(monkeypatch, "is reported, but lives|ended, and wrote")
 
 
 def test_an_agent_that_adopts_its_old_workers_again_is_found(
@@ -88,20 +79,19 @@ def test_an_agent_that_adopts_its_old_workers_again_is_found(
     monkeypatch.setattr(SimProcesses, "kill_all", spare)
     monkeypatch.setattr(SimProcesses, "watch", known)
     monkeypatch.setattr(AgentMachine, "_start", adopt)
-    found = first_violation(since=26)[0]
-    assert any(words in found for words in ("are placed", "changes plan", "is written twice"))
+    assert_found(monkeypatch, "are placed|changes plan|is written twice", Kind.AGENT_CUT)
 
 
 def test_an_agent_that_leaves_before_it_handed_over_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(AgentMachine, "_drain", lambda machine, _: machine._end(Departure.DRAINED))
-    assert first_violation()[0].startswith("a drain alone")
+    assert_found(monkeypatch, "no leader has let it go", Kind.DRAIN)
 
 
 def test_a_new_worker_without_the_newest_plan_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AgentMachine, "_send_newest_plan", lambda machine, member: [])
-    assert "changes plan" in first_violation()[0]
+    assert_found(monkeypatch, "changes plan")
 
 
 def test_an_agent_that_forks_without_a_fork_server_is_found(
@@ -109,7 +99,7 @@ def test_an_agent_that_forks_without_a_fork_server_is_found(
 ) -> None:
     for kind in (events.ForkServerEnded, Notice.FORK_SERVER_READY):
         monkeypatch.setitem(_NEXT, (State.SERVING, kind), State.SERVING)
-    assert "nothing can fork it" in first_violation()[0]
+    assert_found(monkeypatch, "nothing can fork it")
 
 
 def test_a_death_that_is_not_reported_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,15 +113,14 @@ def test_a_death_that_is_not_reported_is_found(monkeypatch: pytest.MonkeyPatch) 
         ]
 
     monkeypatch.setattr(AgentMachine, "_worker_ended", silent)
-    assert first_violation()[0] == "stuck"
+    assert_found(monkeypatch, "^stuck")
 
 
 def test_a_life_that_reuses_the_numbers_of_its_processes_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("everstep.elastic.agent.devices.INCARNATIONS_PER_LIFE", 0)
-    found = first_violation(since=26)[0]
-    assert "are placed" in found or "counts on state that is gone" in found
+    assert_found(monkeypatch, "are placed")
 
 
 def test_a_device_that_is_used_before_it_heals_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,7 +133,7 @@ def test_a_device_that_is_used_before_it_heals_is_found(monkeypatch: pytest.Monk
         return heal(devices, progress)
 
     monkeypatch.setattr(NodeDevices, "heal", early)
-    assert "its device is lost until step" in first_violation()[0]
+    assert_found(monkeypatch, "its device is lost until step")
 
 
 def test_an_agent_that_leaves_when_another_one_may_is_found(
@@ -157,7 +146,7 @@ def test_an_agent_that_leaves_when_another_one_may_is_found(
         return handle(machine, Leave(machine._node, machine._life) if meant else event)
 
     monkeypatch.setattr(AgentMachine, "handle", of_anybody)
-    assert first_violation(since=100)[0].startswith("a drain alone")
+    assert_found(monkeypatch, "no leader has let it go", Kind.DRAIN)
 
 
 def test_answers_to_an_earlier_announcement_that_count_again_are_found(
@@ -172,5 +161,4 @@ def test_answers_to_an_earlier_announcement_that_count_again_are_found(
         return effects
 
     monkeypatch.setattr(AgentMachine, "_announce", keep)
-    found = first_violation()[0]
-    assert "to resume at" in found or "rolls back, but all is held" in found
+    assert_found(monkeypatch, "is said to have stopped")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from violations import first_violation
+from random_faults import Kind
+from violations import assert_found
 
 from everstep.elastic.controller.events import Effect, Event, Tick
 from everstep.elastic.leader.term import Term
@@ -21,9 +22,9 @@ def test_deadlines_that_are_checked_by_a_wall_clock_are_found(
 
     handled = Term._handle
     monkeypatch.setattr(Term, "_handle", handle)
-    assert "is fenced, but works" in first_violation(since=8)[0]
+    assert_found(monkeypatch, "is fenced, but works", Kind.CLOCK, Kind.CLOCK)
 
 
 def test_times_that_are_taken_from_a_wall_clock_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JobClock, "now", lambda clock: clock.host.wall())
-    assert "is said to have taken" in first_violation()[0]
+    assert_found(monkeypatch, "is said to have taken", Kind.CLOCK)

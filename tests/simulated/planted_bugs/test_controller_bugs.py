@@ -6,14 +6,17 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 import pytest
+from clock import Violation
+from deadlines import AGENT_LIMITS
 from random_faults import Kind, SimFault
-from sim_agent import HEALTH
-from violations import first_violation, first_violation_with
+from scaling_world import ScaledWorld
+from violations import assert_found, first_violation, first_violation_with
 
 from everstep.elastic.agent.progress import PendingProgress
-from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.events import Effect, ForgetPlan
 from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.job import MegatronJob
+from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.phases import Transition
 from everstep.elastic.controller.stalls import Stalls
@@ -36,15 +39,14 @@ def test_a_take_over_that_counts_on_the_living_alone_is_found(
         return [*newest_plan_entries(job, recorded)]
 
     monkeypatch.setattr("everstep.elastic.controller.takeover._continue_adoption", go_on)
-    assert first_violation()[0] == "stuck"
+    assert_found(monkeypatch, "^stuck")
 
 
 def test_a_take_over_that_leaves_a_plan_untold_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "everstep.elastic.controller.takeover.newest_plan_entries", lambda job, recorded: []
     )
-    found = first_violation()[0]
-    assert "the journal lacks" in found and "'plan'" in found
+    assert_found(monkeypatch, "the journal lacks .*'plan'", Kind.LEADER_KILL)
 
 
 def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
@@ -61,41 +63,51 @@ def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
     monkeypatch.setattr(Job, "record_losses", late)
     # The agent's lease ends before the leader's.
     agent = SimFault("computing", 2, Kind.AGENT_CUT, 1, 0.0, 30.0)
-    leader = SimFault("computing", 2, Kind.LEADER_KILL, 1, HEALTH.lease_seconds - 1.5, 30.0)
+    leader = SimFault("computing", 2, Kind.LEADER_KILL, 1, AGENT_LIMITS.lease_seconds - 1.5, 30.0)
     found = first_violation_with(monkeypatch, agent, leader)
     assert "the journal lacks" in found and "'failure'" in found
 
 
-def test_a_node_that_may_leave_while_it_hands_over_is_found(
+def test_a_take_over_whose_counts_do_not_roll_back_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    dismiss = Draining.dismiss
+    monkeypatch.setattr("everstep.elastic.controller.takeover.newest_return", lambda plans: 0)
+    assert_found(monkeypatch, "^step .* counts, but", Kind.LOSE_NODES, Kind.LEADER_KILL)
 
-    def without_donors(draining: Draining) -> list[Effect]:
-        with monkeypatch.context() as patch:
-            patch.setattr(Job, "involved", lambda job: job.placed)
-            return dismiss(draining)
 
-    monkeypatch.setattr(Draining, "dismiss", without_donors)
-    assert first_violation(since=100)[0].startswith("a drain alone")
+def test_a_failed_worker_that_stays_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Membership, "remove", lambda membership, member: None)
+    # Either it is placed again, or everybody waits for its answer until the patience ends.
+    assert_found(monkeypatch, "are placed|^stuck")
+
+
+def test_a_violation_tells_its_story_and_how_to_rerun_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Membership, "remove", lambda membership, member: None)
+    lines = first_violation()
+    assert lines[-1].startswith("rerun: EVERSTEP_SIM_SEED=")
+    assert any("dies in step" in line for line in lines)
+
+
+def test_a_node_that_may_leave_while_it_has_ranks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MegatronJob, "nodes_in_use", lambda job: frozenset())
+    assert_found(monkeypatch, "a drain alone|leaves with the loaded snapshot", Kind.DRAIN)
 
 
 def test_a_draining_node_that_is_used_again_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Membership, "leaving", lambda membership: frozenset())
-    found = first_violation()[0]
-    assert "which were to be avoided" in found or found.startswith("a drain alone")
+    assert_found(monkeypatch, "which were to be avoided", Kind.DRAIN)
 
 
 def test_a_node_that_was_asked_to_leave_and_is_used_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Membership, "asked_to_leave", lambda membership: frozenset())
-    assert "which were to be avoided" in first_violation()[0]
+    assert_found(monkeypatch, "which were to be avoided", Kind.VACATE)
 
 
 def test_a_quarantined_device_that_is_used_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Job, "_quarantined", lambda job, now: frozenset())
-    assert "which were to be avoided" in first_violation(since=89)[0]
+    assert_found(monkeypatch, "which were to be avoided")
 
 
 def test_a_plan_told_as_a_change_to_an_older_one_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,7 +118,7 @@ def test_a_plan_told_as_a_change_to_an_older_one_is_found(monkeypatch: pytest.Mo
         return publication(known, plan)
 
     monkeypatch.setattr("everstep.elastic.controller.job.publication", late)
-    assert "not the newest one" in first_violation()[0]
+    assert_found(monkeypatch, "not the newest one")
 
 
 def test_plans_deleted_without_a_whole_one_before_the_rest_are_found(
@@ -119,7 +131,7 @@ def test_plans_deleted_without_a_whole_one_before_the_rest_are_found(
     forget_plans = Job.forget_plans
     monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 1)
     monkeypatch.setattr(Job, "forget_plans", forget)
-    assert "is gone before" in first_violation()[0]
+    assert_found(monkeypatch, "is gone before")
 
 
 def test_a_stall_of_one_node_that_suffices_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +140,7 @@ def test_a_stall_of_one_node_that_suffices_is_found(monkeypatch: pytest.MonkeyPa
 
     longest = Stalls._longest
     monkeypatch.setattr(Stalls, "_longest", one)
-    assert "everybody is said to wait, but" in first_violation(since=84)[0]
+    assert_found(monkeypatch, "everybody is said to wait, but", Kind.SLOW)
 
 
 def test_a_node_that_goes_on_and_is_not_believed_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +150,7 @@ def test_a_node_that_goes_on_and_is_not_believed_is_found(monkeypatch: pytest.Mo
 
     taken = Stalls.record_stall
     monkeypatch.setattr(Stalls, "record_stall", take)
-    assert "everybody is said to wait, but" in first_violation(since=275)[0]
+    assert_found(monkeypatch, "everybody is said to wait, but", Kind.SLOW, Kind.SLOW)
 
 
 def test_a_stall_that_counts_after_its_generation_is_found(
@@ -156,9 +168,19 @@ def test_a_stall_that_counts_after_its_generation_is_found(
     recorded, longest = PendingProgress.record_stall, Stalls._longest
     monkeypatch.setattr(PendingProgress, "record_stall", record)
     monkeypatch.setattr(Stalls, "_longest", of_any)
-    assert "everybody is said to wait, but" in first_violation()[0]
+    assert_found(monkeypatch, "everybody is said to wait, but", Kind.HANG_GPU)
 
 
 def test_a_stall_that_nobody_breaks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Job, "break_stall", lambda job, awaited, now: [])
-    assert "is left waiting" in first_violation(since=37)[0]
+    monkeypatch.setattr(MegatronJob, "break_stall", lambda job, awaited, now: [])
+    assert_found(monkeypatch, "is left waiting", Kind.HANG_GPU)
+
+
+def test_a_save_that_is_never_due_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MegatronSaves, "check", lambda *_: [])
+    # A third of these longer jobs have no faults.
+    worlds = (ScaledWorld(seed) for seed in range(1, 1000, 3))
+    with pytest.raises(Violation, match="no checkpoint is complete"):
+        for world in worlds:
+            if world.checkpoints.every_seconds and world.checkpoints.every_steps == 100:
+                world.run()

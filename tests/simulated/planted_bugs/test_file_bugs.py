@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from violations import first_violation
+from random_faults import Kind
+from violations import assert_found
 
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -27,7 +28,7 @@ def test_a_torn_line_that_is_taken_for_the_end_of_the_world_is_found(
 
     monkeypatch.setattr("everstep.elastic.run_files.journal.read_lines", strict)
     # Every new leader raises.
-    assert first_violation(since=212)[0].startswith("DecodeError")
+    assert_found(monkeypatch, "^DecodeError", Kind.FILL_DISK, Kind.LEADER_KILL)
 
 
 def test_a_write_whose_result_nobody_looks_at_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,10 +36,14 @@ def test_a_write_whose_result_nobody_looks_at_is_found(monkeypatch: pytest.Monke
         file.write(content)
 
     monkeypatch.setattr(lines, "_write", careless)
-    found = first_violation()[0]
-    assert "is torn" in found or "the files have the steps" in found or "lacks" in found
+    assert_found(monkeypatch, "is torn|the files have the steps|lacks", Kind.FILL_DISK)
 
 
 def test_a_position_ahead_of_lines_that_wait_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LineWriter, "since", None)
-    assert "the files have the steps" in first_violation(since=77)[0]
+    assert_found(monkeypatch, "the files have the steps", Kind.FILL_DISK, Kind.LEADER_KILL)
+
+
+def test_a_late_report_that_is_written_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("everstep.elastic.run_files.steps.is_void", lambda *_: False)
+    assert_found(monkeypatch, "was taken back by|the files have the steps", Kind.LOSE_NODES)

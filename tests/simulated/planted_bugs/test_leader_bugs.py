@@ -9,8 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from random_faults import Kind
 from sim_store import SimStore
-from violations import first_violation
+from violations import assert_found
 
 from everstep.elastic.controller.events import Effect, Event, Finish
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
@@ -25,9 +26,7 @@ def test_a_write_whose_guard_is_not_checked_is_found(monkeypatch: pytest.MonkeyP
         return True
 
     monkeypatch.setattr(SimStore, "holds", unguarded)
-    found = first_violation(since=19)[0]
-    # Two leaders may write the run's files first.
-    assert any(each in found for each in ("not leading", "is written twice", "the files have"))
+    assert_found(monkeypatch, "not leading")
 
 
 def test_a_leader_that_writes_without_its_guard_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,9 +36,7 @@ def test_a_leader_that_writes_without_its_guard_is_found(monkeypatch: pytest.Mon
             yield replace(leadership, guard=None)
 
     monkeypatch.setattr("everstep.elastic.leader.candidate.elected", unguarded)
-    found = first_violation(since=27)[0]
-    # Two leaders may write the run's files first.
-    assert any(each in found for each in ("not leading", "is written twice", "the files have"))
+    assert_found(monkeypatch, "not leading")
 
 
 def test_a_take_over_that_forgets_the_answers_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,7 +44,7 @@ def test_a_take_over_that_forgets_the_answers_is_found(monkeypatch: pytest.Monke
         return replace(read_snapshot(messages), reports=())
 
     monkeypatch.setattr("everstep.elastic.leader.candidate.read_snapshot", forgetful)
-    assert "is fenced, but answered" in first_violation()[0]
+    assert_found(monkeypatch, "is fenced, but answered")
 
 
 def test_a_take_over_that_forgets_who_failed_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,8 +52,7 @@ def test_a_take_over_that_forgets_who_failed_is_found(monkeypatch: pytest.Monkey
         return replace(read_snapshot(messages), failures=())
 
     monkeypatch.setattr("everstep.elastic.leader.candidate.read_snapshot", forgetful)
-    found = first_violation()[0]
-    assert "the journal lacks" in found or "are placed" in found or found == "stuck"
+    assert_found(monkeypatch, "the journal lacks|are placed|^stuck", Kind.KILL, Kind.LEADER_KILL)
 
 
 def test_a_change_that_is_handled_by_two_terms_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,7 +65,7 @@ def test_a_change_that_is_handled_by_two_terms_is_found(monkeypatch: pytest.Monk
             return handle(term, revision, event)
 
     monkeypatch.setattr(Term, "_handle", again)
-    assert "the file of the journal has twice" in first_violation()[0]
+    assert_found(monkeypatch, "the file of the journal has twice")
 
 
 def test_an_event_that_is_handled_before_the_last_ones_effects_are_written_is_found(
@@ -89,15 +85,12 @@ def test_an_event_that_is_handled_before_the_last_ones_effects_are_written_is_fo
                     return finish
 
     monkeypatch.setattr(Term, "_work", overlapping)
-    found = first_violation()[0]
-    wrong = "is written twice", "the journal lacks", "was announced after"
-    assert any(each in found for each in wrong)
+    assert_found(monkeypatch, "is written twice|the journal lacks|was announced after")
 
 
 def test_a_position_ahead_of_reports_that_wait_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Term, "_written", property(lambda term: term._handled))
-    found = first_violation()[0]
-    assert "no line tells of steps" in found or "the files have the steps" in found
+    assert_found(monkeypatch, "the files have the steps", Kind.FILL_DISK, Kind.LEADER_KILL)
 
 
 def test_a_term_that_reads_no_change_from_before_it_is_found(
@@ -109,7 +102,7 @@ def test_a_term_that_reads_no_change_from_before_it_is_found(
         begin(term, store, *args, **{**kwargs, "written_to": kwargs["begins_at"]})
 
     monkeypatch.setattr(Term, "__init__", late)
-    assert "no line tells of steps" in first_violation()[0]
+    assert_found(monkeypatch, "the files have the steps")
 
 
 def test_a_term_that_ends_before_it_wrote_all_reports_is_found(
@@ -119,13 +112,11 @@ def test_a_term_that_ends_before_it_wrote_all_reports_is_found(
         return
 
     monkeypatch.setattr(Term, "_replay", nothing)
-    assert "no line tells of steps" in first_violation(since=103)[0]
+    assert_found(monkeypatch, "the files have the steps")
 
 
 def test_the_end_of_an_agents_lease_that_is_not_passed_on_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("everstep.elastic.leader.term.node_of_agent", lambda job, key: None)
-    found = first_violation(since=66)[0]
-    words = ("are placed", "the journal lacks", "were to be removed")
-    assert any(each in found for each in words)
+    assert_found(monkeypatch, "are placed|the journal lacks|^stuck", Kind.AGENT_STOP)

@@ -1,7 +1,6 @@
 """Planted bugs in `decide_step_end`: each is found, by the invariant that it breaks."""
 
 import pytest
-from megatron_world import MegatronWorld
 from violations import first_violation
 
 from everstep.trainer.megatron_loop.votes import step_end
@@ -27,4 +26,4 @@ def test_a_wrong_end_of_a_step_is_found(monkeypatch, right, wrong, expected):
         return end._replace(then=wrong) if end.then is right else end
 
     monkeypatch.setattr(step_end, "decide_step_end", decide_wrongly)
-    assert expected in first_violation(seeds=200, world=MegatronWorld)[0]
+    assert expected in first_violation(seeds=200)[0]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from clock import Violation
-from random_faults import SimFault
+from random_faults import Kind, SimFault
 from world import World
 
 SEEDS = 2000
@@ -23,6 +24,26 @@ def first_violation(since: int = 0, seeds: int = SEEDS, world: type[World] = Wor
             print(f"found by seed {seed}: {str(violation).splitlines()[0]}")
             return str(violation).splitlines()
     raise AssertionError(f"{seeds} seeds did not find it")
+
+
+def assert_found(monkeypatch, pattern: str, *having: Kind) -> None:
+    """Play seeds until one breaks the invariant that `pattern` matches, and passes without the bug.
+
+    To save time on a rare bug, only the seeds are played that have drawn the faults in `having`.
+    """
+    for seed in range(SEEDS):
+        if not (world := World(seed)).injector.has(*having):
+            continue
+        try:
+            world.run()
+        except Violation as violation:
+            found = str(violation).splitlines()[0]
+            print(f"seed {seed}: {found}")
+            if re.search(pattern, found):
+                monkeypatch.undo()
+                World(seed).run()
+                return
+    raise AssertionError(f"{SEEDS} seeds did not find it")
 
 
 def first_violation_with(

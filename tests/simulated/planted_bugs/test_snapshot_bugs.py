@@ -1,13 +1,13 @@
-"""Planted bugs in jobs on Megatron's own loop: each is found, by the invariant that it breaks."""
+"""Planted bugs in how snapshots are kept: each is found, by the invariant that it breaks."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
 import pytest
-from megatron_world import MegatronWorld
 from random_faults import Kind, SimFault
 from violations import first_violation, first_violation_with
+from world import World
 
 from everstep.elastic.controller.megatron import states as megatron_states
 from everstep.elastic.controller.megatron.states import MegatronStates
@@ -21,7 +21,7 @@ def test_a_commit_that_does_not_wait_for_the_buddy_is_found(monkeypatch) -> None
         return count(commits, ())
 
     monkeypatch.setattr(Commits, "count", all_complete)
-    assert "is committed, but node" in first_violation(world=MegatronWorld)[0]
+    assert "is committed, but node" in first_violation()[0]
 
 
 def test_a_rank_that_never_skips_a_snapshot_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -33,7 +33,7 @@ def test_a_rank_that_never_skips_a_snapshot_is_found(monkeypatch: pytest.MonkeyP
         return commits._slots.get(commits.committed) if slot is None else slot
 
     monkeypatch.setattr(Commits, "take_slot", else_the_oldest)
-    assert "the committed snapshot is overwritten" in first_violation(world=MegatronWorld)[0]
+    assert "the committed snapshot is overwritten" in first_violation()[0]
 
 
 def test_a_rank_that_frees_the_committed_snapshot_as_its_third_is_found(monkeypatch) -> None:
@@ -42,9 +42,9 @@ def test_a_rank_that_frees_the_committed_snapshot_as_its_third_is_found(monkeypa
     def without_the_committed(commits: Commits) -> tuple[int, ...]:
         return tuple({*give_up(commits)} - {commits._slots[commits.committed]})
 
-    monkeypatch.setattr(MegatronWorld, "snapshot_interval", 4)
+    monkeypatch.setattr(World, "snapshot_interval", 4)
     monkeypatch.setattr(Commits, "give_up_third", without_the_committed)
-    assert "the committed snapshot is overwritten" in first_violation(world=MegatronWorld)[0]
+    assert "the committed snapshot is overwritten" in first_violation()[0]
 
 
 def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) -> None:
@@ -54,16 +54,16 @@ def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) ->
         SimFault("computing", 5, Kind.KILL, 1, 0.0, 1.0),
         SimFault("restoring", 1, Kind.AGENT_KILL, 1, 0.0, 5.0),
     )
-    found = first_violation_with(monkeypatch, *faults, kind=MegatronWorld, since=190)
+    found = first_violation_with(monkeypatch, *faults, since=190)
     assert "was committed, and is lost" in found
 
 
 def test_a_node_that_leaves_with_the_loaded_snapshot_before_a_commit_is_found(monkeypatch) -> None:
     while_loading = property(lambda states: states._job.ran != max(states._job.plans))
     monkeypatch.setattr(MegatronStates, "needs_loaded", while_loading)
-    assert "leaves with the loaded snapshot" in first_violation(162, world=MegatronWorld)[0]
+    assert "leaves with the loaded snapshot" in first_violation(162)[0]
 
 
 def test_a_halt_that_does_not_save_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MegatronStates, "is_unsaved", lambda states, state: False)
-    assert "is not saved" in first_violation(100, world=MegatronWorld)[0]
+    assert "is not saved" in first_violation(100)[0]
