@@ -163,6 +163,7 @@ def start(arguments: list[str], log: Path) -> int:
     end_with(parent)
     for number in fork_server.MANAGERS_SIGNALS:
         signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     os.setsid()
     os.dup2(output, 1)
     os.dup2(output, 2)

@@ -18,12 +18,12 @@ def operators_by_step(path):
     }
 
 
-def check_traces(run_dir, output, ranks, steps, noun="steps", counted_from=0):
+def check_traces(run_dir, output, ranks, steps):
     """Assert that `output` names a trace of each rank, with so many whole steps."""
     traces = [path for path in sorted(run_dir.glob("logs/profile-*/*")) if str(path) in output]
     assert [path.name for path in traces] == [f"rank-{n}.pt.trace.json.gz" for n in ranks], output
     for found in map(operators_by_step, traces):
         assert [*found] == [*range(min(found), min(found) + steps)]
-        assert f"{noun} {min(found) + counted_from} to {max(found) + counted_from}" in output
+        assert f"iterations {min(found) + 1} to {max(found) + 1}" in output
         for names in found.values():
             assert "aten::mm" in names and any("Backward" in name for name in names)

@@ -50,7 +50,7 @@ def test_ranks_are_profiled_without_a_restart_and_a_gpu_is_returned(stock, tmp_p
         try:
             trains_with(2)
             output = call_on_job(running, "profile --rank 1")
-            check_traces(running.run_dir, output, [1], steps=3, noun="iterations", counted_from=1)
+            check_traces(running.run_dir, output, [1], steps=3)
             traced = len(running.steps())
             until(lambda: len(running.steps()) > traced + 3)
             assert len(running.entries("plan")) == 1

@@ -25,7 +25,7 @@ from everstep.elastic.checkpoint.verify import verify
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.run_files.tail import Tail
 from tests.own_loop.jobs.checks import check_comparison
-from tests.own_loop.jobs.shared_memory import isolate
+from tests.support.shared_memory import isolate
 from tests.support.forked import descendants, left_over, start
 from tests.support.launcher import SMALL_JOB, Run, pause, wait_for
 from tests.support.leftovers import leftovers

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.own_loop.jobs.campaign import JOB, run_seed
-from tests.own_loop.jobs.shared_memory import warn_unless_isolated
+from tests.support.shared_memory import warn_unless_isolated
 from tests.support.forked import server
 from tests.support.launcher import ONE_PIECE, Run, run_job
 

@@ -19,7 +19,7 @@ from everstep.elastic.launch.requests import hand_in
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.run_dir import held
 from everstep.trainer.cli.main import app
-from tests.own_loop.jobs.shared_memory import isolated, warn_unless_isolated
+from tests.support.shared_memory import isolated, warn_unless_isolated
 from tests.support.launcher import (
     EVERSTEP,
     ONE_PIECE,

@@ -1,6 +1,6 @@
 """Gives a job a /dev/shm of its own, so that a test sees its leaks and nobody else's files.
 
-    python -m tests.own_loop.jobs.shared_memory FOLDER COMMAND...
+    python -m tests.support.shared_memory FOLDER COMMAND...
 
 runs a command for which /dev/shm is FOLDER. This takes a mount namespace, which needs root or
 `unshare --map-root-user`. Without that right the job uses the machine's /dev/shm, the folder stays
