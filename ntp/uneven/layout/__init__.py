@@ -1,1 +1,0 @@
-"""Divides gradient buckets and checkpoint files among ranks with uneven shards."""

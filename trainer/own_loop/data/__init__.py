@@ -1,1 +1,0 @@
-"""The data loader of everstep's own loop."""

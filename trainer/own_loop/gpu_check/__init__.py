@@ -1,1 +1,0 @@
-"""The checks of `everstep gpu-check` that run everstep's own loop."""

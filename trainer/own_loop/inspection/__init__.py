@@ -1,1 +1,0 @@
-"""Checks a model, a script or an update for everstep's own loop."""

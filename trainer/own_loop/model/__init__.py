@@ -1,1 +1,0 @@
-"""Defines and measures the model of everstep's own loop."""

@@ -1,1 +1,0 @@
-"""The planner of everstep's own loop. This package is pure."""

@@ -1,1 +1,0 @@
-"""The output of commands for a job on everstep's own loop."""

@@ -1,1 +1,0 @@
-"""The checkpoint files and the initial weights of everstep's own loop."""

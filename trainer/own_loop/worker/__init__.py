@@ -1,1 +1,0 @@
-"""The runtime of a worker on everstep's own loop."""
