@@ -28,19 +28,19 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def step_noun(loop: str) -> str:
-    """Return the word that a training loop's own log has for a step."""
-    return "iteration" if loop == "megatron" else "step"
+def step_noun(_loop: str = "") -> str:
+    """Return the word that Megatron's log has for a step."""
+    return "iteration"
 
 
-def step_number(step: int, loop: str) -> int:
-    """Return a step's number in the loop's own log. Megatron counts from 1."""
-    return step + 1 if loop == "megatron" else step
+def step_number(step: int, _loop: str = "") -> int:
+    """Return a step's number in Megatron's log."""
+    return step + 1
 
 
-def step_name(step: int, loop: str) -> str:
-    """Name a step as the loop's own log does."""
-    return f"{step_noun(loop)} {step_number(step, loop)}"
+def step_name(step: int, _loop: str = "") -> str:
+    """Name a step as Megatron's log does, which counts from 1."""
+    return f"iteration {step + 1}"
 
 
 def with_period(text: str) -> str:

@@ -1,69 +1,24 @@
 """Hang diagnosis: finding the worker at fault when all workers wait. This module is pure.
 
-Each worker reports how many operations it has started on each *channel*, and which operation it is
-waiting in. A channel is either the collectives of a group, or the messages from one worker to
-another. An operation waits for the workers that have not started it, and thus for the operations in
-which those workers wait. The first of these cases that applies is the cause:
-
-- Workers are in different operations with the same sequence number, or operations wait for each
-  other in a cycle. No GPU or network causes that, so the code has taken different paths. The
-  diagnosis names the workers that deviated from their own previous step, or else the minority.
-- A worker has not reached the operation, and is not waiting for any other worker.
-- All workers have reached the operation, but it does not finish. The network has lost a message, or
-  a GPU is stuck.
-
-Ranks on Megatron's loop know only whether they are waiting, and not in which operation. The
-diagnosis names the ranks that are not waiting (`_among_ranks`). The ranks of a reduced-TP guest
-replica are included, although they have their own process groups and wait between steps for rank 0
-to start the next one. If all ranks seem to wait, only the recovery can reveal a hung kernel
+Each rank reports whether it is waiting, and how many collectives it has started in each process
+group. It does not know in which operation it waits, so the diagnosis names the ranks that are not
+waiting. The ranks of a reduced-TP guest replica are included, although they have their own process
+groups and wait between steps for rank 0 to start the next one. If all ranks seem to wait, the
+network has lost a message or a GPU is stuck. Only the recovery can then reveal a hung kernel
 (`elastic.controller.megatron.hung_ranks`).
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from operator import itemgetter
 
 from everstep.health.events import DeviceId
 
-GROUP_TITLES = {
-    "tensor": "tensor-parallel",
-    "team": "expert-parallel",
-    "pipeline": "pipeline-parallel",
-    "instance": "optimizer instance",
-    "home": "data-parallel",
-    "expert home": "expert data-parallel",
-    "stage": "pipeline stage",
-    "world": "world",
-    "meeting": "reshard",
-}
-"""The name in hang reports for each kind of process group, by its internal name."""
-INNERMOST_FIRST = tuple(kind.split()[0] for kind in GROUP_TITLES)
-"""The kinds of process group, by the first word of their internal names. A wait in one kind of
-group usually blocks the next kind."""
 MAX_NAMED = 8
-
-
-@dataclass(frozen=True, slots=True)
-class Wait:
-    """The operation that a worker is waiting in."""
-
-    channel: str
-    number: int
-    """The operation's sequence number in its process group, or between its two peers."""
-    operation: str
-    peer: str = ""
-    """The other device of a point-to-point message, or empty for a collective."""
-    limit_seconds: float | None = None
-    """The backend's timeout for the operation."""
-
-    def __str__(self) -> str:
-        kind, group, rest = self.channel.partition(" group")
-        channel = GROUP_TITLES.get(kind, kind) + group + rest
-        return f"{self.operation}, number {self.number} of {channel}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,20 +28,14 @@ class StackSnapshot:
     device: DeviceId
     stack: tuple[str, ...] = ()
     """The Python frames of the training thread, innermost first."""
-    wait: Wait | None = None
-    """The collective or message that the worker waits for. Ranks on Megatron's loop have none."""
     begun: Mapping[str, int] = field(default_factory=dict)
-    """The number of operations started on each channel, which is a process group or a pair of
-    peers. On Megatron's loop, every channel is a process group."""
-    strays: bool = False
-    """Whether this step's collectives differ from those of the worker's previous step."""
+    """The number of collectives started in each process group."""
     is_rare: bool = False
     """Whether the worker is doing something that few steps do, such as compiling."""
     recorded: str = ""
-    """A remark for the report, such as the finding of NCCL's flight recorder."""
+    """A remark for the report, such as the collective that the rank has not reached."""
     rank: int | None = None
-    """The worker's rank on Megatron's loop. Ranks of reduced-TP guest replicas are numbered after
-    those of Megatron's world."""
+    """The worker's rank, if it has one. Guest ranks are numbered after Megatron's world."""
     is_waiting: bool = False
     """Whether a rank's GPU has unfinished work, or the rank is in a call that needs other ranks."""
     step: int | None = None
@@ -111,19 +60,18 @@ class StackSnapshot:
 
     @property
     def name(self) -> str:
-        """The worker's name in reports: its device, and its rank on Megatron's loop."""
+        """The worker's name in reports: its rank and its device."""
         kind = "rank" if self.guest is None else "guest rank"
         return str(self.device) if self.rank is None else f"{kind} {self.rank} ({self.device})"
 
     def __str__(self) -> str:
-        waits = f"waits in {self.wait}," if self.wait else "waits" if self.is_waiting else "is"
+        waits = "waits" if self.is_waiting else "is"
         return " ".join((self.name, waits, "at", *self.stack[:1], self.recorded)).strip()
 
 
 class Cause(StrEnum):
     """The cause of a hang. SILENT means that a process is stopped or holds Python's GIL."""
 
-    MISMATCH = "mismatch"
     STUCK = "stuck"
     SILENT = "silent"
     NETWORK = "network"
@@ -139,12 +87,8 @@ class Hang:
     others: tuple[StackSnapshot, ...] = ()
 
     def __str__(self) -> str:
-        nearest = sorted(
-            self.others, key=lambda worker: _depth(worker.wait.channel) if worker.wait else 0
-        )
         names = ", ".join(worker.name for worker in self.named) or "an unidentified worker"
         words = {
-            Cause.MISMATCH: f"{names} took a different code path than the other workers",
             Cause.STUCK: f"{names} did not reach the collective",
             Cause.SILENT: f"{names} did not reach the collective and does not respond",
             Cause.NETWORK: (
@@ -156,59 +100,19 @@ class Hang:
                 "other rank"
             ),
         }
-        shown = (str(worker) for worker in (*self.named[:1], *nearest[:1]) if worker.stack)
+        shown = (str(worker) for worker in (*self.named[:1], *self.others[:1]) if worker.stack)
         return "; ".join((words[self.cause], *shown))
 
 
-_Number = tuple[str, int]
-_Workers = Mapping[_Number, Sequence[StackSnapshot]]
-
-
-def diagnose(workers: Sequence[StackSnapshot]) -> Hang | None:
-    """Return the cause of a hang from all workers' stack snapshots, or None if it is unclear."""
-    if any(worker.rank is not None for worker in workers):
-        return _among_ranks(sorted(workers, key=lambda worker: worker.rank or 0))
-    waiting, absent = _operations(workers)
-    order = sorted(waiting, key=lambda operation: (_depth(operation[0]), operation))
-    circle = _in_circles(absent)
-    for number in order:
-        kinds = {
-            worker.wait.operation
-            for worker in waiting[number]
-            if worker.wait and not worker.wait.peer
-        }
-        if number in circle or len(kinds) > 1:
-            return _mismatch([*waiting[number], *absent[number]])
-    if hang := _lagging_in_group([worker for worker in workers if worker.wait is None]):
-        return hang
-    for number in order:
-        if stuck := [worker for worker in absent[number] if worker.wait is None]:
-            return _hang(Cause.STUCK, stuck, waiting[number])
-    by_name = {str(worker.device): worker for worker in workers}
-    held = [
-        [
-            *waiting[n],
-            *(by_name[w.wait.peer] for w in waiting[n] if w.wait and w.wait.peer in by_name),
-        ]
-        for n in order
-        if not absent[n]
-    ]
-    # A node that is cut off from the network takes part in all of these operations.
-    times = Counter(node for group in held for node in {worker.device.node for worker in group})
-    most = max(times.values(), default=0)
-    named = {w.device: w for group in held for w in group if times[w.device.node] == most}
-    if len({device.node for device in named}) > 2:
-        # Naming the first few of many workers would wrongly blame them.
-        return _hang(Cause.NETWORK, (), held[0])
-    return _hang(Cause.NETWORK, [*named.values()], ()) if named else None
-
-
-def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
-    """Diagnose a hang in a job that runs Megatron's own training loop, from its ranks' stacks.
+def diagnose(ranks: Sequence[StackSnapshot]) -> Hang | None:
+    """Diagnose a hang from the stacks of all ranks. Return None if no worker has a rank.
 
     The diagnosis blames no rank unless the cause is clear, because blamed ranks are killed. If no
     rank is blamed, the result lists all ranks in `others`, with the most suspicious first.
     """
+    if all(rank.rank is None for rank in ranks):
+        return None
+    ranks = sorted(ranks, key=lambda rank: rank.rank or 0)
     ahead, lagging = _compare_groups(ranks)
     ranks = [replace(rank, recorded=lagging.get(rank.device, "")) for rank in ranks]
     ordered = next((rank.next_step for rank in ranks if rank.rank == 0), 0)
@@ -303,81 +207,6 @@ def _compare_groups(ranks: Sequence[StackSnapshot]) -> tuple[set[DeviceId], dict
                 remark = f"after {count} collectives in {group}, while rank {first.rank} started"
                 lagging.setdefault(member.device, f"{remark} {most}")
     return ahead, lagging
-
-
-def _lagging_in_group(not_waiting: Sequence[StackSnapshot]) -> Hang | None:
-    """Find the workers that have started fewer collectives than their tensor-parallel peers.
-
-    On GPUs the peers of a stuck worker continue until their queues are full, and then look stuck
-    too.
-    """
-    groups: defaultdict[str, list[StackSnapshot]] = defaultdict(list)
-    for worker in not_waiting:
-        for channel in (name for name in worker.begun if not _depth(name)):
-            groups[channel].append(worker)
-    for channel, mates in groups.items():
-        fewest = min(worker.begun[channel] for worker in mates)
-        if ahead := [worker for worker in mates if worker.begun[channel] > fewest]:
-            return _hang(Cause.STUCK, [worker for worker in mates if worker not in ahead], ahead)
-    return None
-
-
-def _depth(channel: str) -> int:
-    return INNERMOST_FIRST.index(channel.split()[0])
-
-
-def _operations(workers: Sequence[StackSnapshot]) -> tuple[_Workers, _Workers]:
-    """Return the workers that wait in each operation, and the workers that have not started it."""
-    by_name = {str(worker.device): worker for worker in workers}
-    members: defaultdict[str, dict[DeviceId, StackSnapshot]] = defaultdict(dict)
-    waiting: defaultdict[_Number, list[StackSnapshot]] = defaultdict(list)
-    for worker in workers:
-        for channel in worker.begun:
-            members[channel][worker.device] = worker
-        if worker.wait is not None:
-            waiting[worker.wait.channel, worker.wait.number].append(worker)
-            if peer := by_name.get(worker.wait.peer):
-                members[worker.wait.channel][peer.device] = peer
-    return waiting, {
-        (channel, n): [
-            worker for worker in members[channel].values() if worker.begun.get(channel, 0) < n
-        ]
-        for channel, n in waiting
-    }
-
-
-def _in_circles(absent: _Workers) -> Collection[_Number]:
-    """Return the communication operations that are deadlocked, waiting for each other in a cycle.
-
-    The search repeatedly removes operations that cannot be in a cycle: those that wait for nothing,
-    and those that nothing waits for.
-    """
-    needs = {
-        number: {(worker.wait.channel, worker.wait.number) for worker in late if worker.wait}
-        for number, late in absent.items()
-    }
-    while True:
-        needed = set[_Number]().union(*needs.values())
-        left = {n: on for n, on in needs.items() if n in needed and not needs.keys().isdisjoint(on)}
-        if len(left) == len(needs):
-            return left
-        needs = left
-
-
-def _mismatch(involved: Sequence[StackSnapshot]) -> Hang:
-    named = [worker for worker in involved if worker.strays]
-    if len(named) in (0, len(involved)):
-        # Workers that continued wait in different groups, but at the same place in the code.
-        ways = [
-            worker.wait
-            and (worker.wait.channel.split()[0], worker.wait.operation.split()[0], worker.stack)
-            for worker in involved
-        ]
-        times = Counter(ways)
-        fewest = min(times.values())
-        named = [worker for worker, way in zip(involved, ways, strict=True) if times[way] == fewest]
-    others = [worker for worker in involved if worker not in named[:MAX_NAMED]]
-    return _hang(Cause.MISMATCH, named, others or named[1:])
 
 
 def _hang(cause: Cause, named: Sequence[StackSnapshot], others: Sequence[StackSnapshot]) -> Hang:

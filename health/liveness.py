@@ -13,14 +13,14 @@ timeout setting:
 
 Progress deadlines are learned from the worker's finished spans (see `health.policy`). A span in or
 right after a recovery discards what was learned, because the batch split or the layout may have
-changed. Waiting for data and running a callback have fixed deadlines instead.
+changed. Waiting for data has a fixed deadline instead.
 
 A waiting worker is never blamed, because another worker is blocking it, perhaps on another node. If
 all workers of a node wait too long, the node cannot know the cause. It reports `stalled`, and the
 controller decides once all nodes have done so. A reduced-TP guest replica that awaits its next step
 learns no deadline, because the deadlines of the ranks that it waits for decide.
 
-A rank on Megatron's loop may have a deadline far beyond Megatron's timeout, for example at a start.
+A rank may have a deadline far beyond Megatron's timeout, for example at a start.
 Between the two its stall is *tentative*, and counts only if a collective has timed out on any node.
 
 A worker may announce a pause in which it cannot send heartbeats, for example to export a profile.
@@ -52,7 +52,6 @@ from everstep.health.heartbeat import (
     DEFAULT_TIMEOUT_SECONDS,
     RECENT_SPANS,
     UNLIMITED_SECONDS,
-    USER_CODE,
     Activity,
     Heartbeat,
     Span,
@@ -65,7 +64,6 @@ from everstep.health.policy import (
     overdue_seconds,
     progress_deadline,
     storage_look_seconds,
-    user_code_deadline,
 )
 
 
@@ -158,9 +156,9 @@ class _Worker:
         if current.activity is Activity.AWAITING_STEP:
             # A limit learned from evaluations and saves would delay the report of every hang.
             return Deadline(settings.progress_floor_seconds, "health.progress_floor_seconds")
-        if current.activity in USER_CODE:
-            # The worker enforces this deadline itself, and is only killed if it fails to.
-            deadline = user_code_deadline(settings, current.activity)
+        if current.activity is Activity.DATA:
+            # It is never learned, as a data set may be fast for days and then open a new shard.
+            deadline = Deadline(settings.data_timeout_seconds, "health.data_timeout_seconds")
             is_late = taken_seconds > deadline.seconds + settings.progress_floor_seconds
             return deadline if is_late else None
         known = () if current.cold else self.spans.get(current.activity, ())
@@ -307,7 +305,7 @@ class Liveness:
         known = self._stack_snapshot()
         is_stuck = isinstance(signal, NoProgress)
         own = tuple(snapshot for snapshot in known if snapshot.device == signal.device and is_stuck)
-        waiting = (snapshot for snapshot in known if snapshot.wait or snapshot.is_waiting)
+        waiting = (snapshot for snapshot in known if snapshot.is_waiting)
         others = tuple(snapshot for snapshot in waiting if snapshot.device != signal.device)
         last = next((e for e in known if e.device == signal.device), StackSnapshot(signal.device))
         cause = Cause.STUCK if is_stuck else Cause.SILENT
@@ -420,10 +418,6 @@ class Liveness:
         deadline = worker.exceeded(
             self._settings, current, waiting, lambda span: span.longest_wait_seconds
         )
-        wait = newest.stack_snapshot.wait if newest.stack_snapshot and current.cold else None
-        if deadline is None and wait and wait.limit_seconds and waiting > 0.8 * wait.limit_seconds:
-            # After the backend's timeout, the missing worker could not be identified anymore.
-            deadline = Deadline(0.8 * wait.limit_seconds, "shortly before the collective's timeout")
         is_tentative = deadline is None
         exceeded = 0.0
         if 0 < newest.timeout_seconds < waiting and waiting > self._settings.progress_floor_seconds:

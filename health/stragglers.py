@@ -16,8 +16,7 @@ margin. The margin is several standard errors, or the *spread* if that is larger
 level that a third of all devices reach. A very large change needs only three consecutive steps. A
 slow device counts as healthy again only below the lower threshold `HEALTHY`, so no device flaps.
 
-If a third of all devices slow down together by up to 50%, none is reported. Nor is a device that
-waits for data in over 5% of its steps.
+If a third of all devices slow down together by up to 50%, none is reported.
 """
 
 from __future__ import annotations

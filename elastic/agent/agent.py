@@ -38,7 +38,6 @@ from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFaul
 from everstep.elastic.agent.hardware import NodeHardware
 from everstep.elastic.agent.job_token import join_token
 from everstep.elastic.agent.machine import AgentMachine, DeviceState, State
-from everstep.elastic.agent.node_disk import NodeDisk
 from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.agent.spawn import Spawner
@@ -88,7 +87,7 @@ LEADER_SECONDS = 6.0
 election, and leaves most of a spot instance's notice of 30 seconds."""
 AGENT_RESTARTS = 5
 """The `NodeSpec.restarts` of a real job. One more error makes the agent exit."""
-_OF_SIDE_JOBS = events.HardwareSeen | events.ProbeNews | events.DiskListed | events.StallChecked
+_OF_SIDE_JOBS = events.HardwareSeen | events.ProbeNews | events.StallChecked
 
 _log = logging.getLogger(__name__)
 
@@ -126,7 +125,6 @@ class Agent:
         spawner: Spawner,
         make_processes: Callable[..., NodeProcesses] = NodeProcesses,
         make_rendezvous: Callable[[str], RendezvousServer] = RendezvousServer,
-        make_disk: Callable[[str | None, str], NodeDisk] = NodeDisk,
         make_hardware: Callable[..., NodeHardware] = NodeHardware,
         make_snapshots: Callable[..., SnapshotServer] = SnapshotServer,
     ) -> None:
@@ -135,7 +133,6 @@ class Agent:
         self._spawner = spawner
         self._make_processes = make_processes
         self._make_rendezvous = make_rendezvous
-        self._make_disk = make_disk
         self._make_hardware = make_hardware
         self._make_snapshots = make_snapshots
         Threads().submit(_storage_faults(spec).start, spec.faults)
@@ -266,11 +263,12 @@ class Agent:
                 await before_rejoining()
                 if self._asked_to_leave.is_set():
                     break
-            disk = self._make_disk(spec.checkpoints, token)
             make = self._make_processes, self._make_hardware
             snapshots = await self._snapshots_for(spec)
-            ports = self._make_rendezvous(token), disk
-            life = _Life(spec, self._store, self._spawner, *make, snapshots, *ports, self._failures)
+            rendezvous = self._make_rendezvous(token)
+            life = _Life(
+                spec, self._store, self._spawner, *make, snapshots, rendezvous, self._failures
+            )
             self._life = life
             try:
                 departure = await life.run(self._asked_to_leave, self._leader_is_alive, hardware)
@@ -333,7 +331,6 @@ class _Life:
         make_hardware: Callable[..., NodeHardware],
         snapshots: SnapshotKeeper,
         rendezvous: RendezvousServer,
-        disk: NodeDisk,
         failures: Counter[tuple[DeviceId, FaultKind]],
     ) -> None:
         self._spec = spec
@@ -347,14 +344,12 @@ class _Life:
         self._outbox: asyncio.Queue[events.Write | events.WriteProgress] = asyncio.Queue()
         self._being_written: StoreMessage | None = None
         self._rendezvous = rendezvous
-        self._disk = disk
         self._snapshots = snapshots
         self._saves = False
         self._errors = ErrorLog(spec.logs)
         self._failures = failures
         self._follows_progress = self._has_new_faults = False
         self.lease: Lease | None = None
-        self._looks: asyncio.Queue[events.LookAtDisk] = asyncio.Queue()
         self._timers: dict[Timer | events.Retry, asyncio.TimerHandle] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._loop = asyncio.get_running_loop()
@@ -373,7 +368,7 @@ class _Life:
     @property
     def refused(self) -> int:
         """The number of clients that were rejected at the node's ports."""
-        return self._rendezvous.refused + self._disk.refused + self._snapshots.server.refused
+        return self._rendezvous.refused + self._snapshots.server.refused
 
     async def run(
         self,
@@ -397,9 +392,7 @@ class _Life:
             await self._rendezvous.start(spec.host),
             map(_injected, spec.faults),
             spec.health,
-            await self._disk.serve(spec.host),
             spec.kube_node,
-            await self._disk.list(),
             spec.rules,
             hardware,
             self._failures,
@@ -431,7 +424,6 @@ class _Life:
             for watched_prefix in watched:
                 self._start(self._read(store.watch(watched_prefix, after=commands.revision)))
             self._start(self._write(lease))
-            self._start(self._look_at_disk())
             self._start(self._after(lease.wait_lost, Notice.RECORD_GONE))
             self._start(self._drain_once(asked_to_leave))
             self._start(self._processes.watch())
@@ -457,7 +449,6 @@ class _Life:
             self._snapshots.deliver = lambda _: None
             await asyncio.gather(*self._tasks, return_exceptions=True)
             await self._rendezvous.close()
-            await self._disk.close()
             await lease.revoke()
 
     def kill_workers(self) -> None:
@@ -470,7 +461,7 @@ class _Life:
         Ranks train on while their agent cannot reach the store. The job may continue from their
         snapshot, which lacks the reports that they had already passed to the agent.
         """
-        if not self._spec.has_snapshots or token != self._spec.token:
+        if token != self._spec.token:
             return
         for unsent in self._being_written, self._flush_progress():
             if not isinstance(unsent, NodeProgress):
@@ -575,8 +566,6 @@ class _Life:
                     self._hardware.identify(device, accelerator)
             case events.Kill():
                 self._processes.kill(effect.member, is_hung=effect.is_hung)
-            case events.LookAtDisk():
-                self._looks.put_nowait(effect)
             case events.ReportWithSnapshots(report):
                 held = self._snapshots.server.fence(report.generation)
                 self._perform(events.Write(msgspec.structs.replace(report, snapshots=held)))
@@ -600,13 +589,6 @@ class _Life:
                     self._end.set_result(effect.departure)
             case _:
                 assert_never(effect)
-
-    async def _look_at_disk(self) -> None:
-        while True:
-            look = await self._looks.get()
-            if look.removes is not None:
-                await self._disk.remove(look.removes)
-            self.deliver(events.DiskListed(await self._disk.list()))
 
     async def _write(self, lease: Lease) -> None:
         while True:

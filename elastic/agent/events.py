@@ -9,12 +9,10 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import TypeAlias
 
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.protocol.messages import (
     AgentMessage,
     NewFault,
     NodeReport,
-    RemoveOld,
     SnapshotDamaged,
     SnapshotWritten,
     StorageChecked,
@@ -166,13 +164,6 @@ class WorkerEnded:
 
 
 @dataclass(frozen=True, slots=True)
-class DiskListed:
-    """The current list of node-local checkpoints on the node's disk."""
-
-    parts: tuple[LocalCheckpoint, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class HardwareSeen:
     """The event that the node's hardware probes were read, with any errors (such as XIDs) found.
 
@@ -226,7 +217,6 @@ Event: TypeAlias = (
     | WorkerHangs
     | FaultAdded
     | WorkerEnded
-    | DiskListed
     | HardwareSeen
     | ProbeNews
     | StallChecked
@@ -305,17 +295,6 @@ class Kill:
 
 
 @dataclass(frozen=True, slots=True)
-class LookAtDisk:
-    """An order to the agent to list the checkpoints on its node's local disk.
-
-    If `removes` is set, the agent first deletes the old checkpoints that it describes. The list
-    arrives as a `DiskListed` event.
-    """
-
-    removes: RemoveOld | None = None
-
-
-@dataclass(frozen=True, slots=True)
 class ReportWithSnapshots:
     """An order to the agent to report that its workers have stopped, and which snapshots it holds.
 
@@ -381,7 +360,6 @@ Effect: TypeAlias = (
     | Inject
     | Identify
     | Kill
-    | LookAtDisk
     | ReportWithSnapshots
     | KeepSnapshot
     | WriteShards

@@ -124,7 +124,6 @@ class NodeHardware:
         root = self._root
         health = spec.health
         seconds = health.probe_seconds
-        disks = [spec.logs, *([Path(spec.checkpoints)] if spec.checkpoints is not None else [])]
         probes: list[HardwareProbe] = []
         if health.probes:
             nvml = Nvml(names)
@@ -133,7 +132,7 @@ class NodeHardware:
                 NvmlReadings(nvml, seconds),
                 KernelLog(names, root),
                 NetworkCards(names, root, seconds),
-                Host(names, root, seconds, disks, spec.clock.wall_ahead),
+                Host(names, root, seconds, [spec.logs], spec.clock.wall_ahead),
             ]
         probes += [UserCheck(check, health.extra_check_seconds) for check in health.extra_checks]
         return tuple(probes)

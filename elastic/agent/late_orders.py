@@ -13,9 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.protocol.messages import (
-    Finalize,
     NewFault,
     SaveRequested,
     SnapshotWritten,
@@ -26,7 +24,7 @@ from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
 
 REMEMBERED = 256
 """The number of orders to remember. A copy is late by seconds, in which only a few are given."""
-Repeatable = SaveRequested | Finalize | CheckUpdate | WriteSnapshot | ProfileRequested | NewFault
+Repeatable = SaveRequested | CheckUpdate | WriteSnapshot | ProfileRequested | NewFault
 
 
 class LateOrders:
@@ -35,7 +33,6 @@ class LateOrders:
     def __init__(self) -> None:
         self._seen: deque[Repeatable] = deque(maxlen=REMEMBERED)
         self._save_generation = 0
-        self._finalizing: dict[Tier, Finalize] = {}
         # The orders that have no answer yet.
         self._checking: CheckUpdate | None = None
         self._writing: WriteSnapshot | None = None
@@ -55,11 +52,6 @@ class LateOrders:
                 if is_copy or order.generation < self._save_generation:
                     return False
                 self._save_generation = order.generation
-            case Finalize():
-                # An older checkpoint may be deleted by now.
-                if is_copy and order != self._finalizing[order.tier]:
-                    return False
-                self._finalizing[order.tier] = order
             case CheckUpdate():
                 # A worker abandons its check for the next one.
                 if is_copy and self._checking not in (None, order):

@@ -18,11 +18,9 @@ drain times out.
 - **Plans** are read separately and may arrive before their announcement, so the agent holds a plan
   until its announcement arrives. A worker that becomes ready gets the latest plan in full, because
   the next plan is sent only as a difference.
-- **Node-local checkpoints** are listed in the agent's record. The agent rewrites the record when a
-  worker has finalized such a checkpoint, and when checkpoints are removed.
-- **Snapshots** of a job on Megatron's loop are listed in each answer to an announcement. Only then
-  are the old ranks barred from adding snapshots, because ranks that are asked to pause still commit
-  their step. A plan drops the snapshots that it does not restore.
+- **Snapshots** are listed in each answer to an announcement. Only then are the old ranks barred
+  from adding snapshots, because ranks that are asked to pause still commit their step. A plan drops
+  the snapshots that it does not restore.
 - **Progress** is written at once if somebody waits for it, and otherwise in batches after
   `report_seconds`. All progress is written before the answer to an announcement.
 """
@@ -42,8 +40,6 @@ from everstep.elastic.agent.devices import DeviceEntry, NodeDevices
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
 from everstep.elastic.agent.late_orders import LateOrders, Repeatable
 from everstep.elastic.agent.progress import PendingProgress, WorkerReport, is_awaited
-from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
@@ -61,7 +57,6 @@ from everstep.elastic.protocol.messages import (
     FaultFired,
     FaultFiredNotice,
     Fence,
-    Finalize,
     Finalized,
     ForkServerLost,
     ForkServerReady,
@@ -84,17 +79,14 @@ from everstep.elastic.protocol.messages import (
     RankStarted,
     Ready,
     RecoveryChecked,
-    RemoveOld,
     ResumeChosen,
     RollbackRequested,
     SaveFailed,
     SaveRequested,
-    SaveSkipped,
     ScaleRequested,
     ScaleState,
     ScriptEnded,
     ScriptRaised,
-    ShardWritten,
     SnapshotDamaged,
     SnapshotInterval,
     SnapshotRequested,
@@ -183,8 +175,8 @@ class AgentMachine:
     """The state machine of a node's agent, for the duration of one registration in the store.
 
     `life` numbers the node's registrations, from 1. The agent's registration (`AgentRecord`)
-    publishes the addresses of its servers (`rendezvous`, `files` and `snapshots`), its node-local
-    checkpoints (`parts`), and its location (`host`, `rack` and `kube_node`).
+    publishes the addresses of its servers (`rendezvous` and `snapshots`), and its location (`host`,
+    `rack` and `kube_node`).
 
     `faults` are the injected faults that may fire in any worker of the job. `rules` classify
     hardware problems. `hardware` is the hardware's health as of this process's previous
@@ -202,9 +194,7 @@ class AgentMachine:
         rendezvous: str,
         faults: Iterable[InjectedFault],
         health: HealthConfig,
-        files: str = "",
         kube_node: str = "",
-        parts: tuple[LocalCheckpoint, ...] = (),
         rules: Rules = NO_RULES,
         hardware: HardwareHealth | None = None,
         failures: Counter[tuple[DeviceId, FaultKind]] | None = None,
@@ -219,7 +209,6 @@ class AgentMachine:
         self._life = life
         self._rendezvous = rendezvous
         self._health = health
-        self._files = files
         self._kube_node = kube_node
         self._snapshots = snapshots
         self._rack = rack
@@ -227,7 +216,6 @@ class AgentMachine:
         self._absent = absent
         self._fabrics: dict[DeviceId, str] = {}
         self._gpus: dict[DeviceId, str] = {}
-        self._parts = parts
         failures = Counter() if failures is None else failures
         self.devices = NodeDevices(
             self, node, life, devices, faults, health, self.hardware, failures
@@ -258,21 +246,19 @@ class AgentMachine:
             tuple(self.devices.by_id),
             self.devices.ready,
             self._rendezvous,
-            self.state is State.DRAINING,
-            self.devices.is_starting,
-            self._files,
-            self._parts,
-            tuple(sorted(self.hardware.degraded)),
-            self._kube_node,
-            self._snapshots,
-            self._rack,
-            self._host,
-            self._drains_since,
-            self._fabric,
-            tuple(self._gpus.items()),
-            self._absent,
-            bool(self.hardware.broken),
-            () if self.devices.is_testing else self.devices.failed_burn_ins,
+            draining=self.state is State.DRAINING,
+            starting=self.devices.is_starting,
+            degraded=tuple(sorted(self.hardware.degraded)),
+            kube_node=self._kube_node,
+            snapshots=self._snapshots,
+            rack=self._rack,
+            host=self._host,
+            drains_since=self._drains_since,
+            fabric=self._fabric,
+            gpus=tuple(self._gpus.items()),
+            absent=self._absent,
+            needs_repair=bool(self.hardware.broken),
+            failed_burn_ins=() if self.devices.is_testing else self.devices.failed_burn_ins,
         )
 
     @property
@@ -348,7 +334,7 @@ class AgentMachine:
                 self.devices.exclude_fault(event)
                 # Workers that are still starting were also given this fault.
                 return [events.SendToWorkers(event, self.devices.members)]
-            case SaveRequested() | Finalize() | CheckUpdate() | ProfileRequested():
+            case SaveRequested() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
             case SnapshotRequested() | StorageHolds():
                 return [self._send_to_ready(event)]
@@ -359,13 +345,6 @@ class AgentMachine:
                 return self._pass_pair_on(event)
             case HealRequested(number):
                 return [self._send_to_ready(event), *self.devices.heal_now(number)]
-            case RemoveOld():
-                return [events.LookAtDisk(event)]
-            case events.DiskListed(parts):
-                if parts == self._parts:
-                    return []
-                self._parts = parts
-                return [events.Write(self.record)]
             case WriteSnapshot():
                 return [events.WriteShards(event)]
             case SnapshotWritten():
@@ -444,7 +423,7 @@ class AgentMachine:
                 case _:
                     # Earlier orders were for an earlier life.
                     continue
-        if self._snapshots and self._announced:
+        if self._announced:
             # The controller may be waiting for this node's snapshots from its previous life.
             return [events.ReportWithSnapshots(NodeReport(self._announced, self._node, ()))]
         return []
@@ -462,8 +441,7 @@ class AgentMachine:
 
     def _ask_ranks_for_snapshot(self, *, is_urgent: bool) -> list[Effect]:
         """Ask at once, since there is no time for that when the leader turns out to be gone."""
-        plan = self._plans.newest()
-        if plan is None or not self._snapshots:
+        if (plan := self._plans.newest()) is None:
             return []
         request = SnapshotRequested(plan.generation, is_urgent, is_node_leaving=True)
         return [self._send_to_ready(request)]
@@ -479,7 +457,7 @@ class AgentMachine:
         if isinstance(timer, events.Retry):
             return self.devices.retry(timer.device)
         if timer is Timer.DRAIN:
-            return self._end(Departure.UNDRAINED, saves=bool(self._snapshots))
+            return self._end(Departure.UNDRAINED, saves=True)
         self._report_is_due = False
         return self._report_progress()
 
@@ -488,7 +466,7 @@ class AgentMachine:
         departure = Departure.SAVED if stop.outcome == "saved" else Departure.JOB_OVER
         # A job fails when everstep itself breaks, which leaves the leader no chance to save.
         saves = stop.outcome == "failed" or stop.saves_snapshots
-        return self._end(departure, saves=saves and bool(self._snapshots))
+        return self._end(departure, saves=saves)
 
     def _end(self, departure: Departure | None, *, saves: bool = False) -> list[Effect]:
         self.state = State.ENDED
@@ -520,11 +498,10 @@ class AgentMachine:
             plan = self._held.pop(0)
             if self._plans.add(plan):
                 megatron_part = megatron_part_of(plan)
-                if megatron_part is not None:
-                    if not megatron_part.in_place:
-                        self._staying = frozenset()
-                    kept = megatron_part.restore, megatron_part.fallback
-                    effects.append(events.KeepSnapshot(generation_of(plan), *kept))
+                if not megatron_part.in_place:
+                    self._staying = frozenset()
+                kept = megatron_part.restore, megatron_part.fallback
+                effects.append(events.KeepSnapshot(generation_of(plan), *kept))
                 effects.append(self._send_to_ready(plan))
         return effects
 
@@ -557,8 +534,7 @@ class AgentMachine:
         # The leader plans the next generation from all reports of this one.
         answers = self._answers
         report = NodeReport(answers.generation, self._node, tuple(answers.given))
-        write = events.ReportWithSnapshots(report) if self._snapshots else events.Write(report)
-        return [*self._report_progress(), write]
+        return [*self._report_progress(), events.ReportWithSnapshots(report)]
 
     def _has_answered(self, member: Member) -> bool:
         return any(answer.member == member for answer in self._answers.given)
@@ -632,9 +608,7 @@ class AgentMachine:
                 return self._add_report(member, message)
             case RankStarted() | InPlaceFailed() | WarmedUp() | ResumeChosen() | CommandWatched():
                 return self._add_report(member, message)
-            case Finalized(tier=Tier.LOCAL):
-                return [events.LookAtDisk()]
-            case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped() | CheckpointRefused():
+            case Finalized() | SaveFailed() | CheckpointRefused():
                 return self._add_report(member, message)
             case WorkerHeartbeat():
                 return []

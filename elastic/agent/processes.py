@@ -112,16 +112,12 @@ class NodeSpec:
     clock: JobClock
     started_at: float
     """The time on `clock` at which the agent was started."""
-    checkpoints: str | None = None
-    """The directory for node-local checkpoints, or None if the job has none."""
     rules: Rules = NO_RULES
     """The rules that classify hardware problems."""
     kube_node: str = ""
     """The name of the Kubernetes node, if it is known."""
     token: str = field(default="", repr=False)
     """The secret with which the job's processes authenticate each other (`elastic.wire.server`)."""
-    has_snapshots: bool = False
-    """Whether the job runs Megatron's loop, so that the agent holds its snapshots."""
     rack: str = ""
     """The name of the group of nodes that may fail together with this node, if it is known."""
     host_name: str = ""
@@ -214,10 +210,10 @@ class NodeProcesses:
     async def watch(self) -> None:
         """Check for hung workers, hung storage and a stall of the whole node, until canceled."""
         logs = self._spec.logs
-        watches = [keep_running("Watching for hangs", self._watch, logs)]
-        if self._spec.has_snapshots:
-            watches.append(keep_running("Watching the storage", self._watch_storage, logs))
-        await asyncio.gather(*watches)
+        await asyncio.gather(
+            keep_running("Watching for hangs", self._watch, logs),
+            keep_running("Watching the storage", self._watch_storage, logs),
+        )
 
     async def _watch_storage(self) -> None:
         liveness = self._liveness

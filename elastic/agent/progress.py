@@ -32,7 +32,6 @@ from everstep.elastic.protocol.messages import (
     ScriptEnded,
     ScriptRaised,
     ScriptReport,
-    ShardWritten,
     StepDone,
     StepTrained,
     UserCodeSlow,
@@ -135,9 +134,6 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, finalized=report.finalized) if report.finalized else status
         case StepTrained():
             return replace(status, trained=report)
-        case ShardWritten(tier=tier):
-            others = (shard for shard in status.written if shard.tier is not tier)
-            return replace(status, written=(*others, report))
         case CheckpointRefused():
             return replace(status, refused=report)
         case ScriptEnded() | ScriptRaised():
@@ -163,8 +159,7 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
 def is_awaited(report: WorkerReport) -> bool:
     """Return whether a worker's report must go to the store at once instead of in a batch.
 
-    The report of a step is urgent if the step is the job's last or has a checksum of the weights.
-    All step reports of the first and the last rank are urgent, because the step log uses them for
+    The step reports of the first and the last rank are urgent, because the step log uses them for
     all ranks (`elastic.run_files.steps`). The other ranks' step reports reach the controller at the
     latest when it next stops the workers, and may be missing for a worker that died.
     """

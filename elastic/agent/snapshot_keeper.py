@@ -47,7 +47,7 @@ class SnapshotKeeper:
         notify = partial(self._from_thread, lambda report: self.deliver(report))
         self.server = make_server(spec.node, spec.token, notify)
         self.notice_period = NoticePeriod(self.server, self._write_shards, spec.clock.now)
-        self.address = self.server.start(spec.host) if spec.has_snapshots else ""
+        self.address = self.server.start(spec.host)
         if spec.snapshot_hosts:
             self.server.add_networks(spec.snapshot_hosts, is_named=spec.names_snapshot_network)
 

@@ -56,7 +56,7 @@ class AllocationOutcome:
     was_unlucky: bool
     """Whether it lost its etcd or nodes at the rendezvous, or its storage when it had to save."""
     has_journal: bool
-    """Whether the journal's latest launch is this allocation's, on Megatron's loop."""
+    """Whether the journal's latest launch is this allocation's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +225,7 @@ class SlurmJob:
         )
         known = self._with_site_file(record, run)
         reason = requeues.reason_to_grow(job, partition, known, forecast)
-        if not reason or stats.failed_saves or not _is_writable(run.save):
+        if not reason or stats.failed_save or not _is_writable(run.save):
             return ""
         attempt = replace(record, attempts=record.attempts + 1, throughput=job.throughput)
         # An attempt that is not counted would be repeated without a back-off.

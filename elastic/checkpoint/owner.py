@@ -190,20 +190,6 @@ class Owner:
         return {name: text for name, text in owners.items() if name != self.name}
 
 
-def check_sole(folder: str) -> None:
-    """Raise FolderTaken if two jobs hold the directory.
-
-    That happens if one job took the directory over while the other was suspended.
-    """
-    holders = [text for text in (_owner_files(folder) or {}).values() if text.startswith(HOLDS)]
-    if len(holders) > 1:
-        names = " and ".join(map(_who, holders))
-        raise FolderTaken(
-            f"{names} both use this directory. Stop one of them, and remove its *{SUFFIX} file "
-            "from the directory."
-        )
-
-
 def _overwrite(descriptor: int, content: bytes) -> None:
     """Rewrite a file without emptying it first, since a stall or a full quota would leave it so."""
     os.pwrite(descriptor, content, 0)

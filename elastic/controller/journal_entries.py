@@ -89,9 +89,7 @@ def failure_entry(
 def hang_entry(hang: Hang, step: int) -> JournalEntry:
     """Return the journal entry for a hang, with stacks of the culprits and some other workers."""
     workers = {
-        str(worker.device): WorkerStack(
-            waits_in=str(worker.wait) if worker.wait else None, stack=worker.stack
-        )
+        str(worker.device): WorkerStack(stack=worker.stack)
         for worker in (*hang.named, *hang.others)
     }
     steps = (worker.step for worker in (*hang.named, *hang.others) if worker.step is not None)

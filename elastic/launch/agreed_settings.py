@@ -39,10 +39,8 @@ def _of_wrapper(words: Sequence[str]) -> list[str]:
 
 
 def agreed_in(payload: str) -> dict[str, Any]:
-    """Return the agreed settings and the data's fingerprints in the payload of a `RunSpec`."""
-    rest: dict[str, Any] = json.loads(payload)
-    config = rest.pop("config", {})
-    return agreed(config) | {"fingerprints": rest}
+    """Return the agreed settings in the payload of a `RunSpec`."""
+    return agreed(json.loads(payload).get("config", {}))
 
 
 def public(settings: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,4 @@
-"""A process's Prometheus metrics and its TensorBoard or W&B logging, if they are enabled.
-
-Their packages are imported only when needed. A missing logging package is reported once.
-"""
+"""A process's Prometheus metrics, if they are enabled. Their package is imported only then."""
 
 from __future__ import annotations
 
@@ -19,10 +16,8 @@ from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import on_stop_signals
 from everstep.elastic.linux.threads import Threads
-from everstep.elastic.metrics.scalar_log import ScalarLog
 from everstep.elastic.metrics.targets import write_target
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.cached_stats import read_stats
 from everstep.elastic.run_files.journal import Listener
@@ -93,13 +88,6 @@ class ProcessMetrics:
 
     def wrap_listener(self, listener: Listener) -> Listener:
         """Wrap a journal listener so that it also updates the metrics."""
-        for tool in self._run.scalar_logs:
-            if find_spec(tool) is None:
-                says = (
-                    f"train.{tool}: Nothing is logged to {tool}, because it is not installed. "
-                    f"Install it with: python -m pip install 'everstep[{tool}]'"
-                )
-                listener(LauncherNotice(says=says))
         job = self._job
         if job is None:
             return listener
@@ -125,16 +113,8 @@ class ProcessMetrics:
         `leads` returns whether this process is the leader, and is None if it never is. The latency
         of `store` is measured. Raises OSError if the port is in use.
         """
-        run = self._run
-        loggers = [
-            ScalarLog(tool, run.run_dir, leads)
-            for tool in run.scalar_logs
-            if leads is not None and find_spec(tool) is not None
-        ]
-        for logger in loggers:
-            logger.start()
         over = threading.Event()
-        if leads is not None and not run.is_launched:
+        if leads is not None and not self._run.is_launched:
             # This thread is never joined, because the file system may hang.
             threading.Thread(
                 None, self._cache, "stats-cache", (now, leads, over), daemon=True
@@ -146,8 +126,6 @@ class ProcessMetrics:
                 yield
         finally:
             over.set()
-            for logger in loggers:
-                await asyncio.to_thread(logger.finish)
 
     def _cache(
         self, now: Callable[[], float], leads: Callable[[], bool], over: threading.Event

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from msgspec import UNSET, UnsetType, structs, to_builtins
+from msgspec import UNSET, structs, to_builtins
 
 from everstep.elastic.agent.agent import AGENT_RESTARTS
 from everstep.elastic.agent.processes import NodeSpec, WorkerMain
@@ -29,14 +29,13 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.loops import JobFactory, megatron_job
 from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.bad_node_log import BadNodeLog
 from everstep.elastic.leader.candidate import Candidate
-from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
+from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.linux.addresses import snapshot_hosts
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
 from everstep.elastic.planning.protection import Obstacles
@@ -77,28 +76,22 @@ class RunSpec:
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     rerun: RerunConfig = field(default_factory=RerunConfig)
     settings: Mapping[str, Any] = field(default_factory=dict)
-    """The settings that determine the training result. A job may resume an earlier run only if
-    these are equal."""
     restart: Restart | None = None
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     kubernetes: KubernetesConfig = field(default_factory=KubernetesConfig)
     scalar_logs: tuple[str, ...] = ()
-    """The tools to log the training metrics to, such as TensorBoard or W&B."""
     is_launched: bool = False
     """Whether everstep's launcher started this process."""
     may_be_cut: bool = False
     """Whether network partitions may be injected later."""
     code: Code | None = None
-    """The user's script or model provider with its modules, if the job has one."""
-    create_job: JobFactory = megatron_job
-    has_snapshots: bool = False
-    """Whether the agents keep snapshots of the training state in host memory."""
+    """The user's script with its modules."""
+    has_snapshots: bool = True
     save: str = ""
     """The directory in which the script saves its own checkpoints (Megatron's --save), if any."""
-    loop: str | UnsetType = UNSET
-    """The name of the training loop, for the journal. everstep's loop records none."""
+    loop: str = "megatron"
     obstacles: Obstacles | None = None
-    """What limits the level of protection on Megatron's loop, for the journal."""
+    """What limits the level of protection, for the journal."""
     absent_gpus: int = 0
     """How many GPUs this host has fewer than cluster.devices_per_node."""
     file: bytes = b""
@@ -147,8 +140,8 @@ class RunSpec:
 
     @property
     def last_write_seconds(self) -> float:
-        """How long the job's end waits for storage that hangs. The frozen loop does not wait."""
-        return self.checkpoint.timeout_seconds if self.has_snapshots else 0.0
+        """How long the job's end waits for storage that hangs."""
+        return self.checkpoint.timeout_seconds
 
     def exit_seconds(self, outcome: str) -> float:
         """Return the extra time that agents may need to save, once the job has ended this way."""
@@ -178,15 +171,13 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         payload=run.payload,
         clock=clock,
         started_at=clock.now(),
-        checkpoints=run.checkpoint.local.directory,
         rules=load_rules(run.health.policy),
         kube_node=kube_node,
-        has_snapshots=run.has_snapshots,
-        rack=rack_of(os.environ) if run.has_snapshots else "",
+        rack=rack_of(os.environ),
         host_name=kube_node or os.environ.get("SLURMD_NODENAME") or socket.gethostname(),
         save=run.save,
         save_seconds=run.checkpoint.timeout_seconds,
-        snapshot_hosts=snapshot_hosts(host, *networks) if run.has_snapshots else (),
+        snapshot_hosts=snapshot_hosts(host, *networks),
         names_snapshot_network=run.cluster.snapshot_network is not None,
         restarts=AGENT_RESTARTS,
         secrets=run.secrets,
@@ -219,7 +210,7 @@ def _start_fields(run: RunSpec, clock: JobClock) -> dict[str, Any]:
         "format": FORMAT,
         "workers": len(run.devices),
         "booted_at": clock.booted_at,
-        "loop": run.loop,
+        "loop": "megatron",
         "obstacles": UNSET if run.obstacles is None else to_builtins(run.obstacles),
         "command_digest": run.command_digest or UNSET,
         "is_moe": run.is_moe or UNSET,
@@ -240,9 +231,7 @@ def make_candidate(
 
     def make_controller(recorded: JobSnapshot, now: float) -> Controller:
         devices = cluster_devices(len(run.all_nodes), run.cluster.devices_per_node)
-        return Controller(
-            shape, devices, run.health, now, recorded, checkpoint, run.rerun, run.create_job
-        )
+        return Controller(shape, devices, run.health, now, recorded, checkpoint, run.rerun)
 
     errors = ErrorLog(run.logs)
 
@@ -264,9 +253,7 @@ def make_candidate(
         recorder = Recorder(run.run_dir, run.job, plans, listen, faults, run.inputs, open_file)
         if recorder.is_new:
             code = UNSET if run.code is None else run.code.digests
-            started = StartEntry(
-                job=run.job, settings=run.settings, code=code, **_start_fields(run, clock)
-            )
+            started = StartEntry(job=run.job, code=code, **_start_fields(run, clock))
             recorder.add_entry(clock.now(), started)
         return recorder
 
@@ -280,7 +267,6 @@ def make_candidate(
         return recorder
 
     lease_seconds = run.health.leader_lease_seconds
-    keeps_checkpoints = checkpoint.is_on and not run.save
     return Candidate(
         store,
         run.job,
@@ -289,7 +275,6 @@ def make_candidate(
         make_controller,
         open_recorder,
         clock,
-        checkpoints=FolderLocation(checkpoint.location) if keeps_checkpoints else None,
         save=SaveLocation(run.save) if run.save else None,
         faults=frozenset(fault.id for fault in run.faults),
         logs=run.logs,

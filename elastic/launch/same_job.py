@@ -16,7 +16,6 @@ from dataclasses import replace
 from uuid import uuid4
 
 from everstep.elastic.checkpoint.owner import Owner
-from everstep.elastic.config.differences import differing
 from everstep.elastic.launch.agreed_settings import agreed_in, describe_differences
 from everstep.elastic.launch.code import code_key
 from everstep.elastic.launch.run_spec import RunSpec
@@ -36,17 +35,12 @@ async def check_settings(store: Store, run: RunSpec) -> None:
     """Raise OtherJob, listing the differences, if this process's settings are not the job's."""
     theirs = agreed_in(await _first(store, settings_key(run.job), run.payload))
     mine = agreed_in(run.payload)
-    if names := dict(differing(theirs, mine)):
+    if theirs != mine:
         lines = describe_differences("the job", theirs, "this process", mine)
-        if LOCATION in names and not run.save:
-            lines.append(
-                "(A relative location is under --run-dir. To give each process its own "
-                "--run-dir, make the location absolute.)"
-            )
         raise OtherJob(
-            f"Job {run.job} is running with a different configuration or different data than this "
-            "process. Start all processes with the same flags, settings and data, or give this "
-            f"job another name. {IF_WRONG}.\n  " + "\n  ".join(lines)
+            f"Job {run.job} is running with a different configuration than this process. Start "
+            "all processes with the same flags and settings, or give this job another name. "
+            f"{IF_WRONG}.\n  " + "\n  ".join(lines)
         )
     if run.file:
         await _first(store, file_key(run.job), run.file.decode())

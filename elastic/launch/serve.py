@@ -49,7 +49,7 @@ from everstep.elastic.launch.signals import (
     on_stop_signals,
 )
 from everstep.elastic.launch.stored_job import Notify, read_agents, tell_if_over
-from everstep.elastic.launch.upgrade import await_own_protocol
+from everstep.elastic.launch.upgrade import join_protocol
 from everstep.elastic.linux.addresses import interface_variables
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -111,7 +111,7 @@ async def serve_controller(
     collect_garbage_rarely()
     avoid_installed_files()
     async with init_duties(), reached(config, run.logs / "etcd.log", notify) as store:
-        await await_own_protocol(store, run.job, run.lease_seconds, notify)
+        await join_protocol(store, run.job)
         await check_code(store, run, with_files=True)
         await check_settings(store, run)
         owners = await check_folders(store, run, with_files=True)
@@ -256,7 +256,7 @@ async def joined_agent(
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     for name, value in interface_variables(host, run.cluster.network).items():
         os.environ.setdefault(name, value)
-    await await_own_protocol(store, run.job, run.lease_seconds, notify)
+    await join_protocol(store, run.job)
     await check_code(store, run, with_files=False)
     await check_settings(store, run)
     await check_folders(store, run, with_files=False)

@@ -7,11 +7,9 @@ the run's files.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from operator import attrgetter
-from typing import NamedTuple
 
-from msgspec import ValidationError
 from msgspec.structs import replace
 
 from everstep.elastic.controller.journal_entries import failure_entry, guests_of
@@ -19,29 +17,24 @@ from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.slow_user_code import describe_wait
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.launch.stored_job import NoJob
+from everstep.elastic.launch.upgrade import check_protocol
+from everstep.elastic.leader.last_resort import messages_in
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.attempts import FailureRecord, Response
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.keys import (
     controller_key,
-    decode,
     job_prefix,
     leader_key,
-    plan_generation_of,
-    whole_plan_key,
 )
 from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     NodeProgress,
-    Quiesce,
     RecoveryPhase,
     StepDone,
     StepTrained,
-    StoreMessage,
     UserCodeSlow,
 )
-from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import ENDED, Condition
@@ -57,65 +50,42 @@ from everstep.elastic.run_files.trained import notice_of
 from everstep.elastic.store.port import Store
 from everstep.ntp.layout.groups import Coordinate
 
-OTHER_RELEASE = (
-    "the job runs another release of everstep, so only the status of its run directory shows its "
-    "layout, and whether that lacks GPUs"
-)
-
-
-class _Planned(NamedTuple):
-    """What the job's condition depends on in its latest plan."""
-
-    generation: int
-    reason: str
-    placed: frozenset[Member] = frozenset()
-    throughput: float = FULL
-
-    @classmethod
-    def of(cls, plan: Plan) -> _Planned:
-        placed = frozenset(member for _, member in plan.placement)
-        return cls(plan.generation, plan.reason, placed, plan.throughput)
-
 
 async def stored_status(
     store: Store, job: str, now: float, obstacles: Obstacles | None = None
 ) -> JobStatus:
     """Return a job's status at the current time `now`. Raises NoJob if the job does not exist.
 
-    `obstacles` are what limits the level of protection according to the job file.
+    `obstacles` are what limits the level of protection according to the job file. Raises OtherJob
+    if this version of everstep cannot read the job's keys.
     """
+    await check_protocol(store, job)
     found = (await store.get_prefix(job_prefix(job))).values
     if not found:
         raise NoJob(f"The store has no job {job}.")
     leader = found.get(leader_key(job))
     controllers = controller_key(job, "")
     names = [key.removeprefix(controllers) for key in found if key.startswith(controllers)]
-    messages, unread = _decoded(job, found)
+    messages = list(messages_in(job, found))
     snapshot = read_snapshot(messages)
     plan = snapshot.plans[max(snapshot.plans)] if snapshot.plans else None
     progress = (message for message in messages if isinstance(message, NodeProgress))
     reports = [report for node in progress for report in node.reports]
     at = attrgetter("at")
     last = max((step for step in reports if isinstance(step, StepDone)), key=at, default=None)
-    planned = _Planned.of(plan) if plan else unread
-    generation = planned.generation if planned else 0
+    generation = plan.generation if plan else 0
     trained = _uncommitted(snapshot, generation)
     last_commit_at = trained.committed_at if trained else last.at if last else None
     newest = trained or last
     slow = max((note for note in reports if isinstance(note, UserCodeSlow)), key=at, default=None)
-    condition, reason = _condition(snapshot, planned, leader is not None, newest, now)
-    lost_gpus = _lost_gpus(snapshot)
-    if unread and lost_gpus and condition is Condition.STEPPING:
-        # Only the plan would tell whether spares have replaced them.
-        condition = Condition.DEGRADED
-    loop = "megatron" if obstacles or isinstance(plan, MegatronPlan) else "everstep"
+    condition, reason = _condition(snapshot, plan, leader is not None, newest, now)
     is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
-        condition = Condition(slow.activity)
-        reason = describe_wait(slow, loop)
+        condition = Condition.WAITING_FOR_DATA
+        reason = describe_wait(slow, "megatron")
     ready = (member for node in snapshot.nodes for member in node.ready)
-    placed = planned.placed if planned else frozenset()
-    megatron_part = plan.megatron if isinstance(plan, MegatronPlan) else None
+    placed = {member for _, member in plan.placement} if plan else set()
+    megatron_part = plan.megatron if plan else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
     record = snapshot.record
     why_no_guests = _why_no_guests(record, megatron_part.why_no_guests if megatron_part else "")
@@ -136,9 +106,9 @@ async def stored_status(
         trained=notice_of(trained) if trained and condition not in ENDED else None,
         degrees=plan.degrees() if plan is not None else (),
         vacant=_vacant(plan) if plan is not None else (),
-        spares=() if unread else tuple(str(member) for member in ready if member not in placed),
+        spares=tuple(str(member) for member in ready if member not in placed),
         quarantined=(),
-        lost_gpus=lost_gpus,
+        lost_gpus=_lost_gpus(snapshot),
         nvlink_domains={f"node{it.node}": it.fabric for it in snapshot.nodes if it.fabric},
         failures=tuple(
             {
@@ -157,7 +127,6 @@ async def stored_status(
         time_breakdown={},
         leader=leader.decode() if leader is not None else None,
         standbys=tuple(name for name in sorted(names) if name.encode() != leader),
-        loop=loop,
         snapshot_copies=None if megatron_part is None else 2 if megatron_part.buddies else 1,
         guests=tuple(guests_of(plan)) if plan is not None else (),
         why_no_guests=why_no_guests,
@@ -169,37 +138,10 @@ async def stored_status(
         replicas=plan.full_replicas or None if plan is not None else None,
         wanted_replicas=asked.wanted if asked else None,
         wanted_reason=asked.reason if asked else None,
-        incidents=tuple(_incidents(snapshot, IncidentHistory(loop, hosts=hosts))),
+        incidents=tuple(_incidents(snapshot, IncidentHistory(hosts=hosts))),
         hosts=hosts,
         degraded_gpus=tuple(str(gpu) for node in snapshot.nodes for gpu in node.degraded),
     )
-
-
-def _decoded(job: str, values: Mapping[str, bytes]) -> tuple[list[StoreMessage], _Planned | None]:
-    """Return the job's messages, and a stand-in for its plans if another release has encoded them.
-
-    Only plans may change freely between releases. Their keys still tell the latest generation.
-    """
-    messages = []
-    unread = []
-    for key, value in values.items():
-        try:
-            message = decode(job, key, value)
-        except ValidationError:
-            generation = plan_generation_of(job, key)
-            if generation is not None:
-                unread.append(generation)
-            elif key != whole_plan_key(job):
-                raise
-            continue
-        if message is not None:
-            messages.append(message)
-    if not unread:
-        return messages, None
-    latest = max(unread)
-    # An order to stop has been carried out once its plan exists.
-    messages = [it for it in messages if not (isinstance(it, Quiesce) and it.generation <= latest)]
-    return messages, _Planned(latest, OTHER_RELEASE)
 
 
 def _incidents(job: JobSnapshot, history: IncidentHistory) -> Iterator[Incident]:
@@ -264,7 +206,7 @@ def _repeated_failure(job: JobSnapshot) -> str | None:
 
 def _condition(
     job: JobSnapshot,
-    plan: _Planned | None,
+    plan: MegatronPlan | None,
     is_led: bool,
     last: StepDone | StepTrained | None,
     now: float,
@@ -284,7 +226,7 @@ def _condition(
         for member, status in job.statuses.items()
         if status.generation == plan.generation and RecoveryPhase.RESUME in status.phases
     }
-    if not running or not running >= plan.placed:
+    if not all(member in running for _, member in plan.placement):
         return Condition.RECOVERING, f"{led}{plan.reason}"
     if last is not None and now - last.at > max(
         SILENT_SECONDS, SILENT_STEPS * (last.at - last.started_at)
@@ -294,7 +236,7 @@ def _condition(
     return condition, f"{led}{plan.reason}"
 
 
-def _vacant(plan: Plan) -> tuple[str, ...]:
+def _vacant(plan: MegatronPlan) -> tuple[str, ...]:
     """Return the (replica, stage, TP rank) coordinates in the plan's layout that have no worker."""
     return tuple(
         str(Coordinate(replica.replica, stage, slot))

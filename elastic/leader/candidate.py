@@ -30,7 +30,7 @@ from everstep.elastic.controller.events import DomainLabels, Finish, PodTrouble
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.background_writes import BackgroundWrites
-from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
+from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.leader.term import AwaitRefusal, Term, is_foreign
@@ -64,9 +64,9 @@ class Candidate:
 
     `name` is unique among the candidates. If the leader dies, another can be elected after
     `lease_seconds`. `agent_refuses` is a function that waits until an agent has exited.
-    A job saves to `checkpoints` on everstep's loop, and to `save` on Megatron's. `clock` measures
-    deadlines. `faults` has the ids of the faults that may be injected, and other faults in the
-    store are rejected. `stop` may be called from the event loop at any time.
+    `save` is where the job saves, if it does. `clock` measures deadlines. `faults` has the ids of
+    the faults that may be injected, and other faults in the store are rejected. `stop` may be
+    called from the event loop at any time.
 
     Tracebacks go to `logs`. `open_journal` opens the run's files without a controller, to record
     an error at once. Otherwise the next leader records it.
@@ -83,7 +83,6 @@ class Candidate:
         clock: JobClock,
         *,
         agent_refuses: AwaitRefusal = until_connection_refused,
-        checkpoints: FolderLocation | None = None,
         save: SaveLocation | None = None,
         faults: Collection[int] = (),
         logs: Path | None = None,
@@ -100,7 +99,6 @@ class Candidate:
         self._open_recorder = open_recorder
         self._agent_refuses = agent_refuses
         self._clock = clock
-        self._checkpoints = checkpoints
         self._save = save
         self._faults = faults
         self.leads = False
@@ -251,7 +249,6 @@ class Candidate:
             written_to=written_to,
             agent_refuses=self._agent_refuses,
             clock=self._clock,
-            checkpoints=self._checkpoints,
             save=self._save,
             faults=self._faults,
             debug_log=DebugLog.open(self._logs, "controller"),

@@ -15,7 +15,6 @@ from contextlib import suppress
 from msgspec import structs
 
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key, stop_key
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     NodeProgress,
@@ -126,11 +125,11 @@ def messages_in(job: str, values: Mapping[str, bytes]) -> list[StoreMessage]:
 
 
 def with_discard_note(stop: Stop, stored: Sequence[StoreMessage]) -> Stop:
-    """Add what an ending without a controller costs on Megatron's loop, as the store shows it."""
+    """Add what an ending without a controller costs, as the store shows it."""
     plan = None
     with suppress(ValueError):
         plan = history_of(stored).newest()
-    if not isinstance(plan, MegatronPlan):
+    if plan is None:
         return stop
     statuses = [it for node in stored if isinstance(node, NodeProgress) for it in node.statuses]
     steps = [(plan.generation, plan.resume_step - 1)]

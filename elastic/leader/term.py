@@ -24,7 +24,7 @@ does not handle these changes, because it was built from keys that include them.
 already ended, or ends before they are read, `_replay` adds them all at once.
 
 This module uses neither the machine's clocks nor its network directly. Time comes from `clock` and
-the event loop, connections to agents from `agent_refuses`, and checkpoints from `checkpoints`. The
+the event loop, connections to agents from `agent_refuses`, and checkpoints from `save`. The
 simulation runs this code in virtual time.
 """
 
@@ -37,7 +37,6 @@ from typing import Any, TypeGuard
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import (
     AgentGone,
-    CleanCheckpoints,
     Effect,
     Event,
     FindSnapshots,
@@ -54,8 +53,6 @@ from everstep.elastic.controller.journal_entries import fault_refused_entry
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.leader.background_writes import BackgroundWrites
 from everstep.elastic.leader.checkpoint_location import (
-    FolderLocation,
-    LocationKeeper,
     SaveLocation,
     SnapshotFinder,
 )
@@ -136,7 +133,6 @@ class Term:
         written_to: int,
         agent_refuses: AwaitRefusal,
         clock: JobClock,
-        checkpoints: FolderLocation | None,
         faults: Collection[int],
         save: SaveLocation | None = None,
         debug_log: DebugLog | None = None,
@@ -161,7 +157,6 @@ class Term:
         self._faults = faults
         self._monotonic = asyncio.get_running_loop().time
         self._wall_ahead = 0.0
-        self._location = LocationKeeper(checkpoints, self.enqueue) if checkpoints else None
         self._finder = SnapshotFinder(save, self.enqueue) if save else None
         # The revisions of the latest order to stop or probe, and of the watch's latest change.
         self._announced = self._watched = self._deaf_ticks = 0
@@ -190,17 +185,14 @@ class Term:
             asyncio.create_task(self._tick()),
             asyncio.create_task(self._until_lost()),
         ]
-        if storage := self._location or self._finder:
-            background.append(asyncio.create_task(storage.run()))
+        if self._finder is not None:
+            background.append(asyncio.create_task(self._finder.run()))
         try:
             await asyncio.wait([working, *background], return_when=asyncio.FIRST_COMPLETED)
             for task in background:
                 if task.done() and not working.done():
                     task.result()
-            finish = await working
-            if self._location is not None:
-                await self._location.finish()
-            return finish
+            return await working
         finally:
             everything: list[asyncio.Task[Any]] = [working, *background]
             everything += [connection for _, connection in self._connections.values()]
@@ -299,9 +291,6 @@ class Term:
                     await self._unregister(node)
                 case ForgetPlan(generation):
                     await store.delete(plan_key(self._job, generation), guard=guard)
-                case CleanCheckpoints():
-                    assert self._location is not None
-                    self._location.clean(effect)
                 case FindSnapshots() if self._finder is not None:
                     self._finder.wanted.set()
                 case FindSnapshots():

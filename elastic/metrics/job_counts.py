@@ -6,14 +6,12 @@ from collections import Counter
 from dataclasses import dataclass, field
 from itertools import product
 
-from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.metrics.series import (
     Durations,
     Example,
 )
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
-    CheckpointGivenUpEntry,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
@@ -27,7 +25,6 @@ from everstep.elastic.protocol.journal.recovery import (
 )
 from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
-    ReplicasDifferEntry,
     RollbackEntry,
     StepsCorruptEntry,
 )
@@ -43,7 +40,6 @@ RECOVERY_BOUNDS = tuple(sorted((*PHASE_BOUNDS, 7.5, 15, 20, 45, 90, 135, 200, 45
 times the previous one."""
 RETURN = "return"
 """The `kind` label of a recovery without a failure, such as when a GPU returns."""
-SHARED = str(Tier.SHARED)
 
 # The reasons why committed steps are repeated.
 NO_COPY = "no_copy"
@@ -63,7 +59,6 @@ class JobCounts:
     plans: dict[Action, int] = field(default_factory=lambda: dict.fromkeys(Action, 0))
     counted: Counter[str] = field(default_factory=Counter)
     lost: dict[tuple[int, str], int] = field(default_factory=dict)
-    unsaved: set[str] = field(default_factory=lambda: {SHARED})
     stall_seconds: float = 0.0
     steps: Durations = field(default_factory=lambda: Durations(STEP_BOUNDS))
     recoveries: dict[str, Durations] = field(
@@ -151,14 +146,11 @@ class JobCounts:
                 counted["new communicators"] += entry.communicators - entry.kept_communicators
             case RollbackEntry() | StepsCorruptEntry():
                 self._rolls_back = True
-            case CheckpointGivenUpEntry():
-                self.unsaved.add(entry.tier)
             case CheckpointEntry():
-                self.stall_seconds += entry.stall_seconds or 0.0
                 self._block(entry.step + 1, entry.blocked_seconds or 0.0)
             case FilesWrittenLateEntry():
                 counted[entry.event] += 1 + int(entry.seconds / MINUTE)
-            case ReplicasDifferEntry() | TookOverEntry() | NonFiniteEntry() | InPlaceFailedEntry():
+            case TookOverEntry() | NonFiniteEntry() | InPlaceFailedEntry():
                 counted[entry.event] += 1
 
     def _lose(self, generation: int, steps: int) -> None:

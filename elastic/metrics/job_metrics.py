@@ -166,17 +166,17 @@ class JobMetrics:
             yield gauge("trained_step_seconds", text, seconds)
 
     def _checkpoints(self, now: float) -> Iterator[Metric]:
-        sees_saves = self._stats.started_at and self._stats.sees_steps
-        saved = dict.fromkeys(self._counts.unsaved if sees_saves else (), self._stats.started_at)
-        saved |= {tier: entry.at for tier, entry in self._stats.saved.items()}
-        ages = {tier: max(0.0, now - at) for tier, at in saved.items()}
+        stats = self._stats
+        ages = {}
+        failed = {}
+        if stats.saved or stats.failed_save or (stats.started_at and stats.sees_steps):
+            ages["shared"] = max(0.0, now - (stats.saved.at if stats.saved else stats.started_at))
+            failed["shared"] = stats.failed_save.failures if stats.failed_save else 0
         text = (
-            "Seconds since the latest checkpoint in checkpoint.location (tier shared), or on the "
-            "nodes' own disks (tier local). Until the first one, it counts from the job's start."
+            "Seconds since the latest checkpoint. Until the first one, it counts from the job's "
+            "start. The tier is always shared."
         )
         yield gauges("checkpoint_age_seconds", text, "tier", ages)
-        failed = dict.fromkeys(saved, 0.0)
-        failed |= {tier: entry.failures for tier, entry in self._stats.failed_saves.items()}
         text = "Number of saves in a row that have failed. A successful save resets it to 0."
         yield gauges("checkpoint_failures", text, "tier", failed)
 
@@ -243,11 +243,6 @@ class JobMetrics:
                 "were not finite.",
             ),
             (
-                "replicas_unequal",
-                counted["replicas_differ"],
-                "On the frozen loop, the number of steps after which replicas' weights differed.",
-            ),
-            (
                 "leader_changes",
                 counted["took_over"],
                 "Number of times that another controller took over as the job's leader.",
@@ -273,7 +268,7 @@ class JobMetrics:
     def hung_storage(self) -> Iterator[Metric]:
         """Yield the gauges of storage that hangs, which need none of the run's files."""
         hang = self._storage
-        text = "Number of nodes on which calls to a file system hang now. On the frozen loop, 0."
+        text = "Number of nodes on which calls to a file system hang now."
         yield gauge("storage_hanging_nodes", text, len(hang.nodes) if hang else 0)
         text = "Served, as 1, while storage hangs. The label names nodes, hosts and a file."
         yield gauges("storage_hangs", text, "line", {hang.reason: 1} if hang else {})
@@ -438,16 +433,6 @@ class JobMetrics:
             counts = {str(degree): degrees[degree] for degree in sorted(self._counts.degrees)}
             text = "Number of data-parallel replicas, by tensor-parallel degree."
             yield gauges("replicas", text, "degree", counts)
-            active = plan.ep_groups or ()
-            whole = active.count(plan.ep_group_slots)
-            out = active.count(0)
-            ep_groups = {"whole": whole, "reduced": len(active) - whole - out, "left_out": out}
-            text = (
-                "On the frozen loop, the number of expert-parallel groups that have all their GPUs "
-                "(state whole), run with fewer (reduced) or are excluded (left_out). All are 0 in "
-                "a job without such groups."
-            )
-            yield gauges("teams", text, "state", ep_groups)
 
 
 def _speed(line: StepLine) -> Iterator[Metric]:

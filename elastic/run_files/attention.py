@@ -139,8 +139,6 @@ def _while_not_training(status: JobStatus) -> tuple[Urgency, str]:
         return Urgency.NOW, f"{_remedy(status)} Leave the job running, as it tries again by itself."
     if status.condition is Condition.WAITING_FOR_DATA:
         return Urgency.SOON, "Check the storage of the data set, and the data loader."
-    if status.condition is Condition.RUNNING_CALLBACK:
-        return Urgency.SOON, "Check the script's callback, unless it is meant to take this long."
     return Urgency.NONE, f"The job is {status.condition}. Look again in a few minutes."
 
 

@@ -17,6 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from everstep.elastic.linux.file_systems import refresh_names
+from everstep.elastic.protocol.journal.earlier_releases import RetiredEntry
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
 from everstep.elastic.protocol.journal.failures import DeviceSpeedsEntry, ProbeEntry
@@ -34,7 +35,6 @@ from everstep.elastic.protocol.journal.recovery import (
     RunningEntry,
     SpareWarmedEntry,
 )
-from everstep.elastic.protocol.journal.training import CallbackOutputEntry
 from everstep.elastic.run_files.cache_file import cache_path, read_cache, write_cache
 from everstep.elastic.run_files.lines import DamagedFile, read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL
@@ -43,9 +43,9 @@ from everstep.elastic.run_files.tail import bytes_before
 WORTH_BYTES = 200_000
 """The number of new bytes in the journal after which the cache is rewritten."""
 _ONLY_SHOWN = (
-    CallbackOutputEntry,
     DeviceSpeedsEntry,
     ProbeEntry,
+    RetiredEntry,
     SpareWarmedEntry,
     StillRunningEntry,
     UnknownEntry,

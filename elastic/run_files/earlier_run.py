@@ -8,11 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.retries import is_transient
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.planning.protection import has_hooks
@@ -40,8 +39,7 @@ from everstep.elastic.run_files.ownership import is_ours
 from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, STEPS
 from everstep.ntp.layout.ranges import Range
 
-STAGES: Final = "stages"
-"""The key of the trainer's record of the training stages in the stored settings."""
+STAGES = "stages"
 _MEMBER = re.compile(r"node(\d+)/\d+#(\d+)")
 
 
@@ -50,8 +48,6 @@ class EarlierRun:
     """A run that was started earlier, as its files describe it, however it ended."""
 
     job: str | None = None
-    settings: Mapping[str, Any] = field(default_factory=dict)
-    """The settings that determine the training result, as far as they are known."""
     config: Mapping[str, Any] = field(default_factory=dict)
     """All settings, by section."""
     committed_steps: int = 0
@@ -61,15 +57,11 @@ class EarlierRun:
     """The ids of the injected faults that have fired."""
     lives: Mapping[int, int] = field(default_factory=dict)
     """How often each node's agent has started. The IDs from earlier starts are never reused."""
-    on_disks: frozenset[CheckpointId] = frozenset()
-    """The node-local checkpoints that were completed, and may still exist."""
     left_out: tuple[Range, ...] = ()
     """The indices of the global batches that rollbacks have skipped."""
     code: Mapping[str, str] = field(default_factory=dict)
     """The digests of the user's source files at the last start, by name, if the journal has them.
     """
-    stages: Mapping[str, Any] | None = None
-    """The training stages as they were recorded at the job's last start."""
     update: Mapping[str, Any] | None = None
     """The id, step and settings of the latest `everstep update` that was applied since the last
     start."""
@@ -89,11 +81,9 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
         return None
     begun = StartEntry()
     code: Mapping[str, str] = {}
-    stages: Mapping[str, Any] | None = None
     update: Mapping[str, Any] | None = None
     fired: set[int] = set()
     lives: dict[int, int] = {}
-    on_disks: set[CheckpointId] = set()
     left_out: list[Range] = []
     first_step = None
     has_saved = False
@@ -105,10 +95,8 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
             case StartEntry():
                 begun = entry
                 code = entry.code or {}
-                stages = (entry.settings or {}).get(STAGES)
             case RestartEntry():
                 code = entry.code or {}
-                stages = entry.stages or None
                 update = None
             case PlanEntry() if first_step is None:
                 first_step = entry.resume_step
@@ -118,8 +106,6 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
                 update = {"id": entry.id, "step": entry.step, "settings": entry.settings}
             case FaultInjectedEntry():
                 fired.add(entry.fault)
-            case CheckpointEntry(tier=Tier.LOCAL):
-                on_disks.add(CheckpointId(entry.step, entry.generation))
             case RollbackEntry():
                 left_out += entry.skipped
                 has_saved &= entry.resume_step > (first_step or 0)
@@ -136,16 +122,13 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     outcome = journal.finish.outcome if journal.finish else read_summary(run_dir).get("outcome")
     return EarlierRun(
         job=begun.job or None,
-        settings=begun.settings or {},
         config=_read_config(run_dir),
         committed_steps=max((line.step for line in steps), default=-1) + 1,
         completed=outcome == "completed" and not is_rolled_back,
         fired=frozenset(fired),
         lives=lives,
-        on_disks=frozenset(on_disks),
         left_out=merged(left_out),
         code=code,
-        stages=stages,
         update=update,
         has_saved=has_saved,
         may_have_trained=bool(journal.damage) or any(map(_suggests_training, journal.entries)),

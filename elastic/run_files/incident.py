@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from everstep.health.events import FaultKind
-from everstep.health.formatting import counted, duration, step_name, step_noun, with_period
+from everstep.health.formatting import counted, duration, step_name, with_period
 
 SAVE: Final = "save"
 """The kind of an incident in which a checkpoint could not be saved."""
@@ -27,7 +27,6 @@ class Incident(msgspec.Struct, kw_only=True):
     kind: str
     """The `kind` of a `failure` or an `attempt_failed` event in the journal, or `save`."""
     cause: str
-    loop: str
     step: int | None = None
     """The step in progress, counted from 0."""
     device: str | None = None
@@ -73,7 +72,7 @@ class Incident(msgspec.Struct, kw_only=True):
             self.fault and f"injected fault {self.fault}",
             self.host and f"host {self.host}",
             self.uuid,
-            self.step is not None and step_name(self.step, self.loop) + or_later,
+            self.step is not None and step_name(self.step) + or_later,
         )
         return with_period(f"{', '.join(fact for fact in facts if fact)}: {self.cause}")
 
@@ -89,7 +88,7 @@ class Incident(msgspec.Struct, kw_only=True):
         if self.response:
             sentences.append(f"The job {self.response}.")
         if self.seconds is not None:
-            steps = counted(self.repeated_steps, step_noun(self.loop))
+            steps = counted(self.repeated_steps, "iteration")
             repeated = f", and repeated {steps}" if self.repeated_steps else ""
             wait = " plus the time to detect the hang" if self.kind == FaultKind.HANG else ""
             sentences.append(f"Training resumed after {duration(self.seconds)}{wait}{repeated}.")

@@ -111,7 +111,6 @@ class _Case:
 class IncidentHistory:
     """The latest incidents of a run, or all of them with `keeps_all`."""
 
-    loop: str = "everstep"
     sees_steps: bool = True
     keeps_all: bool = False
     hosts: dict[str, str] = field(default_factory=dict)
@@ -132,7 +131,6 @@ class IncidentHistory:
         """Add a journal entry, and return the incidents that it shows to be over."""
         match entry:
             case StartEntry() | RestartEntry():
-                self.loop = entry.loop or "everstep"
                 self.sees_steps = has_hooks(entry)
                 for case in self._cases:
                     case.is_of_this_start = False
@@ -157,7 +155,7 @@ class IncidentHistory:
             case CheckpointEntry():
                 for incident in (case.incident for case in self._cases):
                     if incident.kind == SAVE and not incident.response:
-                        incident.response = f"later saved {step_name(entry.step, self.loop)}"
+                        incident.response = f"later saved {step_name(entry.step)}"
             case FinishEntry():
                 return self._respond(_ENDINGS.get(entry.outcome, "halted"))
             case _ if isinstance(entry, Sign):
@@ -180,7 +178,7 @@ class IncidentHistory:
 
     def _read(self, sign: Sign) -> Incident:
         if isinstance(sign, FailureEntry):
-            return _of_failure(sign, self.loop)
+            return _of_failure(sign)
         member = _member_of(sign)
         device = _device_of(member)
         at = sign.at
@@ -218,7 +216,6 @@ class IncidentHistory:
             at=at,
             kind=kind,
             cause=cause,
-            loop=self.loop,
             step=getattr(sign, "step", None),
             device=device,
             log_file=_log_of(member),
@@ -301,14 +298,13 @@ class IncidentHistory:
         return concluded
 
 
-def _of_failure(failure: FailureEntry, loop: str) -> Incident:
+def _of_failure(failure: FailureEntry) -> Incident:
     stops = failure.placed and failure.member is not None and failure.generation > 0
     verb = "failed" if failure.member else "has a problem"
     found = Incident(
         at=failure.fault_at or failure.detected_at,
         kind=failure.kind,
         cause=f"{failure.device or 'the program'} {verb}: {gist(failure.evidence)}",
-        loop=loop,
         step=max(failure.at_step, failure.worker_step or 0) if failure.generation else None,
         device=failure.device or _device_of(failure.member),
         host=failure.host or None,
@@ -442,7 +438,7 @@ def _merge(case: _Case, new: _Case) -> None:
 def _repeated_steps(incident: Incident, plan: PlanEntry) -> int:
     """Count the steps from the plan's first one to the one that was interrupted."""
     known = plan.lost_steps + plan.redone
-    if incident.loop != "megatron" or incident.step is None or not plan.redone:
+    if incident.step is None or not plan.redone:
         return known
     # The plan does not count the steps that were trained, but not yet committed.
     return max(known, incident.step + 1 - plan.resume_step)

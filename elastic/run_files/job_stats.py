@@ -109,7 +109,6 @@ class Condition(StrEnum):
     """The job is training, but GPUs are missing."""
     RECOVERING = "recovering"
     WAITING_FOR_DATA = "waiting_for_data"
-    RUNNING_CALLBACK = "running_callback"
     SILENT = "silent"
     """The job should be training, but has recorded nothing for too long."""
     COMPLETED = "completed"
@@ -126,8 +125,8 @@ ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
 """The phases of `elastic.controller.phases.Phase`, followed by the ways in which a job can end."""
 _AT_ITS_STEP = (ResumedEntry, NonFiniteEntry)
-"""The journal entries that are dated by their step's time, because Megatron's loop reports them
-some steps later."""
+"""The journal entries that are dated by their step's time, because the ranks report them some
+steps later."""
 _NEXT_PHASE = {"rebuild": "resharding", "reshard": "resuming"}
 
 
@@ -148,7 +147,8 @@ class JobStats:
     """The statistics of one run."""
 
     job: str = ""
-    loop: str = "everstep"
+    loop: str = "megatron"
+    """It is `everstep` in the runs of the frozen loop, which releases up to 0.9 had."""
     condition: Condition = Condition.STARTING
     since: float = 0.0
     reason: str = "The workers are starting."
@@ -168,14 +168,12 @@ class JobStats:
     best_throughput: float = 0.0
     """The highest throughput of any plan that has committed a step since the job's last start."""
     step_seconds: StepSeconds = field(default_factory=StepSeconds)
-    has_digests: bool = False
-    """Whether any step has had a digest of the weights."""
-    saved: dict[str, CheckpointEntry] = field(default_factory=dict)
-    """The journal entry of the latest checkpoint, by storage tier."""
+    saved: CheckpointEntry | None = None
+    """The journal entry of the latest checkpoint."""
     written: SnapshotWrittenEntry | None = None
     """The snapshot on disk, unless a checkpoint or a rollback has superseded it."""
-    failed_saves: dict[str, CheckpointGivenUpEntry] = field(default_factory=dict)
-    """The latest failed save of each tier, if none has succeeded since."""
+    failed_save: CheckpointGivenUpEntry | None = None
+    """The latest failed save, if none has succeeded since."""
     last_at: float = 0.0
     workers: int = 0
     """The number of workers when all GPUs are present."""
@@ -204,9 +202,9 @@ class JobStats:
     """The latest ranking of the slowest GPUs, with their slowness."""
     hang: HangEntry | None = None
     slow_user_code: UserCodeSlowEntry | None = None
-    """The journal entry of an ongoing wait for data or for a slow callback."""
+    """The journal entry of an ongoing wait for data."""
     snapshot_interval: float = 1.0
-    """The number of steps between two snapshots on Megatron's loop."""
+    """The number of steps between two snapshots."""
     snapshot_interval_cause: str = "copying"
     snapshot_cost: SnapshotCostEntry | None = None
     """What the snapshots of the latest plan cost."""
@@ -217,7 +215,7 @@ class JobStats:
     script_error: ScriptErrorEntry | None = None
     """The latest error of the script since the job's last start."""
     why_no_guests: str | None = None
-    """The reason why Megatron's loop drops replicas that lost a GPU, or None if it keeps them."""
+    """The reason why the job drops replicas that lost a GPU, or None if it keeps them."""
     obstacles: Obstacles | None = None
     """What limited the level of protection at the job's last start."""
     checks: dict[RecoveryKind, RecoveryCheckedEntry] = field(default_factory=dict)
@@ -227,7 +225,7 @@ class JobStats:
     retry: RetryEntry | None = None
     """The latest response to a repeated failure, until the job commits a step."""
     kept: RanksKeptEntry | None = None
-    """What the latest recovery on Megatron's loop has kept."""
+    """What the latest recovery has kept."""
     warm_ups: dict[str, SpareWarmedEntry] = field(default_factory=dict)
     """The outcome of each idle worker's warm-up."""
     update_problem: str | None = None
@@ -319,7 +317,7 @@ class JobStats:
         self.spikes.add(entry)
         self.history.add(entry)
         self._follow_injected(entry)
-        if self.loop == "everstep" or not isinstance(entry, _AT_ITS_STEP):
+        if not isinstance(entry, _AT_ITS_STEP):
             self.clock_skew = max(self.clock_skew, self._journal_at - at)
             self._journal_at = at
         if isinstance(entry, Told):
@@ -352,8 +350,8 @@ class JobStats:
                     self.lost[gpu := entry.member.partition("#")[0]] = entry
                     self.slowest.pop(gpu, None)
             case CheckpointEntry():
-                self.saved[entry.tier] = entry
-                self.failed_saves.pop(entry.tier, None)
+                self.saved = entry
+                self.failed_save = None
                 self._checkpoints.append(entry)
                 if self.written and self.written.step <= entry.step:
                     self.written = None
@@ -364,11 +362,11 @@ class JobStats:
                     self.written = None
                 kept = [saved for saved in self._checkpoints if saved.step < entry.step]
                 self._checkpoints = deque(kept, maxlen=KEPT)
-                self.saved = {saved.tier: saved for saved in kept}
+                self.saved = kept[-1] if kept else None
             case RollbackEntry() if self.condition in ENDED:
                 self.reason += f"; it was then rolled back to iteration {entry.resume_step}"
             case CheckpointGivenUpEntry():
-                self.failed_saves[entry.tier] = entry
+                self.failed_save = entry
             case WorkersReadyEntry():
                 self.ready[entry.node] = tuple(entry.ready)
                 self.degraded[entry.node] = tuple(entry.degraded or ())
@@ -598,7 +596,6 @@ class JobStats:
         self.time_breakdown.add_steps(lines)
         self.recent.add(lines)
         self.step_seconds.extend(lines[0]["step"], [line.get("seconds") or 0.0 for line in lines])
-        self.has_digests |= any(line.get("weights_digest") for line in lines)
         self.spikes.add_step(self.line)
         if not self._is_new_minute(at):
             return

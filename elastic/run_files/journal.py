@@ -57,7 +57,6 @@ from everstep.elastic.protocol.journal.requests import DrainedEntry, UserRequest
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
     NonFiniteEntry,
-    ReplicasDifferEntry,
     ScriptErrorEntry,
 )
 from everstep.elastic.protocol.messages import (
@@ -361,9 +360,6 @@ class Recorder:
                 self._returns.pop(entry.generation, None)
                 # The entries about these steps describe runs that were discarded.
                 journaled.forget(old for old in journaled.of(NonFiniteEntry) if old.step >= step)
-                journaled.forget(
-                    old for old in journaled.of(ReplicasDifferEntry) if old.step >= step
-                )
 
     def _add_once(self, at: float, entry: JournalEntry) -> None:
         if entry not in self.journaled:
@@ -410,9 +406,6 @@ class Recorder:
             if line.generation > self._resumed:
                 resumed = ResumedEntry(generation=line.generation, step=line.step)
                 self._add_once(line.at, resumed)
-            if committed.replicas_equal is False:
-                digests = {str(replica): digest for replica, digest in committed.replica_digests}
-                self._add_once(line.at, ReplicasDifferEntry(step=line.step, digests=digests))
             if line.step_metrics.update_skipped:
                 self._add_once(line.at, NonFiniteEntry(step=line.step))
             fields = line.entry()

@@ -241,7 +241,7 @@ _TRACKERS: Final = r"checkpoints/(latest_checkpointed_iteration\.txt|latest_trai
 def clear_for_demo(run_dir: Path) -> None:
     """Remove an earlier demo's run and checkpoints. Raises ForeignFile if they are another's."""
     is_used = (run_dir / "journal.jsonl").exists() or any(run_dir.glob("checkpoints/*"))
-    if is_used and not (run_dir / DEMO_MARK).exists() and not _is_unmarked_demo(run_dir):
+    if is_used and not (run_dir / DEMO_MARK).exists():
         raise ForeignFile(
             f"{run_dir} has a run or checkpoints that the demo has not made. Choose another --runs."
         )
@@ -249,16 +249,6 @@ def clear_for_demo(run_dir: Path) -> None:
     for folder in filter(Path.is_dir, _matching(run_dir, _SAVED_FOLDERS)):
         shutil.rmtree(folder)
     remove(run_dir, {_TRACKERS: _by_name, **RUN})
-
-
-def _is_unmarked_demo(run_dir: Path) -> bool:
-    """Return whether this is the demo of a release up to 0.7, on either loop."""
-    if not is_ours(run_dir, "config.yaml"):
-        return False
-    config = (run_dir / "config.yaml").read_bytes()
-    has_reference = is_ours(run_dir.with_name("demo-reference"), "journal.jsonl")
-    is_demo_job = config.startswith(b"job: demo\n") or b"megatron-demo/pretrain.py" in config
-    return has_reference and is_demo_job and _SIGNATURE not in config
 
 
 # Other commands.

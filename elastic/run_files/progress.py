@@ -1,4 +1,4 @@
-"""Training progress over the latest steps: throughput, time left, losses and the slowest replica.
+"""Training progress over the latest steps: throughput, time left and losses.
 
 The live view, the log, status and the report all show these values. The module does no I/O.
 """
@@ -6,7 +6,7 @@ The live view, the log, status and the report all show these values. The module 
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from statistics import fmean, median, mode
+from statistics import fmean
 from typing import Self
 
 import msgspec
@@ -21,7 +21,7 @@ WINDOW = 50
 class Progress(msgspec.Struct, frozen=True):
     """The training progress, such as loss, throughput and time left. Unknown values are None.
 
-    `step` counts from 0, and `steps` is the total. Rates and fractions cover the recent steps under
+    `step` counts from 0, and `steps` is the total. Rates cover the recent steps under
     the latest plan. `elastic.run_files.speed` defines the rates.
     """
 
@@ -36,15 +36,6 @@ class Progress(msgspec.Struct, frozen=True):
     tokens_per_second: float | None
     seconds_left: float | None
     """The estimated time until the last step, including validation."""
-    data_share: float | None
-    """The fraction of the time that training waited for data."""
-    slowest_replica: int | None
-    """The replica that most often had the longest compute time in a step."""
-    slowest_share: float | None
-    """The fraction of the steps in which `slowest_replica` had the longest compute time."""
-    slowest_ratio: float | None
-    """The compute time of `slowest_replica` in the steps in which it was slowest, relative to its
-    peers."""
     tokens_per_second_per_gpu: float | None = None
     tflops_per_gpu: float | None = None
     mfu: float | None = None
@@ -95,9 +86,6 @@ class RecentSteps:
         seconds = fmean([training_seconds(line) for line in lines] or [0])
         between = valid.get("step", 0) - validated[0].get("step", 0)
         per_step = seconds + (valid.get("valid_seconds", 0.0) / between if between else 0.0)
-        slowest = [line["slowest"] for line in lines if line.get("slowest")]
-        replica = mode(who for who, _ in slowest) if slowest else None
-        ratios = [ratio for who, ratio in slowest if who == replica]
         is_timed = seconds > 0
         return Progress(
             step=last["step"],
@@ -112,12 +100,4 @@ class RecentSteps:
             seconds_left=max(0, steps - 1 - last["step"]) * per_step
             if steps and is_timed
             else None,
-            data_share=(
-                fmean(line.get("data_seconds", 0.0) for line in lines) / seconds
-                if is_timed
-                else None
-            ),
-            slowest_replica=replica,
-            slowest_share=len(ratios) / len(slowest) if slowest else None,
-            slowest_ratio=median(ratios) if slowest else None,
         )

@@ -1,4 +1,4 @@
-"""Forwarding of the ranks' output on Megatron's loop to the job's output, as torchrun does.
+"""Forwarding of the ranks' output to the job's output, as torchrun does.
 
 Ranks write to their workers' logs, and a thread reads those logs. Only that thread waits for a slow
 terminal or for the storage, and it opens only files that have grown. The logs have every line, but

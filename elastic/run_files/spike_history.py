@@ -25,7 +25,7 @@ class SpikeHistory:
     """The number of steps in which a spike was reported."""
     latest: AnomalyEntry | None = None
     since: int | None = None
-    """The first step of the spike that still lasts, on Megatron's loop."""
+    """The first step of the spike that still lasts."""
     rollbacks: int = 0
     recent: deque[RollbackEntry] = field(default_factory=lambda: deque(maxlen=KEPT))
     """The latest rollbacks, oldest first."""

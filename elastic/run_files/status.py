@@ -7,7 +7,6 @@ therefore counts as silent once its last step is much older than a step takes.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -103,17 +102,14 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The name of the leading controller. `standbys` names the other controllers."""
     standbys: tuple[str, ...] = ()
     progress: Progress | None = None
-    slowest_nodes: tuple[str, ...] = ()
-    """The nodes of the slowest replica in `progress`."""
     slowest_devices: dict[str, float] = {}
     stragglers: tuple[str, ...] = ()
     hang: str | None = None
-    ep_groups: tuple[int, ...] = msgspec.field(default=(), name="teams")
-    loop: str = "everstep"
+    loop: str = "megatron"
     snapshot_copies: int | None = None
-    """The number of nodes that hold each snapshot on Megatron's loop, or 0 if none are taken."""
+    """The number of nodes that hold each snapshot, or 0 if none are taken."""
     snapshot_interval: float | None = None
-    """The number of steps between two snapshots on Megatron's loop."""
+    """The number of steps between two snapshots."""
     snapshot_interval_cause: str | None = None
     """Why that number is above 1: `copying`, `memory` or `overhead`."""
     snapshot_buffers: int | None = None
@@ -121,9 +117,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     snapshot_overhead: float | None = None
     """The measured fraction that snapshots add to the step time."""
     script_error: str | None = None
-    """The latest exception of the script on Megatron's loop."""
+    """The latest exception of the script."""
     guests: tuple[PlannedGuest, ...] = ()
-    """The reduced-TP replicas on Megatron's loop, as in the journal's plan entry."""
+    """The reduced-TP replicas, as in the journal's plan entry."""
     why_no_guests: str | None = None
     """The reason why replicas that lost a GPU are dropped instead of running at reduced TP."""
     why_no_snapshots: str | None = None
@@ -136,7 +132,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The number of saves in a row that have failed. `save_error` has the latest reason."""
     save_error: str | None = None
     protection: Protection | None = None
-    """The level of protection on Megatron's loop, why it is not higher, and what would raise it."""
+    """The level of protection, why it is not higher, and what would raise it."""
     recovery_checks: dict[str, str] = {}
     """The outcome of the latest check of each kind of recovery that the job has used."""
     sees_steps: bool = True
@@ -154,9 +150,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     update_problem: str | None = None
     """Why the latest update was refused or reverted, if it was."""
     bans: tuple[Ban, ...] = ()
-    """What a job on Megatron's loop does without, as in the journal."""
+    """What the job does without, as in the journal."""
     repeated_failure: str | None = None
-    """The error that such a job keeps having, until it commits a step."""
+    """The error that the job keeps having, until it commits a step."""
     trained: TrainedNotice | None = None
     """The newest step, if it lies between two snapshots. `step` and `progress` are committed."""
     incidents: tuple[Incident, ...] = ()
@@ -199,20 +195,14 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     condition, since, reason = _condition(stats, now)
     plan = stats.plan
     line = stats.line
-    saved = max(stats.saved.values(), key=attrgetter("at"), default=None)
-    failed = max(stats.failed_saves.values(), key=attrgetter("at"), default=None)
+    saved = stats.saved
+    failed = stats.failed_save
     seconds = stats.time_breakdown.seconds(now)
     placed = set(stats.members.values())
     watch_until = plan.watch_until or 0.0 if plan else 0.0
     progress = stats.recent.progress(stats.updated.get("train.steps", steps))
     if progress is not None and condition in ENDED:
         progress = msgspec.structs.replace(progress, seconds_left=None)
-    slowest = f"replica {progress and progress.slowest_replica} "
-    nodes = (
-        worker.partition("/")[0]
-        for slot, worker in stats.members.items()
-        if worker and slot.startswith(slowest)
-    )
     copies = plan.snapshot_copies or None if plan else None
     error = stats.script_error
     copies = 0 if stats.why_no_snapshots or not stats.sees_steps else copies
@@ -229,7 +219,6 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         generation=plan.generation if plan is not None else 0,
         last_commit_at=line["at"] if line is not None else None,
         degrees=tuple(map(tuple, plan.degrees)) if plan is not None else (),
-        ep_groups=tuple(plan.ep_groups or ()) if plan is not None else (),
         vacant=tuple(sorted(slot for slot, worker in stats.members.items() if worker is None)),
         spares=tuple(
             worker for ready in stats.ready.values() for worker in ready if worker not in placed
@@ -250,7 +239,6 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         pods=tuple(f"node{node}: {why}" for node, why in sorted(stats.pods.items())),
         lost_gpus=tuple(_lost_gpu(device, cause) for device, cause in stats.lost.items()),
         progress=progress,
-        slowest_nodes=tuple(dict.fromkeys(nodes)),
         slowest_devices=dict(stats.slowest),
         stragglers=tuple(entry.reason for entry in stats.slow.values()),
         hang=f"in step {stats.hang.step}: {stats.hang.reason}" if stats.hang else None,
@@ -338,8 +326,8 @@ def _condition(stats: JobStats, now: float) -> tuple[Condition, float, str]:
     if stats.condition in ENDED:
         return found
     if (slow := stats.slow_user_code) and now < slow.began_at + slow.limit_seconds:
-        return Condition(slow.activity), slow.began_at, slow.reason
-    # Jobs of earlier versions report steps only with their snapshots.
+        return Condition.WAITING_FOR_DATA, slow.began_at, slow.reason
+    # Without a notice of a newer step, the next may come only with a snapshot.
     steps = SILENT_STEPS * (1 if stats.trained else stats.snapshot_interval)
     slowdown = stats.time_breakdown.slowdown
     seconds = slowdown.step_seconds if slowdown else stats.time_breakdown.usual_seconds

@@ -5,10 +5,6 @@ last reports of a dying rank may never arrive. A step's metrics are equal on all
 report provides them. The first and the last rank report immediately, because no single failure
 takes both. The line is ready to write (due) once both have reported.
 
-A replica's weights digest is the sum of its ranks' digests, so a step with digests needs the
-reports of all ranks. If one is missing, the line is due with that of the next step. A rank that
-died right after its commit leaves only its own replica's digest unknown for that step.
-
 A metric that the trainer computes is a field of `StepMetrics`, and is written unchanged. A value
 that is derived from the reports of all ranks is a field of `StepLine`.
 
@@ -18,30 +14,22 @@ therefore carries its store revision, and a new leader starts reading before the
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from operator import attrgetter, itemgetter
-from statistics import median
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
-from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.speed import speed_of
-from everstep.elastic.run_files.weight_digests import (
-    weight_digests,
-)
 
 OPTIONAL = (
     "samples",
     "first_sample",
-    "stage",
     "flops",
     "gpus",
     "peak_flops",
@@ -75,27 +63,19 @@ class StepLine(msgspec.Struct, frozen=True):
     step: int
     generation: int
     step_metrics: StepMetrics
-    weights_digest: str | None
     seconds: float
     """The time since the previous step was committed, including any recovery. It is measured on one
     rank that reported both commits, if there is one."""
     samples_per_second: float | None
     """The global batch size divided by `seconds`, or None if no time passed."""
-    data_seconds: float
-    """The longest wait for data among the ranks that reported immediately."""
     degrees: tuple[tuple[int, ...], ...]
     """The TP degree by replica and pipeline stage."""
     at: float
     """The latest commit time among the ranks that reported, on the job's clock."""
     valid_seconds: float = 0.0
     """The longest validation time among the ranks that reported immediately."""
-    slowest: tuple[int, float] | None = None
-    """The replica whose forward and backward passes took longest, and its time divided by the
-    median of its peers. Each replica's latest report is used. Peers have the same TP degree and
-    batch size. The value is None without peers, and on Megatron's loop, where all replicas end a
-    step together."""
     save_seconds: float = 0.0
-    """The time for which a save blocked training before this step, on Megatron's loop."""
+    """The time for which a save blocked training before this step."""
     peak_memory_bytes: int | None = None
     """The highest memory use that any rank has reported so far under the step's plan."""
 
@@ -105,6 +85,9 @@ class StepLine(msgspec.Struct, frozen=True):
         for name, value in asdict(self).items():
             entry |= asdict(value) if isinstance(value, StepMetrics) else {name: value}
         rates = speed_of([entry])._asdict()
+        entry.pop("stage", None)
+        # Programs that read the file expect these keys.
+        entry |= {"weights_digest": None, "data_seconds": 0.0, "slowest": None}
         rare = {name: entry.pop(name) for name in OPTIONAL}
         rare |= {
             name: rates[name] for name in ("tokens_per_second_per_gpu", "tflops_per_gpu", "mfu")
@@ -116,21 +99,10 @@ class StepLine(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class CommittedStep:
-    """A finished step's line for steps.jsonl, plus the details that only the journal needs.
-
-    `replica_digests` has the weight checksums of the replicas whose ranks have all reported.
-    `since` is the key-value store's revision at the step's first report.
-    """
+    """A finished step's line, and the key-value store's revision at the step's first report."""
 
     line: StepLine
-    replica_digests: tuple[tuple[int, str], ...]
     since: int
-
-    @property
-    def replicas_equal(self) -> bool | None:
-        """Whether the replicas' known weight digests all agree, or None if none is known."""
-        digests = {digest for _, digest in self.replica_digests}
-        return len(digests) == 1 if digests else None
 
 
 class StepAssembler:
@@ -141,19 +113,17 @@ class StepAssembler:
     """
 
     def __init__(
-        self, plans: Mapping[int, Plan], after: int = -1, discarded: DiscardedSteps = ()
+        self, plans: Mapping[int, MegatronPlan], after: int = -1, discarded: DiscardedSteps = ()
     ) -> None:
         self.discarded = discarded
         self._plans = plans
         self._after = after
         self._reports: dict[int, dict[Member, StepDone]] = {}
         # The controller may forget a plan while a step of its generation waits.
-        self._step_plans: dict[int, dict[int, Plan]] = {}
+        self._step_plans: dict[int, dict[int, MegatronPlan]] = {}
         self._since: dict[int, int] = {}
         # When each rank that reported the last step committed it.
         self._committed_at: dict[Member, float] = {}
-        # By replica: the generation, step and compute seconds, including late reports.
-        self._computed: dict[int, tuple[int, int, float]] = {}
         # The latest generation and its highest peak memory, including late reports.
         self._fullest = (0, 0)
 
@@ -164,8 +134,6 @@ class StepAssembler:
 
     def add_report(self, report: StepDone, revision: int = 0) -> list[CommittedStep]:
         """Add a rank's step report with its store `revision`. Return the steps now ready to log."""
-        computed = report.generation, report.step, report.compute_seconds
-        self._computed[report.replica] = max(computed, self._computed.get(report.replica, computed))
         self._fullest = max(self._fullest, (report.generation, report.peak_memory_bytes or 0))
         if report.step <= self._after or (plan := self._plan_of(report)) is None:
             return []
@@ -187,7 +155,7 @@ class StepAssembler:
         # An iteration that Megatron has skipped was never trained.
         before = self._plans.get(max((n for n in self._plans if n < generation), default=0))
         void = len(undone)
-        if isinstance(before, MegatronPlan):
+        if before is not None:
             void -= sum(map(before.skips, undone))
         # Steps after the last pending one may still be reported by the ranks that load them.
         kept = [pending for pending in self._reports if pending < step]
@@ -201,7 +169,7 @@ class StepAssembler:
         """Return all remaining steps, when the job has ended."""
         return self._assemble(max(self._reports)) if self._reports else []
 
-    def _plan_of(self, report: StepDone) -> Plan | None:
+    def _plan_of(self, report: StepDone) -> MegatronPlan | None:
         """Return the plan under which a reported step ran.
 
         A step that was restored from a snapshot may name an unknown plan, such as one from an
@@ -214,15 +182,13 @@ class StepAssembler:
             for generation in sorted(self._plans)
             if generation > report.generation
         )
-        return next(
-            (p for p in later if isinstance(p, MegatronPlan) and report.step < p.resume_step), None
-        )
+        return next((plan for plan in later if report.step < plan.resume_step), None)
 
     def _is_due(self, step: int) -> bool:
         reports = self._reports[step]
         plans = self._step_plans[step]
         newest = next(reversed(reports.values()))
-        if newest.awaited and newest.sharded_digest is None:
+        if newest.awaited:
             at_once = (report for report in reports.values() if report.awaited)
             if sum(report.generation == newest.generation for report in at_once) > 1:
                 return True
@@ -243,7 +209,6 @@ class StepAssembler:
         # A rank that died may have reported an attempt that was dropped and redone.
         valid = [report for report in reports if report.generation == generation]
         first = valid[0]
-        digests = weight_digests(plan, reports) if isinstance(plan, OwnLoopPlan) else ()
         seconds = self._seconds(valid)
         samples = first.step_metrics.samples or sum(plan.batch_split)
         peaks = [report.peak_memory_bytes or 0 for report in valid]
@@ -252,32 +217,15 @@ class StepAssembler:
             step=step,
             generation=generation,
             step_metrics=first.step_metrics,
-            weights_digest=digests[0][1] if digests else None,
             seconds=seconds,
             samples_per_second=samples / seconds if seconds > 0 else None,
-            data_seconds=max(report.data_seconds for report in valid),
             degrees=plan.degrees(),
             at=max(report.at for report in reports),
             valid_seconds=max(report.valid_seconds for report in valid),
-            slowest=self._slowest(plan) if isinstance(plan, OwnLoopPlan) else None,
             save_seconds=max(report.save_seconds for report in valid),
             peak_memory_bytes=max(peaks) or None,
         )
-        return CommittedStep(line, digests, self._since.pop(step))
-
-    def _slowest(self, plan: Plan) -> tuple[int, float] | None:
-        # After a failure a healthy replica takes longest because it has more samples. So replicas
-        # are compared only with those that have the same degree and as many samples.
-        peers: defaultdict[tuple[int, int], list[tuple[float, int]]] = defaultdict(list)
-        for layout, samples in zip(plan.layout.replicas, plan.batch_split, strict=True):
-            generation, _, seconds = self._computed.get(layout.replica, (0, 0, 0.0))
-            if generation == plan.generation and seconds > 0:
-                peers[layout.degree, samples].append((seconds, layout.replica))
-        found = []
-        for *others, (longest, replica) in map(sorted, peers.values()):
-            if others:
-                found.append((replica, round(longest / median(took for took, _ in others), 3)))
-        return max(found, key=itemgetter(1), default=None)
+        return CommittedStep(line, self._since.pop(step))
 
     def _seconds(self, reports: Sequence[StepDone]) -> float:
         """Return the seconds since the previous commit, or for the first step, since it began."""

@@ -5,17 +5,15 @@ run.
 
 - ``lost_steps`` counts committed steps that were repeated, because the state from which the job
   continued did not include them.
-- ``restores`` lists the rollbacks to a checkpoint after no worker had the state. Each has its
-  ``step``, its reason, and the ``seconds`` from the decision until all workers continued. ``tier``
-  is shared (checkpoint.location), local (the nodes' disks) or initial (the job's start).
+- ``restores`` lists the rollbacks to an older state. Each has its ``step``, its reason, and the
+  ``seconds`` from the decision until all workers continued. ``tier`` is shared (a checkpoint or a
+  snapshot on disk), memory (a snapshot in memory) or initial (the job's start).
   ``restored_steps`` is the number of steps that the last restore kept.
 - ``redone_steps`` counts steps that a failure interrupted, and ``redone_samples`` counts their
-  samples that no replica kept.
+  samples.
 - ``skipped_updates`` counts steps without an update because the loss or gradients were not finite.
-- ``anomalies`` lists steps with a NaN, a spike, corrupted state or an error in user code, with the
-  diagnosis and the action. ``seconds`` is the time from the step's start to the diagnosis.
-- ``determinism`` is present if each step ran twice. It has the number of such steps, the number
-  that were bitwise identical, and the relative differences of the others.
+- ``anomalies`` lists steps with a NaN, a spike or corrupted state, with the diagnosis and the
+  action. ``seconds`` is the time from the step's start to the diagnosis.
 - ``failures`` has one entry per failure, however many processes and probes reported it. The first
   report names the failure, unless a later one shows something worse or the cause. ``line``
   describes it in one line, and ``log`` has the worker's log lines. ``after`` names the first
@@ -26,9 +24,8 @@ run.
   time, divided by the time from first to last. ``goodput`` is an alias of it.
 - ``ledger_goodput`` is the goodput of status, report and metrics: the time that the committed steps
   would have taken at the job's full speed, divided by the wall time.
-- A job on Megatron's loop also has ``loop``, the ``script_errors`` that its ranks raised, and its
-  ``first_step``, which is above 0 if it started from the user's own checkpoint. Its ``restores``
-  have the tier ``memory`` if it rolled back to an older snapshot.
+- ``script_errors`` has the errors that the ranks raised.
+- ``first_step`` is above 0 if the job started from the user's own checkpoint.
 - ``ledger`` has the run's seconds in each state of `elastic.run_files.time_breakdown`.
 """
 
@@ -57,8 +54,6 @@ from everstep.elastic.protocol.journal.recovery import (
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
     NonFiniteEntry,
-    ReplicasDifferEntry,
-    RunsComparedEntry,
     ScriptErrorEntry,
 )
 from everstep.elastic.run_files.brief_journal import read_brief_journal
@@ -76,7 +71,6 @@ OfGeneration = TypeVar("OfGeneration", PlanEntry, ResumedEntry)
 class _Step(msgspec.Struct, frozen=True):
     step: int
     loss: float | None
-    weights_digest: str | None = None
 
 
 def summarize(run_dir: Path, job: str, outcome: str) -> dict[str, Any]:
@@ -84,16 +78,13 @@ def summarize(run_dir: Path, job: str, outcome: str) -> dict[str, Any]:
     entries, _, ended_at = read_brief_journal(run_dir)
     stats = read_stats(run_dir, ended_at or 0.0)
     last = next(read_backward(run_dir / STEPS, _Step), None)
+    lines = read_lines(run_dir / STEPS, _Step, on_damage=lambda _: None)
     plans = _of(PlanEntry, entries)
     lost = {plan.generation: plan.lost_steps for plan in plans}
     # These entries also count steps of an earlier start, which the controller does not know.
     lost |= {entry.generation: entry.steps for entry in _of(TakenBackEntry, entries)}
     starts = [entry for entry in entries if isinstance(entry, StartEntry | RestartEntry)]
     restores = _of(RestoredEntry, entries)
-    runs = [entry.difference for entry in _of(RunsComparedEntry, entries)]
-    differ = bool(_of(ReplicasDifferEntry, entries))
-    lines = read_backward(run_dir / STEPS, _Step) if stats.has_digests else ()
-    digest = next((line.weights_digest for line in lines if line.weights_digest), None)
     spent = stats.time_breakdown.seconds()
     steadiness = stats.step_seconds.steadiness()
     return {
@@ -114,35 +105,22 @@ def summarize(run_dir: Path, job: str, outcome: str) -> dict[str, Any]:
             for hang in _of(HangEntry, entries)
         ],
         "final_loss": last.loss if last else None,
-        "final_weights_digest": digest,
-        "replicas_bitwise_equal": not differ if digest else None,
         "goodput": steadiness,
         "steadiness": steadiness,
         "ledger_goodput": goodput(spent),
         "ledger": {state: round(seconds, 4) for state, seconds in spent.items()},
         "outcome": outcome,
-        **({"determinism": _determinism(runs)} if runs else {}),
-        **_of_megatron_loop(entries, run_dir / STEPS),
+        "loop": "megatron",
+        "first_step": next((line.step for _, line in lines), None),
+        "script_errors": [
+            {"step": entry.step, "member": entry.member, "error": entry.error}
+            for entry in _of(ScriptErrorEntry, entries)
+        ],
     }
 
 
 def _of(kind: type[Kind], entries: Sequence[JournalEntry]) -> list[Kind]:
     return [entry for entry in entries if type(entry) is kind]
-
-
-def _of_megatron_loop(entries: Sequence[JournalEntry], steps: Path) -> dict[str, Any]:
-    starts = [entry for entry in entries if isinstance(entry, StartEntry | RestartEntry)]
-    if not starts or starts[-1].loop != "megatron":
-        return {}
-    lines = read_lines(steps, _Step, on_damage=lambda _: None)
-    errors = _of(ScriptErrorEntry, entries)
-    return {
-        "loop": "megatron",
-        "first_step": next((line.step for _, line in lines), None),
-        "script_errors": [
-            {"step": entry.step, "member": entry.member, "error": entry.error} for entry in errors
-        ],
-    }
 
 
 def summarize_failures(
@@ -186,26 +164,11 @@ class _ByGeneration(Generic[OfGeneration]):
         return self._entries[index] if index < len(self._entries) else None
 
 
-def _determinism(differences: list[float | None]) -> dict[str, Any]:
-    ordered = sorted(math.inf if value is None else value for value in differences)
-    most = len(ordered) - 1
-    return {
-        "steps": len(ordered),
-        "identical": ordered.count(0.0),
-        "average": sum(ordered) / len(ordered),
-        "median": ordered[most // 2],
-        "p99": ordered[most * 99 // 100],
-        "largest": ordered[-1],
-    }
-
-
 def _restore(restored: RestoredEntry, plans: Sequence[PlanEntry]) -> dict[str, Any]:
     plan = next((plan for plan in plans if plan.generation == restored.generation), None)
-    # Runs from before node-local checkpoints lack the tier, and may still be resumed.
-    only = "shared" if restored.checkpoint else "initial"
     return {
         "step": restored.step - 1,
-        "tier": restored.tier or only,
+        "tier": restored.tier or None,
         "seconds": _rounded(restored.at - plan.at) if plan else None,
         "reason": plan.reason if plan else None,
     }

@@ -60,7 +60,7 @@ WARM_STEPS = 5
 """The number of initial step time measurements after each of which earlier, slower steps are
 reclassified as warm-up."""
 LATE_STEPS = 2.0
-"""The number of snapshot intervals between running a step and committing it on Megatron's loop."""
+"""The number of snapshot intervals between running a step and committing it."""
 
 
 class State(StrEnum):
@@ -87,8 +87,6 @@ class State(StrEnum):
     VALIDATION = "validation"
     DATA = "waiting_for_data"
     """The time of waits for data that were long enough to cause a warning."""
-    CALLBACK = "running_callback"
-    """The time of script callbacks that were slow enough to cause a warning."""
 
 
 WORK = State.PRODUCTIVE
@@ -114,26 +112,24 @@ _AFTER_PHASE = {
 class _Mark(NamedTuple):
     """A record that the job switched to an activity (`state`), such as recovery, at time `at`.
 
-    If a new plan caused the switch, `dropped` is the fraction of the preceding work that was
-    discarded.
+    If a new plan caused the switch, `discards` says whether the preceding work was lost.
     """
 
     at: float
     state: State
-    dropped: float | None = None
+    discards: bool | None = None
 
 
 class _Generation(NamedTuple):
     """The properties of a plan that are needed to classify the time of its steps.
 
-    `size` is the number of replicas, or 0 in a job of fixed size. `defers` says whether a step may
-    run a smaller batch and leave the remaining samples to the next step. On Megatron's loop, only
-    the steps whose samples lie within `varied` defer or catch up, unlike those of a ramp.
+    `size` is the number of replicas, or 0 in a job of fixed size. If steps may run a smaller batch
+    and leave the remaining samples to later ones, the steps whose samples lie within `varied` defer
+    or catch up, unlike those of a ramp.
     """
 
     strength: Strength = Strength()
     size: int = 0
-    defers: bool = False
     varied: tuple[int, int] | None = None
 
 
@@ -196,9 +192,7 @@ class TimeBreakdown:
     # The generation that a rollback or a skip has ended, until a later one commits a step.
     _abandoned: int = 0
     _failures: list[FailureEntry] = field(default_factory=list)
-    # The seconds for which a save blocked each step.
-    _stalls: dict[int, float] = field(default_factory=dict)
-    # The saves of Megatron's loop, by the step that waited for them.
+    # The saves, by the step that waited for them.
     _saves: dict[int, CheckpointEntry] = field(default_factory=dict)
     _generations: dict[int, _Generation] = field(default_factory=dict)
     # The largest batch of any plan since the job's last start.
@@ -276,7 +270,7 @@ class TimeBreakdown:
             case PhaseDoneEntry():
                 self._marks.append(_Mark(entry.done_at, _AFTER_PHASE[entry.phase]))
             case UserCodeSlowEntry():
-                self._marks.append(_Mark(entry.began_at, State(entry.activity)))
+                self._marks.append(_Mark(entry.began_at, State.DATA))
                 self._is_in_user_code = True
             case UserCodeReturnedEntry(ended_at=at) | TookOverEntry(at=at) if self._is_in_user_code:
                 # A new leader reports again any user code that is still slow.
@@ -284,7 +278,6 @@ class TimeBreakdown:
                 self._is_in_user_code = False
             case CheckpointEntry():
                 # A step is saved after its commit, so it is the next step that waits.
-                self._stall(entry.step + 1, entry.stall_seconds or 0.0)
                 if entry.blocked_seconds and entry.step + 1 >= self._worth[WORK].stop:
                     self._saves[entry.step + 1] = entry
             case UpdateAppliedEntry():
@@ -316,7 +309,7 @@ class TimeBreakdown:
             before = self._next
             if index and before and before.step == line["step"] - 1 and self._is_plain(before):
                 last = self._commit_of(lines[-1])
-                # Stages and batch ramps never revert, so the steps between have this workload too.
+                # Batch ramps never revert, so the steps between have this workload too.
                 is_alike = (last.workload, last.strength) == (before.workload, before.strength)
                 if is_alike and not self._generations.get(line["generation"], _Generation()).varied:
                     self._settle_work(
@@ -331,23 +324,19 @@ class TimeBreakdown:
     def _plan(self, plan: PlanEntry) -> None:
         batch = sum(plan.batch_split)
         deferred = plan.deferred_samples or 0
-        defers = deferred > 0 or isinstance(plan.first_sample, int)
         self._batch = max(self._batch, batch + deferred)
-        share = batch / self._batch if defers else 1.0
+        share = batch / self._batch if deferred else 1.0
         strength = Strength(1.0 if plan.throughput >= FULL else plan.throughput, share)
         size = plan.full_replicas or 0
         largest = batch + deferred + (plan.caught_up_samples or 0)
         varied = (batch, largest) if deferred else None
-        self._generations[plan.generation] = _Generation(strength, size, defers, varied)
+        self._generations[plan.generation] = _Generation(strength, size, varied)
         self.late_steps = LATE_STEPS if plan.snapshot_copies else 0.0
         if not self._has_begun:
             self._settled_to = min(self._launched_at, plan.at)
-        samples = plan.kept_samples + plan.redone_samples
-        dropped = plan.redone_samples / samples if plan.redone and samples else 0.0
-        if plan.action == "RESTORE" or self._abandoned:
-            # A restore also discards the work of earlier steps, whose lines are gone.
-            dropped = 1.0
-        self._marks.append(_Mark(plan.at, State.REBUILD, dropped))
+        # A restore also discards the work of earlier steps, whose lines are gone.
+        discards = plan.redone or plan.action == "RESTORE" or bool(self._abandoned)
+        self._marks.append(_Mark(plan.at, State.REBUILD, discards))
 
     def _commit(self, line: StepLine) -> None:
         step = line["step"]
@@ -361,15 +350,15 @@ class TimeBreakdown:
         self._settle_next(self._commit_of(line))
 
     def _commit_of(self, line: StepLine) -> _Commit:
-        strength, size, defers, varied = self._generations.get(line["generation"], _Generation())
+        strength, size, varied = self._generations.get(line["generation"], _Generation())
+        batch = line.get("samples") or self._batch
         if varied and varied[0] <= (samples := line.get("samples") or 0) <= varied[1]:
             strength = strength._replace(share=samples / self._batch)
+            batch = self._batch
         elif varied:
             strength = strength._replace(share=1.0)
-            defers = False
         if self._workloads.is_warm_up(line["step"]):
             strength = strength._replace(is_warm_up=True)
-        batch = self._batch if defers else line.get("samples") or self._batch
         return _Commit(
             line["at"],
             line["step"],
@@ -392,21 +381,8 @@ class TimeBreakdown:
         self._is_over = False
         self._batch = 0
         self._marks.clear()
-        self._stalls.clear()
         self._saves.clear()
         self._state = State.STARTUP
-
-    def _stall(self, step: int, seconds: float) -> None:
-        """Reclassify `seconds` of `step` as checkpoint time, because a save blocked the step.
-
-        The seconds are taken first from the step's lost time, and then from its productive time. If
-        the step's time is not classified yet, the seconds are remembered until it is.
-        """
-        if step < self._worth[WORK].stop:
-            for state in reversed(WORTH):
-                seconds -= self._move(step, state, State.CHECKPOINT, seconds)
-        else:
-            self._stalls[step] = self._stalls.get(step, 0.0) + seconds
 
     def _move(self, step: int, source: State, target: State, most: float) -> float:
         """Reclassify up to `most` seconds of a past step from the activity `source` to `target`.
@@ -470,7 +446,6 @@ class TimeBreakdown:
         if commit.step is not None:
             for spent_on, worth in self._worth.items():
                 worth.extend(commit.step, [seconds[spent_on]])
-            self._stall(commit.step, self._stalls.pop(commit.step, 0.0))
         if measured < self._speed.steps <= WARM_STEPS:
             self._take_out_warm_up()
 
@@ -516,8 +491,6 @@ class TimeBreakdown:
             self._totals[state] += sum(seconds)
             self._worth[state].extend(self._worth[state].stop, seconds)
         self._settled_to = times[-1]
-        for step in [step for step in self._stalls if step < self._worth[WORK].stop]:
-            self._stall(step, self._stalls.pop(step))
 
     def _spans(self, until: float) -> tuple[list[tuple[State, float]], State]:
         """Split the time since the last finished step into (activity, seconds) intervals.
@@ -561,10 +534,12 @@ class TimeBreakdown:
             yield State.REDO, interrupted
             yield commit.rest, work
             return
-        plans = ((m.at, m.dropped) for m in self._marks if m.dropped is not None)
-        _, dropped = max((plan for plan in plans if plan[0] <= commit.at), default=(0.0, 0.0))
-        yield State.REDO, interrupted * dropped
-        work += interrupted * (1.0 - dropped)
+        plans = ((m.at, m.discards) for m in self._marks if m.discards is not None)
+        _, discards = max((plan for plan in plans if plan[0] <= commit.at), default=(0.0, False))
+        if discards:
+            yield State.REDO, interrupted
+        else:
+            work += interrupted
         yield State.VALIDATION, min(work, commit.valid_seconds)
         work = max(0.0, work - commit.valid_seconds)
         # A snapshot may have carried the time of the earlier save into this step's line.

@@ -1,7 +1,7 @@
 """Decides which steps of a run do the same work, and so have the same full speed. Pure.
 
 Steps of different launches are compared only if the journal shows the same command and code for
-both. Earlier releases and the frozen loop record no command, so their launches stand alone.
+both. A launch that has recorded no command stands alone.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ class Workload(NamedTuple):
     gpu_type: str = ""
     gpus: int = 0
     size: int = 0
-    stage: int = 0
     batch: int = 0
 
 
@@ -89,7 +88,6 @@ class Workloads:
             line.get("gpu_type") or "",
             line.get("gpus") or 0,
             size,
-            line.get("stage") or 0,
             batch,
         )
 

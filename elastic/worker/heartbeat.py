@@ -30,14 +30,14 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.hangs import StackSnapshot
-from everstep.health.heartbeat import USER_CODE, Activity, ActivityLog
+from everstep.health.heartbeat import Activity, ActivityLog
 
 
 class HeartbeatSender:
     """The sender of one worker's heartbeats, from `start` until the process exits.
 
-    The training thread records its activity and its waits in `log`. Once it has waited for data or
-    run a callback for `slow_seconds`, each heartbeat also carries a `UserCodeSlow`.
+    The training thread records its activity and its waits in `log`. Once it has waited for data for
+    `slow_seconds`, each heartbeat also carries a `UserCodeSlow`.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class HeartbeatSender:
         while True:
             heartbeat = self.log.heartbeat(time.monotonic())
             span = heartbeat.current
-            if span.activity in USER_CODE and span.own_seconds >= self._slow_seconds:
+            if span.activity is Activity.DATA and span.own_seconds >= self._slow_seconds:
                 self._link.send_later(
                     UserCodeSlow(
                         self._member, span.step, span.activity, span.own_seconds, clock.now()

@@ -28,7 +28,6 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
     FaultFiredNotice,
-    Finalize,
     HealRequested,
     NewFault,
     Quiesce,
@@ -48,7 +47,6 @@ Received = (
     | Adopt
     | SaveRequested
     | SnapshotRequested
-    | Finalize
     | Stop
     | FaultFiredNotice
     | NewFault
@@ -59,7 +57,7 @@ Received = (
 
 
 class Assigned(msgspec.Struct, frozen=True, tag="Assigned", array_like=True):
-    """The next rank that a worker on Megatron's loop gives to a process that has left its last."""
+    """The next rank that a worker gives to a process that has left its last."""
 
     pickled: bytes | None
     """None means that the new plan has no rank for the process."""

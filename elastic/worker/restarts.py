@@ -1,4 +1,4 @@
-"""The decisions of a worker on Megatron's loop, as a pure state machine from events to actions.
+"""The decisions of a worker, as a pure state machine from events to actions.
 
 The worker never touches the GPU. For each plan that includes it, it has a *rank*, a process that
 runs the user's script. Killing that process is always safe, because all state that matters is in

@@ -21,7 +21,7 @@ from everstep.elastic.launch.agreed_settings import agreed
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.refusals import describe_refusals, read_refusals
 from everstep.elastic.launch.stored_job import NoJob, Notify, read_agents
-from everstep.elastic.launch.upgrade import await_own_protocol
+from everstep.elastic.launch.upgrade import join_protocol
 from everstep.elastic.protocol.keys import settings_key
 from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.store.open import open_store
@@ -30,7 +30,6 @@ from everstep.health.lost_pods import LostPods
 from everstep.health.node_signals import Unreachable
 from everstep.trainer.config.facts import with_earlier_correction
 from everstep.trainer.config.file import ConfigError
-from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.earlier_facts import settings_that_hold
@@ -79,7 +78,7 @@ def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:
 
     async def wait() -> dict[str, Any]:
         async with reached(short.store, Path(os.devnull), notify) as store:
-            await await_own_protocol(store, short.job, HEALTH["lease_seconds"], notify)
+            await join_protocol(store, short.job)
             if not (stored := await _stored(store, short.job)):
                 notify(page.why)
             explained_at = time.monotonic()

@@ -111,7 +111,6 @@ class Series:
 
 def step_chart(
     name: str,
-    noun: str,
     values: Series,
     other: Series | None = None,
     marks: Sequence[Mark] = (),
@@ -162,39 +161,38 @@ def step_chart(
         body.append(text(LEFT - 8, y(value) + 4, _short(value), "dim small end"))
     for step in (tick for tick in _ticks(first, last) if tick.is_integer()):
         body.append(text(x(step), floor + 16, f"{step:.12g}", "dim small middle"))
-    body.append(text(x((first + last) / 2), height - 6, noun, "dim small middle"))
+    body.append(text(x((first + last) / 2), height - 6, "iteration", "dim small middle"))
     for band in bands:
         left = x(band.first - 0.5)
         width = max(3.0, x(band.last + 0.5) - left)
         area = rect(left, TOP, width, floor - TOP, f'class="{band.kind}"')
         steps = (
-            f"{noun}s {band.first}-{band.last}" if band.last > band.first else f"{noun} {band.last}"
+            f"iterations {band.first}-{band.last}"
+            if band.last > band.first
+            else f"iteration {band.last}"
         )
         body.append(f"<g><title>{steps}: {LEGEND[band.kind]}</title>{area}</g>")
     body += _marks(marks, x, floor)
     body += [*line(beneath, "other"), *line(own, "own")]
     for point in own:
         if not math.isfinite(point.value):
-            title = f"<title>{noun} {point.step}: {point.value}</title>"
+            title = f"<title>iteration {point.step}: {point.value}</title>"
             place = f'cx="{x(point.step):.1f}" cy="{TOP}" r="4"'
             body.append(f'<circle class="wrong" {place}>{title}</circle>')
-    return _svg(f"{name} by {noun}", height, body)
+    return _svg(f"{name} by iteration", height, body)
 
 
-def slot_chart(
-    plans: Sequence[PlanEntry], marks: Sequence[Mark], ended_at: float, loop: str
-) -> str:
+def slot_chart(plans: Sequence[PlanEntry], marks: Sequence[Mark], ended_at: float) -> str:
     """Return an SVG timeline that shows which worker process served as each rank.
 
     The ranks whose worker never changed share one row.
     """
     if not plans:
         return ""
-    noun = "TP rank" if loop == "megatron" else "slot"
     rows: dict[str, list[tuple[float, str | None]]] = {}
     for plan in plans:
         for slot, member in plan.slots.items():
-            rows.setdefault(slot.replace("slot", noun), []).append((plan.at, member))
+            rows.setdefault(slot.replace("slot", "TP rank"), []).append((plan.at, member))
     changed = [slot for slot, spans in rows.items() if len(spans) > 1]
     shown = sorted(changed, key=_by_number)[:MAX_SLOTS]
     steady = len(rows) - len(shown)
@@ -216,7 +214,7 @@ def slot_chart(
             body.append(f"<g><title>{slot}: {who}</title>{bar}</g>")
     y = TOP + len(shown) * ROW
     if steady:
-        words = f"{steady} {'more' if shown else noun + 's'}, unchanged"
+        words = f"{steady} {'more' if shown else 'TP ranks'}, unchanged"
         body.append(text(172, y + 12, words, "dim small end"))
         body.append(rect(x(began), y, WIDTH - RIGHT - x(began), ROW - 3, 'class="steady" rx="1.5"'))
         y += ROW
@@ -225,7 +223,7 @@ def slot_chart(
         body.append(text(x(began + tick * size), y + 14, f"{tick:g} {unit}", "dim small middle"))
     body.append(text(x(began + length / 2), y + 32, "time since the start", "dim small middle"))
     body += _marks(marks[-MAX_POINTS:], x, y)
-    return _svg(f"{noun}s and their workers over time", y + 38, body)
+    return _svg("TP ranks and their workers over time", y + 38, body)
 
 
 def _marks(marks: Sequence[Mark], x: Callable[[float], float], floor: float) -> Iterator[str]:

@@ -4,18 +4,15 @@ Runs are compared from their files alone: steps.jsonl, which has one line per co
 summary.json. Two runs are equal if they committed the same steps, every step consumed the same
 samples, and no loss differs by more than a tolerance.
 
-Digests of the weights are reported but do not affect the verdict. A different layout adds the same
-numbers in a different order, which changes the last bits of the weights in a correct run.
-Megatron's loop records no such digests. How a run ended does not affect the verdict either. A run
-without summary.json has not ended, or could not write the file.
+How a run ended does not affect the verdict. A run without summary.json has not ended, or could not
+write the file.
 
 If steps deferred samples (`train.batch_tolerance`), steps are matched by their samples. Each step
 must begin where the previous one ended, and is compared with the other run's step that contains its
 middle sample. The losses of different batches differ by more than rounding, so they need a larger
 tolerance.
 
-A run on Megatron's loop may start from a checkpoint of any iteration, and is compared from its
-first step.
+A run may start from a checkpoint of any iteration, and is compared from its first step.
 
 steps.jsonl has each step once, even after a rollback, so a file that repeats a step is damaged. A
 run without committed steps is rejected, so that it is never called equal without evidence.
@@ -27,8 +24,6 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +35,7 @@ from everstep.elastic.config.differences import differing
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.elastic.run_files.redaction import secrets_of_config, without_secrets
-from everstep.health.formatting import step_name, step_noun
+from everstep.health.formatting import step_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +60,6 @@ class Comparison:
     """The first step whose loss is NaN in exactly one run."""
     first_sample_step: int | None
     """The first step in which the two runs consumed different samples."""
-    weights_compared: int
-    """The number of steps for which both runs have a digest of the weights."""
-    first_weights_step: int | None
-    """The first step whose digests of the weights differ."""
     outcome_a: str
     """The outcome in the first run's summary.json, or "no summary" without that file."""
     outcome_b: str
@@ -79,8 +70,6 @@ class Comparison:
     """The first step whose batch starts at a different sample or has a different size."""
     from_step: int | None = None
     """The first step of the run that started later, if earlier steps were not compared."""
-    loop: str = "everstep"
-    """The training loop of the first run, whose log decides how steps are named."""
 
     @property
     def equal(self) -> bool:
@@ -100,7 +89,6 @@ class _Step(msgspec.Struct, frozen=True):
     step: int
     loss: int | float | None
     sample_digest: str | int
-    weights_digest: str | int | None = None
     samples: int | None = None
     first_sample: int | None = None
 
@@ -122,9 +110,8 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     config_a = read_config(a)
     config_b = read_config(b)
     common = sorted(steps_a.keys() & steps_b.keys())
-    begins, later = max((min(steps_a), config_a), (min(steps_b), config_b), key=itemgetter(0))
-    starts_from_checkpoint = later.get("script", {}).get("loop") == "megatron" and begins in common
-    from_step = begins if starts_from_checkpoint and min(steps_a) != min(steps_b) else None
+    begins = max(min(steps_a), min(steps_b))
+    from_step = begins if begins in common and min(steps_a) != min(steps_b) else None
     missing = [step for step in steps_a.keys() ^ steps_b.keys() if step >= (from_step or 0)]
     pairs = {step: (steps_a[step], steps_b[step]) for step in common}
     same_samples = {step: x.sample_digest == y.sample_digest for step, (x, y) in pairs.items()}
@@ -142,11 +129,6 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         }
     losses = {step: _loss_difference(x.loss, y.loss) for step, (x, y) in pairs.items()}
     finite = {step: value for step, value in losses.items() if not math.isnan(value)}
-    same_weights = {
-        step: x.weights_digest == y.weights_digest
-        for step, (x, y) in pairs.items()
-        if x.weights_digest is not None and y.weights_digest is not None
-    }
     # max keeps the first of equal values, and the steps are in order.
     worst = max(finite, key=finite.__getitem__, default=None)
     return Comparison(
@@ -159,14 +141,11 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         first_loss_step=_first({step: value <= tolerance for step, value in finite.items()}),
         first_nan_step=_first({step: not math.isnan(value) for step, value in losses.items()}),
         first_sample_step=_first(same_samples),
-        weights_compared=len(same_weights),
-        first_weights_step=_first(same_weights),
         outcome_a=_read_outcome(a / "summary.json"),
         outcome_b=_read_outcome(b / "summary.json"),
         settings=_differing_settings(config_a, config_b) if config_a and config_b else None,
         first_batch_step=_first(same_batch),
         from_step=from_step,
-        loop=config_a.get("script", {}).get("loop", "everstep"),
     )
 
 
@@ -209,31 +188,26 @@ def render(found: Comparison) -> Table:
         "must match",
         title="The runs are equal" if found.equal else "The runs differ",
     )
-    noun = step_noun(found.loop)
-    name = partial(step_name, loop=found.loop)
     counts = f"{found.steps_a} and {found.steps_b}"
     if found.from_step is not None:
-        counts += f", compared from {name(found.from_step)}, where one run began"
+        counts += f", compared from {step_name(found.from_step)}, where one run began"
     if found.first_missing_step is not None:
-        counts += f", only one run has {name(found.first_missing_step)}"
-    table.add_row(f"committed {noun}s", counts, "yes")
-    table.add_row("samples", _since(found.first_sample_step, found.loop), "yes")
+        counts += f", only one run has {step_name(found.first_missing_step)}"
+    table.add_row("committed iterations", counts, "yes")
+    table.add_row("samples", _since(found.first_sample_step), "yes")
     if found.first_batch_step is not None:
-        paired = f"so {noun}s are matched by their samples"
-        table.add_row("batches", f"{_since(found.first_batch_step, found.loop)}, {paired}", "no")
+        paired = "so iterations are matched by their samples"
+        table.add_row("batches", f"{_since(found.first_batch_step)}, {paired}", "no")
     if found.max_loss_step is None:
-        loss = f"no {noun} has a finite loss in both runs"
+        loss = "no iteration has a finite loss in both runs"
     else:
-        loss = f"largest difference {found.max_loss_difference:.3g} at {name(found.max_loss_step)}"
+        worst = step_name(found.max_loss_step)
+        loss = f"largest difference {found.max_loss_difference:.3g} at {worst}"
     if found.first_loss_step is not None:
-        loss += f", first above {found.tolerance:.3g} at {name(found.first_loss_step)}"
+        loss += f", first above {found.tolerance:.3g} at {step_name(found.first_loss_step)}"
     if found.first_nan_step is not None:
-        loss += f", NaN in only one run at {name(found.first_nan_step)}"
+        loss += f", NaN in only one run at {step_name(found.first_nan_step)}"
     table.add_row("loss", loss, "yes")
-    weights = (
-        _since(found.first_weights_step, found.loop) if found.weights_compared else "no digests"
-    )
-    table.add_row(f"weights ({found.weights_compared} {noun}s)", weights, "no")
     table.add_row("outcome", f"{found.outcome_a} and {found.outcome_b}", "no")
     changed = "\n".join(f"{name}: {a} and {b}" for name, (a, b) in (found.settings or {}).items())
     settings = "a config.yaml is missing" if found.settings is None else changed or "the same"
@@ -248,8 +222,8 @@ def _differing_settings(
     return without_secrets(dict(differing(a, b)), secrets)
 
 
-def _since(step: int | None, loop: str) -> str:
-    return "the same" if step is None else f"different, first at {step_name(step, loop)}"
+def _since(step: int | None) -> str:
+    return "the same" if step is None else f"different, first at {step_name(step)}"
 
 
 def _first(agreement: Mapping[int, bool]) -> int | None:

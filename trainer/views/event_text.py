@@ -1,12 +1,11 @@
-"""The log lines that tell a job's journal, in Megatron's iterations if it runs Megatron's loop."""
+"""The log lines that tell a job's journal, in Megatron's iterations."""
 
 from __future__ import annotations
 
 from msgspec.structs import asdict
 
-from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.planning.protection import Obstacles
-from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
+from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.checkpoints import (
@@ -53,7 +52,6 @@ from everstep.elastic.protocol.journal.job import (
     ControllerErrorEntry,
     DamagedFileEntry,
     FilesWrittenLateEntry,
-    LastCheckpointAwaitedEntry,
     LateStartEntry,
     RestartEntry,
     ResumeArgumentsEntry,
@@ -65,7 +63,6 @@ from everstep.elastic.protocol.journal.job import (
 )
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
 from everstep.elastic.protocol.journal.recovery import (
-    DisksAwaitedEntry,
     GrowthPostponedEntry,
     GuestsRefusedEntry,
     InPlaceFailedEntry,
@@ -91,16 +88,14 @@ from everstep.elastic.protocol.journal.requests import (
 )
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
-    CallbackOutputEntry,
     NonFiniteEntry,
-    ReplicasDifferEntry,
     ScriptErrorEntry,
     UserCodeSlowEntry,
 )
 from everstep.elastic.protocol.recovery_checks import CheckOutcome
 from everstep.elastic.run_files.incident_history import IncidentHistory, Sign
 from everstep.elastic.run_files.spike_history import SPIKES
-from everstep.health.formatting import counted, gist, step_name, step_noun, with_period
+from everstep.health.formatting import counted, gist, step_name, with_period
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.views.progress_text import (
     no_guests,
@@ -114,8 +109,6 @@ from everstep.trainer.views.recoveries_text import what_was_kept
 from everstep.trainer.views.spikes_text import spike_of
 from everstep.trainer.views.update_text import sentence_of
 
-RESTARTS = "restarts"
-"""The `loop` of a job whose command is only restarted, and which has no steps to show."""
 AVERAGED_LOSS = (
     "With a --log-interval above 1, or before version 0.21, Megatron averages its next logged "
     "losses from iteration {first} on, so they may differ from earlier lines for the same "
@@ -152,7 +145,6 @@ SENTENCES: dict[type[JournalEntry], str] = {
     QuarantineOverEntry: "{device} is released from quarantine",
     StragglerEntry: "{reason}",
     UserCodeSlowEntry: "WARNING: {reason}",
-    ReplicasDifferEntry: "REPLICAS DIFFER after {step}: {digests}",
     NonFiniteEntry: (
         "The loss or the gradients of {step} are not finite, so the update was skipped"
     ),
@@ -161,11 +153,6 @@ SENTENCES: dict[type[JournalEntry], str] = {
         "in memory. The error is: {problem}"
     ),
     DamagedFileEntry: "Damaged content in the run's files is ignored: {problem}",
-    DisksAwaitedEntry: (
-        "The node-local checkpoint of {step} needs nodes that are missing. Unless they "
-        "return within {seconds:.0f} s, the job resumes at step {resume_step}"
-    ),
-    LastCheckpointAwaitedEntry: "The job ends once its last checkpoint is written: {reason}",
     SnapshotDamagedEntry: (
         "node{node} has a damaged copy of rank {rank}'s snapshot of {step}. The copy is not used"
     ),
@@ -195,11 +182,12 @@ class Narrator:
     """Turns a job's journal entries, given in order, into log lines.
 
     An incident gets a line when it happens, and its whole record once its cost is known.
+    `sees_steps` is false for a job whose command is only restarted.
     """
 
-    def __init__(self, loop: str) -> None:
-        self._loop = loop
-        self.history = IncidentHistory(loop, sees_steps=loop != RESTARTS)
+    def __init__(self, *, sees_steps: bool = True) -> None:
+        self._sees_steps = sees_steps
+        self.history = IncidentHistory(sees_steps=sees_steps)
         self._headline = ""
         # The diagnosis of the present plan's hang, which later entries repeat.
         self._hang = ""
@@ -209,7 +197,7 @@ class Narrator:
     def tell(self, entry: JournalEntry) -> str | None:
         """Return the lines for the next entry, or None if it has none."""
         lines = [f"Incident: {incident}" for incident in self.history.add(entry)]
-        own = self._of_sign(entry) if isinstance(entry, Sign) else describe(entry, self._loop)
+        own = self._of_sign(entry) if isinstance(entry, Sign) else describe(entry)
         if isinstance(entry, PlanEntry):
             self._plan = entry
             self._hang = ""
@@ -220,7 +208,7 @@ class Narrator:
     def _note_on_losses(self) -> str | None:
         """Explain Megatron's log if the plan repeats iterations, once for a series of attempts."""
         plan = self._plan
-        if self._loop != "megatron" or plan is None or not (plan.redone or plan.lost_steps):
+        if not self._sees_steps or plan is None or not (plan.redone or plan.lost_steps):
             return None
         is_new = plan.resume_step != self._explained_step
         self._explained_step = plan.resume_step
@@ -235,11 +223,11 @@ class Narrator:
                 return f"The deadline has passed: {sign.reason.removesuffix(f'; {self._hang}')}."
             case FailureEntry() if self._hang and sign.evidence == self._hang:
                 return f"The process on {sign.device} was killed because it hung."
-            case ScriptErrorEntry() if self._loop != RESTARTS:
+            case ScriptErrorEntry() if self._sees_steps:
                 return f"{headline}\n{sign.traceback}"
             case CheckpointUnreadableEntry():
                 return f"{headline} The job keeps trying for {sign.seconds:.0f} s."
-            case AttemptFailedEntry() if self._loop != RESTARTS or sign.kind != ErrorKind.HANG:
+            case AttemptFailedEntry() if self._sees_steps or sign.kind != ErrorKind.HANG:
                 return None  # Another entry has told of its error.
         # A lost node has an entry for each of its GPUs.
         is_new = headline != self._headline
@@ -247,49 +235,40 @@ class Narrator:
         return headline if is_new else None
 
 
-def describe(entry: JournalEntry, loop: str = "everstep") -> str | None:
+def describe(entry: JournalEntry) -> str | None:
     """Return the log line for a journal entry, or None if it has none or is about an incident.
 
     The end of the job has no line here, because the command prints it after the view has closed.
     """
-    match entry:
-        case LauncherNotice():
-            return entry.says
-        case CallbackOutputEntry():
-            return entry.text
+    if isinstance(entry, LauncherNotice):
+        return entry.says
     text = (
-        _of_plans(entry, loop)
+        _of_plans(entry)
         or _of_recoveries(entry)
-        or _of_saved_state(entry, loop)
-        or _of_anomalies(entry, loop)
+        or _of_saved_state(entry)
+        or _of_anomalies(entry)
         or _of_requests(entry)
         or _of_processes(entry)
-        or _from_template(entry, loop)
+        or _from_template(entry)
     )
     return with_period(text) if text else sentence_of(entry)
 
 
-def _from_template(entry: JournalEntry, loop: str) -> str:
+def _from_template(entry: JournalEntry) -> str:
     fields = asdict(entry)
     if isinstance(step := fields.get("step"), int):
-        fields["step"] = step_name(step, loop)
+        fields["step"] = step_name(step)
     return SENTENCES.get(type(entry), "").format(**fields)
 
 
-def _of_plans(entry: JournalEntry, loop: str) -> str | None:
+def _of_plans(entry: JournalEntry) -> str | None:
     match entry:
-        case PlanEntry() if loop == "everstep":
-            return f"Generation {entry.generation}: {entry.action}, {entry.reason}"
         case PlanEntry():
             return f"Plan: {entry.reason}"
-        case RunningEntry() if loop == "everstep":
-            return f"Generation {entry.generation} is running"
         case RunningEntry():
             return "All ranks are running"
         case TakenBackEntry() if entry.steps:
-            steps = counted(entry.steps, f"committed {step_noun(loop)}")
-            if loop == "everstep":
-                return f"The job rolls back to step {entry.step} and repeats {steps}"
+            steps = counted(entry.steps, "committed iteration")
             # As in `--to` and in Megatron's checkpoints, it is the last iteration that is kept.
             target = f"iteration {entry.step}" if entry.step else "the start"
             return f"The job rolls back to {target}, which undoes {steps}"
@@ -330,20 +309,14 @@ def _of_recoveries(entry: JournalEntry) -> str | None:
     return None
 
 
-def _of_saved_state(entry: JournalEntry, loop: str) -> str | None:
-    where = " on the nodes' disks" if getattr(entry, "tier", None) == Tier.LOCAL else ""
+def _of_saved_state(entry: JournalEntry) -> str | None:
     match entry:
-        case CheckpointRefusedEntry() if loop == "megatron":
-            what = "The snapshot on disk" if where else "The checkpoint"
-            return f"{what} of iteration {entry.step + 1} cannot be loaded: {entry.reason}"
         case CheckpointRefusedEntry():
-            return f"The checkpoint of step {entry.step}{where} cannot be loaded: {entry.reason}"
-        case RestoredEntry() if loop == "megatron":
+            what = "The snapshot on disk" if entry.tier == "local" else "The checkpoint"
+            return f"{what} of iteration {entry.step + 1} cannot be loaded: {entry.reason}"
+        case RestoredEntry():
             source = f"from {entry.checkpoint}" if entry.checkpoint else "as the script's flags say"
             return f"Training resumes after iteration {entry.step}, {source}"
-        case RestoredEntry():
-            source = entry.checkpoint or "the initial state, because there is no checkpoint"
-            return f"Training resumes at step {entry.step}, from {source}{where}"
         case SnapshotIntervalEntry(avoided_overhead=float(overhead)):
             return _more_work_at_risk(entry.steps, overhead)
         case SnapshotIntervalEntry() if entry.steps > 1:
@@ -357,7 +330,7 @@ def _of_saved_state(entry: JournalEntry, loop: str) -> str | None:
             return f"WARNING: {no_snapshots(entry.reason, entry.saves)}"
         case CheckpointAlarmEntry():
             return (
-                f"NO CHECKPOINT{where.upper()}: {entry.failures} saves in a row failed. "
+                f"NO CHECKPOINT: {entry.failures} saves in a row failed. "
                 f"Training continues. The error is: {gist(entry.reason)}"
             )
         case CheckpointLocationFailsEntry():
@@ -365,16 +338,12 @@ def _of_saved_state(entry: JournalEntry, loop: str) -> str | None:
     return None
 
 
-def _of_anomalies(entry: JournalEntry, loop: str) -> str | None:
+def _of_anomalies(entry: JournalEntry) -> str | None:
     match entry:
-        case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES and loop == "megatron":
-            return f"WARNING: Spike: {spike_of(entry, loop)}"
+        case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES:
+            return f"WARNING: Spike: {spike_of(entry)}"
         case AnomalyEntry(action=Remedy.CONTINUE, passed_control=False):
-            return f"WARNING: {spike_of(entry, loop)}"
-        case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
-            # Other anomalies are shown as the reason for a failure or for the job's end.
-            is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)
-            return f"WARNING: {entry.reason}" if is_warning else None
+            return f"WARNING: {spike_of(entry)}"
     return None
 
 

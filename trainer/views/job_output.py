@@ -1,11 +1,10 @@
-"""The output of launchers, controllers and agents: the job's progress and, on Megatron's loop, the
-ranks' logs."""
+"""The output of launchers, controllers and agents: the job's progress and the ranks' logs."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -31,17 +30,15 @@ def shown_job(
 ) -> Iterator[Listener]:
     """Show the job's progress, and yield the listener that must be given the journal entries.
 
-    On Megatron's loop, the output of the ranks on `nodes` is shown too. On a terminal it appears
-    above the live panel.
+    The output of the ranks on `nodes` is shown too. On a terminal it appears above the live panel.
     """
     from rich.segment import Segment, Segments
 
     from everstep.trainer.views.console import console
-    from everstep.trainer.views.event_text import RESTARTS
     from everstep.trainer.views.live import view
 
     output = console()
-    loop = RESTARTS if config.megatron.why_no_hooks else config.script.loop
+    sees_steps = not config.megatron.why_no_hooks
 
     def write(text: str) -> None:
         lines = text.removesuffix("\n")
@@ -52,11 +49,9 @@ def shown_job(
             output.print(Segments([Segment(f"{lines}\n")]), crop=False)
 
     with (
-        view(output, title, config.parallel, config.train.steps, loop) as listener,
-        ExitStack() as held,
+        view(output, title, config.parallel, config.train.steps, sees_steps) as listener,
+        passed_on(WorkerLogs(logs, nodes), write, PATIENCE_SECONDS),
     ):
-        if config.on_megatron_loop:
-            held.enter_context(passed_on(WorkerLogs(logs, nodes), write, PATIENCE_SECONDS))
         yield listener
 
 
@@ -65,17 +60,16 @@ def shown_leader(
     config: RunConfig, name: str, pods: AgentPods | None, notify: Callable[[str], None]
 ) -> Iterator[Listener]:
     """Yield the listener that shows the journal while the controller `name` leads."""
-    from everstep.trainer.views.event_text import RESTARTS, Narrator
+    from everstep.trainer.views.event_text import Narrator
 
-    loop = RESTARTS if config.megatron.why_no_hooks else config.script.loop
-    narrator = Narrator(loop)
+    narrator = Narrator(sees_steps=not config.megatron.why_no_hooks)
 
     def line(entry: JournalEntry) -> str | None:
         # Unlike a launcher's output, this has neither the steps nor a last line.
         own = None
         match entry:
             case ResumedEntry():
-                own = f"The job is training, from {step_name(entry.step, loop)} on."
+                own = f"The job is training, from {step_name(entry.step)} on."
             case TookOverEntry():
                 own = f"{name} is now the leading controller."
             case FinishEntry():
@@ -90,8 +84,6 @@ def notifier(
     config: RunConfig, listener: Listener, notify: Callable[[str], None]
 ) -> Callable[[str], None]:
     """Return the function to use instead of `notify` while `shown_job` shows the job."""
-    if not config.on_megatron_loop:
-        return notify
     # The ranks' lines may fill a terminal, and the agent must not wait for that.
     return lambda sentence: listener(LauncherNotice(says=sentence))
 
@@ -105,9 +97,6 @@ def shown_node(
     Yields a function to use instead of `notify` within the block. The ranks' lines may fill a
     terminal, which has no spool, and the agent must not block on it.
     """
-    if not config.on_megatron_loop:
-        yield notify
-        return
     write = partial(write_lines, output)
     with passed_on(WorkerLogs(logs, (node,)), write, PATIENCE_SECONDS) as add:
         yield (lambda sentence: add(prefixed(sentence))) if os.isatty(output) else notify

@@ -52,7 +52,7 @@ def last_error(run_dir: Path) -> Iterator[str]:
 
 
 def _read_journal(run_dir: Path) -> tuple[_Failure | None, FinishEntry | None]:
-    history = IncidentHistory("megatron")
+    history = IncidentHistory()
     failure = None
     finish = None
     generation = 0

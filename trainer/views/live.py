@@ -21,7 +21,6 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.checkpoints import (
@@ -57,7 +56,6 @@ from everstep.elastic.protocol.journal.requests import (
 )
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
-    CallbackOutputEntry,
     ScriptErrorEntry,
 )
 from everstep.elastic.run_files.journal import Listener
@@ -66,16 +64,13 @@ from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.health.formatting import counted, duration
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.views.event_text import RESTARTS, Narrator
+from everstep.trainer.views.event_text import Narrator
 from everstep.trainer.views.progress_text import (
-    delays_of,
     guest_of,
-    line_of,
     progress_rows,
     snapshots_of,
 )
 
-PLAIN_EVERY_STEPS = 10
 WAITING_LINES = 10_000
 """The number of log lines that are buffered for a slow reader. Further lines are dropped and
 counted."""
@@ -87,7 +82,6 @@ BAR_COLUMNS = 60
 MARGIN_COLUMNS = 6
 """The number of columns that the panel's frame and padding take."""
 LONG = (
-    CallbackOutputEntry,
     AnomalyEntry,
     RecoveryCheckedEntry,
     ScriptErrorEntry,
@@ -98,28 +92,26 @@ LONG = (
 """The journal entries with multi-line messages. They are printed above the live panel, which has
 one line per event."""
 IN_MEGATRONS_LOG = (StartEntry, RestartEntry, FailureEntry, HangEntry, RunningEntry, ResumedEntry)
-"""The entries that are printed there too if Megatron logs, because they explain its lines."""
+"""The entries that are printed there too, because they explain Megatron's lines."""
 
 
 @contextlib.contextmanager
 def view(
-    console: Console, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
+    console: Console, title: str, parallel: ParallelConfig, steps: int, sees_steps: bool = True
 ) -> Iterator[Listener]:
     """Show the job's progress during the `with` block, and yield a listener for journal entries."""
-    lines = _Lines(console, title, steps, loop)
-    narrator = Narrator(loop)
+    lines = _Lines(console)
+    narrator = Narrator(sees_steps=sees_steps)
 
     def log(entry: JournalEntry | StepLine) -> None:
         if isinstance(entry, JournalEntry):
             lines.add(narrator.tell(entry))
-        else:
-            lines.add_step(entry)
 
-    if not console.is_terminal or console.is_dumb_terminal or loop == RESTARTS:
+    if not console.is_terminal or console.is_dumb_terminal or not sees_steps:
         with lines.writing():
             yield log
         return
-    panel = _Panel(title, parallel, steps, loop)
+    panel = _Panel(title, parallel, steps)
 
     def listen(entry: JournalEntry | StepLine) -> None:
         lines.add(panel.listen(entry))
@@ -129,26 +121,12 @@ def view(
 
 
 class _Lines:
-    """The job's log: one line per notable event, and a progress line every few steps.
+    """The job's log, with one line per notable event. Megatron logs the progress itself."""
 
-    Megatron's loop gets no progress lines, because Megatron logs its own.
-    """
-
-    def __init__(self, console: Console, title: str, steps: int, loop: str) -> None:
-        self._loop = loop
+    def __init__(self, console: Console) -> None:
         self._console = console
-        self._title = title
-        self._steps = steps
         self._waiting: queue.Queue[str | None] = queue.Queue(WAITING_LINES)
         self._dropped = 0
-        self._recent = RecentSteps()
-
-    def add_step(self, entry: StepLine) -> None:
-        """Queue the progress line for a step, if it has one."""
-        if self._loop != "megatron":
-            self._recent.add((entry,))
-            if entry["step"] % PLAIN_EVERY_STEPS == 0 or entry["step"] == self._steps - 1:
-                self.add(line_of(self._recent.progress(self._steps)))
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
@@ -165,9 +143,7 @@ class _Lines:
 
     def _write(self) -> None:
         while (text := self._waiting.get()) is not None:
-            # The frozen loop's output has no other lines, so there the job's name says more.
-            line = f"[{self._title}] {text}" if self._loop == "everstep" else prefixed(text)
-            self._console.print(line, markup=False, highlight=False, soft_wrap=True)
+            self._console.print(prefixed(text), markup=False, highlight=False, soft_wrap=True)
 
     def add(self, text: str | None) -> None:
         """Queue a log line, if there is one."""
@@ -182,10 +158,7 @@ class _Lines:
 class _Panel:
     """The live panel of a job, which rich renders in a thread several times a second."""
 
-    def __init__(
-        self, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
-    ) -> None:
-        self._loop = loop
+    def __init__(self, title: str, parallel: ParallelConfig, steps: int) -> None:
         self._snapshot_copies: int | None = None
         self._snapshot_interval = 1.0
         self._interval_cause = ""
@@ -198,7 +171,7 @@ class _Panel:
         self._replicas: Sequence[int] = range(parallel.replicas)
         self._recent = RecentSteps()
         self._trained: TrainedNotice | None = None
-        self._narrator = Narrator(loop)
+        self._narrator = Narrator()
         self._incident = ""
         self._generation = 0
         self._saved = ""
@@ -226,8 +199,7 @@ class _Panel:
         """Return whether an entry's text must not be cut off, or soon be dropped."""
         if isinstance(entry, PlanEntry):
             return bool(entry.has_warning)
-        is_in_megatrons_log = self._loop == "megatron" and isinstance(entry, IN_MEGATRONS_LOG)
-        return is_in_megatrons_log or isinstance(entry, LONG)
+        return isinstance(entry, (*IN_MEGATRONS_LOG, *LONG))
 
     def _update(self, entry: JournalEntry) -> None:
         match entry:
@@ -263,11 +235,8 @@ class _Panel:
             case FailureEntry():
                 lost = entry.member
                 self._slots = {place: m for place, m in self._slots.items() if m != lost}
-            case CheckpointEntry() if self._loop == "megatron":
-                self._saved = f"iteration {entry.step + 1}"
             case CheckpointEntry():
-                where = " (node-local)" if entry.tier == Tier.LOCAL else ""
-                self._saved = f"step {entry.step}{where}"
+                self._saved = f"iteration {entry.step + 1}"
             case LauncherNotice():
                 self._decision = entry.says
             case FinishEntry():
@@ -285,8 +254,7 @@ class _Panel:
         committed = self._recent.progress(self._steps)
         progress = committed.up_to(self._trained) if committed else None
         labeled_values = (
-            *progress_rows(progress, self._loop).items(),
-            *([("generation", str(self._generation))] if self._loop == "everstep" else []),
+            *progress_rows(progress).items(),
             *([("checkpoint", self._saved)] if self._saved else []),
             ("elapsed", duration(round(time.monotonic() - self._began))),
         )
@@ -308,7 +276,6 @@ class _Panel:
             self._interval_cause,
         )
         notes = {
-            **delays_of(progress),
             "guests": "; ".join(few(map(guest_of, self._guests))),
             "snapshots": snapshots,
             "last incident": self._incident,
@@ -356,14 +323,14 @@ class _Panel:
             degree = Text(f"TP{sum(held)}", style="green" if all(held) else "bold yellow")
             if sum(held) == guest_degree:
                 degree = Text(f"TP{guest_degree} guest", style="bold yellow")
-            elif self._loop == "megatron" and not all(held):
-                # On Megatron's loop, only guests run with fewer GPUs.
+            elif not all(held):
+                # Only guests run with fewer GPUs.
                 degree = Text("stopped" if any(held) else "dropped", style="bold yellow")
             grid.add_row(Text(name, style="dim"), *cells, degree)
         if len(shown) == len(rows):
             return grid
         full = f"{len(rows) - len(reduced)} of {len(rows)} at TP{parallel.tensor}"
-        state = "dropped" if self._loop == "megatron" and not guests else "reduced"
+        state = "dropped" if not guests else "reduced"
         more = (
             f", {len(reduced) - len(shown)} more are {state}" if len(reduced) > len(shown) else ""
         )

@@ -62,7 +62,7 @@ def check_choice(run_dir: Path, choice: Choice) -> None:
         match entry:
             case StartEntry() if entry.loop != "megatron":
                 raise ValueError(
-                    f"The run in {run_dir} uses everstep's own loop, where Megatron prints no log. "
+                    f"The run in {run_dir} is from before everstep 0.10, and did not use Megatron. "
                     f"`everstep status {run_dir}` shows its progress and incidents, and its "
                     f"workers' output is in {run_dir / 'logs'}."
                 )

@@ -1,8 +1,4 @@
-"""Text about a job's progress, shared by the log, the live panel, the status and the report.
-
-A job of 60 steps ends with ``iteration 60/60`` as in Megatron's log, but with ``step 59/59`` on
-everstep's loop.
-"""
+"""Text about a job's progress, shared by the live panel, the status and the report."""
 
 import math
 from collections.abc import Sequence
@@ -13,19 +9,16 @@ from everstep.elastic.protocol.journal.requests import ScaledEntry
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.speed import Speed
-from everstep.health.formatting import counted, duration, step_name, step_noun, step_number
-
-SLOWEST_SHARE = 0.8
-"""A replica is named as the slowest only if it was the slowest in this fraction of recent steps."""
+from everstep.health.formatting import counted, duration, step_name
 
 
-def progress_rows(found: Progress | None, loop: str = "everstep") -> dict[str, str]:
+def progress_rows(found: Progress | None) -> dict[str, str]:
     """Return the known training metrics as text, by label."""
     if found is None:
         return {}
-    last = f"/{step_number(found.steps - 1, loop)}" if found.steps else ""
+    last = f"/{found.steps}" if found.steps else ""
     rows = {
-        step_noun(loop): f"{step_number(found.step, loop)}{last}",
+        "iteration": f"{found.step + 1}{last}",
         "loss": _loss(found.loss),
         **rates_of(found),
         "time left": duration(found.seconds_left) if found.seconds_left else "",
@@ -35,21 +28,21 @@ def progress_rows(found: Progress | None, loop: str = "everstep") -> dict[str, s
         "validation loss": (
             ""
             if found.valid_step is None
-            else f"{_loss(found.valid_loss)} ({step_name(found.valid_step, loop)})"
+            else f"{_loss(found.valid_loss)} ({step_name(found.valid_step)})"
         ),
     }
     return {name: value for name, value in rows.items() if value}
 
 
-def line_of(found: Progress | None, loop: str = "everstep") -> str:
+def line_of(found: Progress | None) -> str:
     """Return the training metrics as one log line."""
-    return "  ".join(f"{name} {value}" for name, value in progress_rows(found, loop).items())
+    return "  ".join(f"{name} {value}" for name, value in progress_rows(found).items())
 
 
 def snapshots_of(
     copies: int | None, interval: float | None, why_none: str | None, cause: str | None
 ) -> str:
-    """Describe where Megatron's loop keeps its snapshots and how often it takes them.
+    """Describe where the job keeps its snapshots and how often it takes them.
 
     Returns an empty string if nothing is known about snapshots.
     """
@@ -81,7 +74,7 @@ def why_snapshots_are_rare(cause: str | None, *, has_buddy: bool = False) -> str
 
 
 def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[PlannedGuest] = ()) -> str:
-    """Describe the replicas at full TP and the number of reduced-TP ones, on Megatron's loop."""
+    """Describe the replicas at full TP and the number of reduced-TP ones."""
     if not degrees:
         return ""
     whole = len(degrees) - sum(len(guest.replicas) for guest in guests)
@@ -164,23 +157,6 @@ def no_snapshots(why: str, saves: bool) -> str:
 def no_guests(why: str) -> str:
     """Return a phrase that says why a replica that lost a GPU cannot continue at a lower TP."""
     return f"a replica that loses a GPU is dropped, because {why}"
-
-
-def delays_of(found: Progress | None, nodes: Sequence[str] = ()) -> dict[str, str]:
-    """Return the causes of slow steps by label: the slowest replica, and waits for data.
-
-    `nodes` are the nodes of the slowest replica.
-    """
-    delays = {}
-    if found is not None and (found.slowest_share or 0.0) >= SLOWEST_SHARE:
-        where = f" ({', '.join(nodes)})" if nodes else ""
-        delays["slowest"] = (
-            f"replica {found.slowest_replica}{where} in {found.slowest_share:.0%} of recent steps, "
-            f"taking {found.slowest_ratio:.2f} x as long"
-        )
-    if found is not None and round(found.data_share or 0.0, 2):
-        delays["waits for data"] = f"{found.data_share:.0%} of the time"
-    return delays
 
 
 def rates_of(found: Progress | Speed) -> dict[str, str]:

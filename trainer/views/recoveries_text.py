@@ -1,4 +1,4 @@
-"""Describes what a recovery on Megatron's loop will keep, or has kept."""
+"""Describes what a recovery will keep, or has kept."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STAGES = {
     "reshard": "load",
     "first_step": "first iteration",
 }
-"""What the journal's stages of a recovery do on Megatron's loop."""
+"""What the journal's stages of a recovery do."""
 
 
 def how_ranks_recover(megatron: MegatronConfig) -> str:

@@ -6,7 +6,6 @@ All numbers come from `elastic.run_files.status` and the time breakdown, as in `
 from __future__ import annotations
 
 import re
-from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,7 +16,6 @@ from typing import Any
 import yaml
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.recovery import (
@@ -46,15 +44,11 @@ from everstep.health.formatting import (
     counted,
     duration,
     step_name,
-    step_noun,
-    step_number,
     with_period,
 )
-from everstep.trainer import frozen_loop
 from everstep.trainer.config.scopes import used_by_megatron
 from everstep.trainer.views.charts import Band, Mark, Series, slot_chart, step_chart
 from everstep.trainer.views.progress_text import (
-    delays_of,
     guest_of,
     no_guests,
     progress_rows,
@@ -69,8 +63,8 @@ from everstep.trainer.views.status import open_run, status_now
 from everstep.trainer.views.status_rows import protection_of
 
 GOODPUT = (
-    "Goodput is the time that the committed steps would take at full speed, divided by the time "
-    "since the launch. It is the productive share below."
+    "Goodput is the time that the committed iterations would take at full speed, divided by the "
+    "time since the launch. It is the productive share below."
 )
 MAX_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
@@ -91,7 +85,7 @@ p, ul { margin: 4px 0; } .dim { color: var(--dim); } td .dim { font-size: 13px; 
 .figures dt { color: var(--dim); font-size: 13px; }
 .figures dd { font-size: 20px; font-weight: 600; margin: 0; }
 .wide { overflow-x: auto; margin-bottom: 16px; }
-.wide svg, .wide img { min-width: 640px; width: 100%; display: block; }
+.wide svg { min-width: 640px; width: 100%; display: block; }
 table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; }
 th, td { text-align: left; padding: 4px 12px 4px 0; vertical-align: top; }
 th { color: var(--dim); font-weight: 500; font-size: 13px; }
@@ -119,32 +113,22 @@ svg rect, svg circle { fill: currentColor; } svg .incident { fill: var(--bad); f
 .key.failed { width: 0; border-left: 2px dashed var(--bad); background: none; }
 """
 STATES = {
-    State.PRODUCTIVE: "committed steps at full speed (goodput)",
-    State.DEGRADED: "extra step time while GPUs were missing",
-    State.SLOW: "extra step time with all GPUs: warmup, stragglers, data loading",
-    State.REDO: "interrupted work, and steps that were repeated or abandoned",
+    State.PRODUCTIVE: "committed iterations at full speed (goodput)",
+    State.DEGRADED: "extra iteration time while GPUs were missing",
+    State.SLOW: "extra iteration time with all GPUs: warmup, stragglers, data loading",
+    State.REDO: "interrupted work, and iterations that were repeated or abandoned",
     State.DETECT: "detecting failures",
-    State.QUIESCE: "stopping the other workers",
-    State.PLAN: "planning the new layout",
-    State.REBUILD: "rebuilding process groups",
-    State.RESHARD: "moving shards",
-    State.RESUME: "starting the next step",
-    State.CHECKPOINT: "blocking checkpoint saves",
-    State.STARTUP: "from the launch until the first step began",
-    State.VALIDATION: "computing the validation loss",
-    State.DATA: "long waits for the dataset",
-    State.CALLBACK: "slow callbacks of the script",
-    State.HALTED: "gaps between launches",
-}
-OF_MEGATRON_LOOP = {
-    State.CHECKPOINT: "blocking checkpoint saves, and the script's exit",
     State.QUIESCE: "stopping all ranks",
     State.PLAN: "planning the new layout, and waiting for GPUs",
     State.REBUILD: "starting the script, process groups and model",
     State.RESHARD: "loading the snapshot or checkpoint",
     State.RESUME: "building data loaders and taking the first snapshot",
+    State.CHECKPOINT: "blocking checkpoint saves, and the script's exit",
+    State.STARTUP: "from the launch until the first iteration began",
+    State.VALIDATION: "computing the validation loss",
+    State.DATA: "long waits for the dataset",
+    State.HALTED: "gaps between launches",
 }
-"""The categories of the time breakdown that have a different meaning on Megatron's loop."""
 
 
 @dataclass(slots=True)
@@ -189,14 +173,12 @@ class _Run:
                 self.secrets |= secrets_of_config(entry.changed)
             case UpdateRequestedEntry():
                 self.secrets |= secrets_of_command(entry.arguments)
-            case RollbackEntry():
-                self.anomalies.append(entry)
-            case AnomalyEntry() if entry.kind != AnomalyKind.USER_CODE:
+            case RollbackEntry() | AnomalyEntry():
                 self.anomalies.append(entry)
 
     def add_step(self, line: StepLine) -> None:
         """Add a line of steps.jsonl to the curves and totals."""
-        number = step_number(line["step"], self.stats.loop)
+        number = line["step"] + 1
         self.losses.add(number, line["loss"])
         if line["spike_since"] is not None:
             self.spikes[line["spike_since"]] = line["step"]
@@ -225,41 +207,37 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     beneath = _read(other) if other is not None else _Run()
     stats = run.stats
     status = status_now(stats, run_dir)
-    loop = status.loop
-    noun = step_noun(loop)
     incidents = stats.history.incidents
     in_time = [Mark(it.at, number, it.headline) for number, it in enumerate(incidents, start=1)]
     on_curve = [
-        mark._replace(place=step_number(incident.step, loop))
+        mark._replace(place=incident.step + 1)
         for mark, incident in zip(in_time, incidents, strict=True)
         if incident.step is not None and not run.repeats.is_abandoned(incident.step, incident.at)
     ]
     bands = _bands(run, status)
-    losses = step_chart("the loss", noun, run.losses, beneath.losses, on_curve, bands)
+    losses = step_chart("the loss", run.losses, beneath.losses, on_curve, bands)
     # The axis starts at 0, so that dips are to scale.
     rates = step_chart(
-        "tokens per second", noun, run.rates, beneath.rates, on_curve, bands, from_zero=True
+        "tokens per second", run.rates, beneath.rates, on_curve, bands, from_zero=True
     )
-    ranks = slot_chart(run.plans, in_time, stats.last_at, loop)
+    ranks = slot_chart(run.plans, in_time, stats.last_at)
     compared = "" if other is None else f"The gray curve is {other}."
     slowest = [
         (device, ratio, stats.slow[device].reason if device in stats.slow else "")
         for device, ratio in status.slowest_devices.items()
     ]
-    is_megatrons = loop == "megatron"
-    drawings = "" if is_megatrons else _drawings(run_dir, run.plans)
     parts = [
         _head(status, run),
         _notes(run),
         _section("Incidents", _incidents(run)),
         _section("Loss", _wide(losses), compared),
-        _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies, loop)),
+        _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies)),
         _section("Throughput", _wide(rates), f"{_mean_speed(run)} {compared}"),
-        _section("Time breakdown", _time(status), GOODPUT.replace("step", noun)),
-        _section("Ranks" if is_megatrons else "Slots", _wide(ranks)),
+        _section("Time breakdown", _time(status), GOODPUT),
+        _section("Ranks", _wide(ranks)),
         _section("Slowest GPUs", _table(("GPU", "relative compute time", ""), (1,), slowest)),
         _section("Protection", _protection(status)),
-        _section("Plans", _plans(run, is_megatrons) + drawings),
+        _section("Plans", _plans(run)),
         _configuration(run_dir, stats, run.secrets),
     ]
     title = escape(f"{status.job}: {status.condition}")
@@ -315,13 +293,12 @@ def _head(status: JobStatus, run: _Run) -> str:
     incidents = run.stats.history.incidents
     took = [incident.seconds for incident in incidents if incident.seconds is not None]
     stats = {
-        **progress_rows(status.progress, status.loop),
+        **progress_rows(status.progress),
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
         **({"slowdown": str(status.slowdown)} if status.slowdown else {}),
         "incidents": f"{len(incidents):,}",
         **({"mean time to recover": duration(sum(took) / len(took))} if took else {}),
-        **_repeated(status, run),
-        **delays_of(status.progress, status.slowest_nodes),
+        **_repeated(run),
     }
     shown = "".join(
         f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in stats.items()
@@ -333,12 +310,7 @@ def _head(status: JobStatus, run: _Run) -> str:
     )
 
 
-def _repeated(status: JobStatus, run: _Run) -> dict[str, str]:
-    if status.loop != "megatron":
-        return {
-            "steps lost": f"{sum(plan.lost_steps for plan in run.plans):,}",
-            "steps redone": f"{sum(bool(plan.redone) for plan in run.plans):,}",
-        }
+def _repeated(run: _Run) -> dict[str, str]:
     incidents = run.stats.history.incidents
     counts = {
         "iterations repeated after incidents": sum(it.repeated_steps for it in incidents),
@@ -382,8 +354,7 @@ def _wide(drawing: str) -> str:
 
 
 def _bands(run: _Run, status: JobStatus) -> list[Band]:
-    """Return the shaded steps of the curves. Only on Megatron's loop do skips leave a gap."""
-    loop = status.loop
+    """Return the shaded steps of the curves."""
     faults = [it for it in run.anomalies if isinstance(it, AnomalyEntry)]
     spikes = {it.step for it in faults if not run.repeats.is_abandoned(it.step, it.at)}
     ranges: dict[str, Sequence[tuple[int, int]]] = {
@@ -391,32 +362,28 @@ def _bands(run: _Run, status: JobStatus) -> list[Band]:
         "repeated": [
             (it.first, it.last) for it in run.repeats.repeated(run.stats.history.incidents)
         ],
-        "skipped": status.skipped_batches if loop == "megatron" else (),
+        "skipped": status.skipped_batches,
         "spike": [(step, run.spikes.get(step, step)) for step in sorted(spikes)],
     }
     return [
-        Band(step_number(first, loop), step_number(last, loop), kind)
+        Band(first + 1, last + 1, kind)
         for kind, found in ranges.items()
         for first, last in found[-MAX_ROWS:]
     ]
 
 
-def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry], loop: str) -> str:
+def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry]) -> str:
     rows = []
     for entry in entries:
-        when = step_name(entry.step, loop)
+        when = step_name(entry.step)
         if isinstance(entry, AnomalyEntry):
             event = f"{entry.kind} in {when} ({entry.diagnosis}), response: {entry.action}"
         else:
-            skipped = batch_names(((it.start, it.stop - 1) for it in entry.skipped), loop)
-            event = "skip" if entry.only_skips else f"rollback {rollback_of(entry, loop)}"
+            skipped = batch_names((it.start, it.stop - 1) for it in entry.skipped)
+            event = "skip" if entry.only_skips else f"rollback {rollback_of(entry)}"
             event += f", leaving out {skipped}" if skipped else ""
         rows.append((time_of_day(entry.at), [event, entry.reason]))
     return _table(("time", "event"), (), rows)
-
-
-def _state_name(state: State, loop: str) -> str:
-    return STAGES.get(state, state) if loop == "megatron" else state
 
 
 def _time(status: JobStatus) -> str:
@@ -425,14 +392,12 @@ def _time(status: JobStatus) -> str:
     total = sum(status.time_breakdown.values())
     rows: list[str] = []
     before = 0.0
-    meanings = STATES | OF_MEGATRON_LOOP if status.loop == "megatron" else STATES
-    for state, words in meanings.items():
-        meaning = words.replace("step", step_noun(status.loop))
+    for state, meaning in STATES.items():
         share = status.time_breakdown.get(state, 0.0) / total if total else 0.0
         if share > 0:
             place = f"margin-left:{before:.2%};width:{share:.2%}"
             cells = _cells(
-                (_state_name(state, status.loop), meaning, duration(share * total), f"{share:.1%}"),
+                (STAGES.get(state, state), meaning, duration(share * total), f"{share:.1%}"),
                 (2, 3),
             )
             rows.append(
@@ -457,7 +422,7 @@ def _incidents(run: _Run) -> str:
     for number, incident in enumerate(run.stats.history.incidents, start=1):
         lines = [str(incident)]
         if incident.step is not None and run.repeats.is_abandoned(incident.step, incident.at):
-            name = step_name(incident.step, incident.loop)
+            name = step_name(incident.step)
             lines.append(f"The job later went back and abandoned {name}, so the curves omit this.")
         if incident.log_file:
             lines.append(f"Log: {incident.log_file}")
@@ -465,20 +430,19 @@ def _incidents(run: _Run) -> str:
     return _table(("#", "time, place, cause and outcome"), (0,), rows)
 
 
-def _plans(run: _Run, is_megatrons: bool) -> str:
+def _plans(run: _Run) -> str:
     rows = [
         (
-            time_of_day(plan.at) if is_megatrons else f"{plan.generation} {plan.action}",
-            _replicas(plan) if is_megatrons else _active_slots(plan),
+            time_of_day(plan.at),
+            _replicas(plan),
             f"{plan.throughput:.1%}",
             [plan.reason, *run.findings[plan.generation]],
         )
         for plan in run.plans
     ]
-    when, layout = ("time", "layout") if is_megatrons else ("generation", "TP by replica")
-    title = counted(len(rows), "plan" if is_megatrons else "generation")
+    title = counted(len(rows), "plan")
     title += ", with what each recovery kept and checked" if any(run.findings.values()) else ""
-    table = _table((when, layout, "expected speed", "reason"), (0, 2), rows)
+    table = _table(("time", "layout", "expected speed", "reason"), (0, 2), rows)
     return f"<details><summary>{title}</summary>{table}</details>" if rows else ""
 
 
@@ -486,23 +450,6 @@ def _replicas(plan: PlanEntry) -> str:
     guests = plan.guests or ()
     layout = replicas_of(plan.degrees, guests)
     return f"{layout}: {'; '.join(few(map(guest_of, guests)))}" if guests else layout
-
-
-def _active_slots(plan: PlanEntry) -> str:
-    ep_groups = (
-        f", slots by EP group {'+'.join(map(str, plan.ep_groups))}"[:70] if plan.ep_groups else ""
-    )
-    return "+".join("/".join(map(str, stages)) for stages in plan.degrees)[:60] + ep_groups
-
-
-def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
-    sections = []
-    for title, svg in frozen_loop.layout_drawings(run_dir, plans):
-        # An inline SVG's styles would apply to the whole page, so it is embedded as an image.
-        data = b64encode(svg.encode()).decode()
-        image = f'<img alt="{escape(title)}" src="data:image/svg+xml;base64,{data}">'
-        sections.append(f"<details><summary>{escape(title)}</summary>{_wide(image)}</details>")
-    return "".join(sections)
 
 
 def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:

@@ -28,7 +28,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL, launcher_of
 from everstep.elastic.run_files.script_output import Repeats
 from everstep.elastic.run_files.tail import PART_BYTES, Tail
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.trainer.views.event_text import RESTARTS, Narrator
+from everstep.trainer.views.event_text import Narrator
 from everstep.trainer.views.log_sources import Choice, LogSources
 
 JOURNAL_LAG_SECONDS: Final = 1.0
@@ -85,7 +85,7 @@ class RunLog:
         # The logs of the plan before, whose last lines may reach the file after the next plan.
         self._earlier: list[RankLog] = []
         self._said_of_sources = ""
-        self._narrator = Narrator("megatron")
+        self._narrator = Narrator()
         self._repeats = Repeats()
         self._generation = 0
         self._phase = Phase.LEAVING
@@ -116,7 +116,7 @@ class RunLog:
 
     def _tell(self, entry: JournalEntry, now: float, is_last: bool) -> Iterator[str]:
         if isinstance(entry, StartEntry | RestartEntry):
-            self._narrator = Narrator("megatron" if has_hooks(entry) else RESTARTS)
+            self._narrator = Narrator(sees_steps=has_hooks(entry))
         text = self._narrator.tell(entry)
         ended = self._phase_ended_by(entry)
         if ended is not None:

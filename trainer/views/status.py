@@ -47,7 +47,6 @@ EXIT_CODES = {
     Condition.RECOVERING: 1,
     Condition.DEGRADED: 1,
     Condition.WAITING_FOR_DATA: 1,
-    Condition.RUNNING_CALLBACK: 1,
     Condition.HALTED: 3,
     Condition.FAILED: 3,
     Condition.INTERRUPTED: 3,
@@ -95,7 +94,7 @@ def read_store(config: RunConfig) -> JobStatus:
             "set. Give its run directory instead."
         )
 
-    obstacles = obstacles_of(config) if config.on_megatron_loop else None
+    obstacles = obstacles_of(config)
 
     async def read() -> JobStatus:
         async with open_store(config.store, Path(os.devnull)) as store:
@@ -167,9 +166,9 @@ def watched(
     with Live(console=output, auto_refresh=False) as live:
         while True:
             step, progress = newest_step(status)
-            stats = line_of(progress, status.loop)
+            stats = line_of(progress)
             if not stats and step >= 0:
-                stats = step_name(step, status.loop)
+                stats = step_name(step)
             why = "" if status.condition is Condition.STEPPING else status.reason
             line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", stats, why)))
             if output.is_interactive:

@@ -22,11 +22,8 @@ from everstep.health.formatting import (
     duration,
     gist,
     step_name,
-    step_noun,
-    step_number,
 )
 from everstep.trainer.views.progress_text import (
-    delays_of,
     guest_of,
     no_guests,
     progress_rows,
@@ -128,19 +125,16 @@ def newest_step(status: JobStatus) -> tuple[int, Progress | None]:
 
 def _progress_rows(status: JobStatus, now: float) -> Rows:
     if status.last_commit_at is not None:
-        noun = step_noun(status.loop)
         step, progress = newest_step(status)
-        metrics = progress_rows(progress, status.loop)
+        metrics = progress_rows(progress)
         if status.condition not in (Condition.STEPPING, Condition.DEGRADED):
             metrics.pop("time left", None)
-        number = metrics.get(noun, str(step_number(step, status.loop)))
+        number = metrics.get("iteration", str(step + 1))
         at = status.trained.at if status.trained else status.last_commit_at
         when = f"{'trained' if status.trained else 'committed'} {duration(max(0.0, now - at))} ago"
         text = f"{number}, {when}"
-        if status.loop != "megatron":
-            text = f"{number} (from 0), {when}, generation {status.generation}"
         figures = (f"{name} {metrics[name]}" for name in _AT_A_GLANCE if name in metrics)
-        yield noun, ", ".join((text, *figures))
+        yield "iteration", ", ".join((text, *figures))
     if status.goodput is not None:
         hour = status.goodput_last_hour
         last = f", {hour:.1%} in the last hour" if hour is not None else ""
@@ -151,14 +145,13 @@ def _progress_rows(status: JobStatus, now: float) -> Rows:
 
 def _metric_rows(status: JobStatus, now: float) -> Rows:
     _, progress = newest_step(status)
-    shown = (step_noun(status.loop), *_AT_A_GLANCE)
-    yield from (row for row in progress_rows(progress, status.loop).items() if row[0] not in shown)
+    shown = ("iteration", *_AT_A_GLANCE)
+    yield from (row for row in progress_rows(progress).items() if row[0] not in shown)
     if status.trained is not None and status.last_commit_at is not None:
         ago = duration(max(0.0, now - status.last_commit_at))
-        yield "committed", f"{step_name(status.step, status.loop)}, which ended {ago} ago"
+        yield "committed", f"{step_name(status.step)}, which ended {ago} ago"
     if status.last_spike is not None:
-        yield "last spike", spike_of(status.last_spike, status.loop)
-    yield from delays_of(status.progress, status.slowest_nodes).items()
+        yield "last spike", spike_of(status.last_spike)
     if ranked := [each for each in status.slowest_devices.items() if each[1] > 1.0][:3]:
         ratios = ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
         yield "slowest GPUs", f"{ratios} (compute time relative to peers)"
@@ -170,18 +163,18 @@ def _checkpoint_rows(status: JobStatus) -> Rows:
     if status.checkpoint is not None and status.checkpoint_age_seconds is not None:
         ago = duration(status.checkpoint_age_seconds)
         name = f" (iter_{status.checkpoint + 1:07})" if status.loop == "megatron" else ""
-        yield "checkpoint", f"{step_name(status.checkpoint, status.loop)}{name}, saved {ago} ago"
+        yield "checkpoint", f"{step_name(status.checkpoint)}{name}, saved {ago} ago"
     elif knows_saves:
         yield "checkpoint", "none saved by this run"
     if status.snapshot_on_disk is not None:
-        yield "snapshot on disk", step_name(status.snapshot_on_disk, status.loop)
+        yield "snapshot on disk", step_name(status.snapshot_on_disk)
 
 
 def _layout_rows(status: JobStatus) -> Rows:
     if status.replicas or status.wanted_replicas:
         size = status.replicas or len(status.degrees)
         yield "size", size_of(size, status.wanted_replicas, status.wanted_reason)
-    yield from _replica_rows(status) if status.loop == "megatron" else _slot_rows(status)
+    yield from _replica_rows(status)
     if status.spares and status.degrees and status.condition not in ENDED:
         warm = f" ({len(status.warm_spares)} warm)" if status.warm_spares else ""
         yield "spare", ", ".join(few(status.spares)) + warm
@@ -209,19 +202,9 @@ def _replica_rows(status: JobStatus) -> Rows:
         yield "dropped", ", ".join(few(dropped))
 
 
-def _slot_rows(status: JobStatus) -> Rows:
-    if status.degrees:
-        shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
-        yield "TP by replica", shown
-        if status.ep_groups:
-            yield "slots by EP group", "+".join(map(str, status.ep_groups))
-    if status.vacant:
-        yield "vacant", ", ".join(few(status.vacant))
-
-
 def _is_hooked(status: JobStatus) -> bool:
-    """Return whether the job has had ranks in Megatron's loop, and not only a command."""
-    return status.loop == "megatron" and status.sees_steps and bool(status.degrees)
+    """Return whether the job has had ranks with hooks, and not only a command."""
+    return status.sees_steps and bool(status.degrees)
 
 
 def _is_on_its_last_gpus(status: JobStatus) -> bool:

@@ -7,7 +7,6 @@ schemes.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from colorsys import hls_to_rgb
 from xml.sax.saxutils import escape
 
 STYLE = """
@@ -60,9 +59,3 @@ def rect(x: float, y: float, width: float, height: float, attributes: str) -> st
 def text(x: float, y: float, words: str, classes: str) -> str:
     """Return a text element whose baseline begins at (x, y)."""
     return f'<text x="{x:.1f}" y="{y:.1f}" class="{classes}">{escape(words)}</text>'
-
-
-def base_shard_color(slot: int) -> str:
-    """Return the color for a TP rank's original shard. Adjacent ranks get very different hues."""
-    red, green, blue = hls_to_rgb((0.58 + 0.381966 * slot) % 1.0, 0.55, 0.52)
-    return f"#{round(255 * red):02x}{round(255 * green):02x}{round(255 * blue):02x}"

@@ -21,8 +21,7 @@ _SENTENCES: dict[type[JournalEntry], str] = {
     UpdateRefusedEntry: "Update {id} is refused, and training continues unchanged: {reason}",
     UpdateAppliedEntry: "Update {id} is applied, starting with {first}",
     UpdateRevertedEntry: (
-        "Update {id} failed, so the job repeats {first} with its old {command}: "
-        "{reason}\n{traceback}"
+        "Update {id} failed, so the job repeats {first} with its old command: {reason}\n{traceback}"
     ),
 }
 
@@ -35,8 +34,6 @@ def sentence_of(entry: JournalEntry) -> str | None:
     words = {}
     if isinstance(entry, UpdateAppliedEntry | UpdateRevertedEntry):
         # Megatron counts its iterations from 1.
-        words = {"first": f"iteration {entry.step + 1}", "command": "command"}
-        if entry.loop == "everstep":
-            words = {"first": f"step {entry.step}", "command": "settings"}
+        words = {"first": f"iteration {entry.step + 1}"}
     text = _SENTENCES.get(type(entry), "").format(**asdict(entry), **words).strip()
     return with_period(text) if text else None

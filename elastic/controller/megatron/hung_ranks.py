@@ -75,10 +75,7 @@ class HungRanks:
         workers = self._job.members.workers()
         culprits = hang.named if hang and hang.cause in (Cause.STUCK, Cause.KERNEL) else ()
         devices = [rank.device for rank in culprits]
-        # Outside a step, ranks that wait for slow storage may seem to be in different collectives.
-        is_mismatch = hang and hang.cause is Cause.MISMATCH and self._job.stalls.is_in_step
-        kind = ErrorKind.MISMATCH if is_mismatch else ErrorKind.HANG
         text = str(hang or "all ranks wait for each other")
-        self._evidence.add(Error(kind, text, now, devices=tuple(devices)))
+        self._evidence.add(Error(ErrorKind.HANG, text, now, devices=tuple(devices)))
         hung = (workers[device] for device in devices if device in workers)
         return [Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in hung]

@@ -16,6 +16,7 @@ from everstep.elastic.protocol.journal import (
     requests,
     training,
 )
+from everstep.elastic.protocol.journal.earlier_releases import RetiredEntry, is_retired
 from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
 
 SUBJECTS: Final = (job, failures, recovery, checkpoints, training, requests)
@@ -56,6 +57,8 @@ def entry_from_json(fields: Mapping[str, Any]) -> JournalEntry:
     Raises msgspec.ValidationError if a field is missing or has the wrong type.
     """
     event = fields.get("event")
+    if is_retired(fields):
+        return msgspec.convert({"at": fields.get("at"), "name": event}, RetiredEntry)
     if isinstance(event, str) and event in EVENTS:
         return msgspec.convert(fields, EVENTS[event])
     return msgspec.convert({"at": fields.get("at"), "name": event}, UnknownEntry)

@@ -191,8 +191,8 @@ class BansEntry(JournalEntry, frozen=True, kw_only=True, tag="bans"):
 class WorkerStack(Struct, frozen=True, kw_only=True):
     """The stack snapshot of one worker during a hang."""
 
-    waits_in: str | None
-    """The collective in which the worker waits, or null."""
+    waits_in: str | None = None
+    """Always null."""
     stack: Sequence[str]
     """The frames of the worker's Python stack."""
 
@@ -204,11 +204,9 @@ class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
     """
 
     cause: str
-    """The kind of hang. With `mismatch`, workers are in different collectives or wait for each
-    other in a cycle. The worker that deviates from its previous step is then blamed, or else the
-    minority. With `stuck`, a worker did not reach the collective and waits for nobody. With
-    `silent`, a worker is stopped, or holds Python's GIL, in which case its log has its stacks. With
-    `network`, all workers reached the collective, which on GPUs may mean a hung kernel. A second
+    """The kind of hang. With `stuck`, a worker did not reach the collective and waits for nobody.
+    With `silent`, a worker is stopped, or holds Python's GIL, in which case its log has its stacks.
+    With `network`, all workers reached the collective, which may also mean a hung kernel. A second
     entry with `kernel` follows if aborting the collectives frees all of Megatron's ranks but one.
     """
     devices: Sequence[str]

@@ -20,14 +20,10 @@ class StartEntry(JournalEntry, frozen=True, kw_only=True, tag="start"):
     booted_at: float | UnsetType = UNSET
     """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
-    """The value `megatron`.
-
-    On the frozen loop, it is absent."""
+    """The value `megatron`."""
     obstacles: Mapping[str, str] | UnsetType = UNSET
     """Why the job has no `hooks`, `snapshots`, `fewer_replicas` or `reduced_tp`. The level of
     protection follows from these reasons."""
-    settings: Mapping[str, Any] | UnsetType = UNSET
-    """The settings that determine the training result. A resumed job is compared with them."""
     code: Mapping[str, str] | UnsetType = UNSET
     """A digest of each of the user's source files, by file name."""
     command_digest: str | UnsetType = UNSET
@@ -46,9 +42,7 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     booted_at: float | UnsetType = UNSET
     """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
-    """The value `megatron`.
-
-    On the frozen loop, it is absent."""
+    """The value `megatron`."""
     obstacles: Mapping[str, str] | UnsetType = UNSET
     """Why the job has no `hooks`, `snapshots`, `fewer_replicas` or `reduced_tp`. The level of
     protection follows from these reasons."""
@@ -64,8 +58,6 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     """The user's source files that changed since the last start."""
     update: Mapping[str, Any] | UnsetType = UNSET
     """The `id` and `settings` of an earlier `everstep update` that still applies."""
-    stages: Mapping[str, Any] | UnsetType = UNSET
-    """On the frozen loop, the run's training stages (`train.stages`) as recorded at this start."""
     reason: str | UnsetType = UNSET
     """Why the nodes started the job again by themselves, as after losing its etcd."""
     command_digest: str | UnsetType = UNSET
@@ -201,15 +193,6 @@ class SnapshotAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsho
     """The nodes that may still hold shards of its snapshot."""
     seconds: float
     """The longest wait, after which the job resumes from an older state."""
-
-
-class LastCheckpointAwaitedEntry(
-    JournalEntry, frozen=True, kw_only=True, tag="last_checkpoint_awaited"
-):
-    """On the frozen loop, the job is ending, and waits for its last checkpoint."""
-
-    reason: str
-    """The reason why the job ends."""
 
 
 class HaltEntry(JournalEntry, frozen=True, kw_only=True, tag="halt"):

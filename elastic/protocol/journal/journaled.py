@@ -22,7 +22,7 @@ Kind = TypeVar("Kind", bound=JournalEntry)
 
 def without_layout(plan: PlanEntry) -> PlanEntry:
     """Return a plan's entry without the fields that grow with the cluster."""
-    return replace(plan, degrees=(), batch_split=(), kept_replicas=(), slots={}, holders=())
+    return replace(plan, degrees=(), batch_split=(), slots={})
 
 
 class Journaled:
@@ -56,7 +56,7 @@ class Journaled:
         if (identity := entry.identity) is not None:
             self._entries[type(entry)][identity] = entry
         match entry:
-            case RestartEntry(loop="megatron"):
+            case RestartEntry():
                 self.forget_failed_start()
                 self._untrained = []
                 self._has_failed_load = False

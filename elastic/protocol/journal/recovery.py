@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from msgspec import UNSET, Struct, UnsetType, field
+from msgspec import UNSET, Struct, UnsetType
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
@@ -66,14 +66,12 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """The reason why the planner chose this plan."""
     resume_step: int
     """The first step that runs under this plan."""
-    applies_vote: bool
-    """Whether some workers must first apply the optimizer update of a step that others have
-    committed."""
+    applies_vote: bool = False
+    """Always false."""
     redone: bool
     """Whether a step was interrupted and is run again."""
-    kept_samples: int
-    """On the frozen loop, the number of samples of the interrupted step whose gradients are reused
-    instead of computed again."""
+    kept_samples: int = 0
+    """Always 0."""
     redone_samples: int
     """The number of samples of the interrupted step that are computed again."""
     lost_steps: int
@@ -81,17 +79,16 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     degrees: Sequence[Sequence[int]]
     """The TP degree of each pipeline stage of each replica."""
     batch_split: Sequence[int]
-    """The local batch size of each replica. With training stages, it is given for the largest
-    global batch of all stages, and smaller batches are split in the same proportions."""
-    first_sample: int | UnsetType | None = UNSET
-    """The index of the first sample under this plan if steps may defer samples to later steps, or
-    null if every step has its exact batch."""
-    kept_replicas: Sequence[int]
-    """The replicas that keep their process groups."""
-    moves: int
-    """The number of shard transfers between workers."""
-    moved_elements: int
-    """The number of parameter elements that are transferred."""
+    """The local batch size of each replica. If the global batch grows, it is given for the
+    largest, and smaller batches are split in the same proportions."""
+    first_sample: int | None = None
+    """Always null."""
+    kept_replicas: Sequence[int] = ()
+    """Always empty."""
+    moves: int = 0
+    """Always 0."""
+    moved_elements: int = 0
+    """Always 0."""
     slots: Mapping[str, str | None]
     """The worker of each slot (TP rank) that changed since the previous plan, or null for a slot
     that became vacant."""
@@ -103,14 +100,6 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """A digest of the whole plan."""
     full_replicas: int | UnsetType = UNSET
     """The job's size in replicas, if the job has a range of sizes or was scaled."""
-    holders: Sequence[Sequence[int]] | UnsetType = UNSET
-    """The replicas that hold each shard of the distributed optimizer, with the owner first."""
-    ep_groups: Sequence[int] | UnsetType = field(default=UNSET, name="teams")
-    """On the frozen loop, the number of active GPUs of each expert-parallel group in one pipeline
-    stage."""
-    ep_group_slots: int | UnsetType = field(default=UNSET, name="team_slots")
-    """On the frozen loop, the number of GPUs per pipeline stage of an expert-parallel group that
-    has lost none."""
     state_source: str | UnsetType = UNSET
     """The source of the training state: `initialize`, `peers` (a snapshot) or `checkpoint`."""
     snapshot: int | UnsetType | None = UNSET
@@ -144,17 +133,6 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """Whether ranks also recompute the activation functions of their MLPs."""
     watch_until: float | UnsetType = UNSET
     """The time until which every step gets a snapshot, to trace the next transient error."""
-
-
-class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_not_kept"):
-    """On the frozen loop, replicas that lost no worker must create their process groups again."""
-
-    identified_by = ("generation",)
-
-    generation: int
-    """The recovery generation that creates the process groups again."""
-    workers: Sequence[str]
-    """Some workers whose process groups were broken, each with the point at which it stopped."""
 
 
 class PhaseDoneEntry(JournalEntry, frozen=True, kw_only=True, tag="phase_done"):
@@ -270,8 +248,8 @@ class RestoredEntry(JournalEntry, frozen=True, kw_only=True, tag="restored"):
     """The directory name of the checkpoint or snapshot, or null if training restarted from the
     beginning."""
     tier: str | UnsetType = UNSET
-    """`shared` or `local` for a checkpoint, `memory` for a snapshot in memory, or `initial` for
-    the beginning of training."""
+    """`shared` for a checkpoint or a snapshot on disk, `memory` for a snapshot in memory, or
+    `initial` for the beginning of training."""
 
 
 class TakenBackEntry(JournalEntry, frozen=True, kw_only=True, tag="taken_back"):
@@ -296,17 +274,13 @@ class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated")
     The median of 20 steps with reduced-TP replicas is compared with 20 earlier steps without them,
     at the full batch size and without stragglers, evaluations or saves. That correction survives a
     change of leader, ends when all GPUs are back, and is withdrawn if the new plan is no faster.
-
-    On the frozen loop, a new leader measures again.
     """
 
     generation: int
     """The recovery generation whose step times were measured."""
     paces: Mapping[str, float]
-    """The measured time per sample divided by the estimate, by TP degree (such as `TP3`) or under
-    the key `guests` for the reduced-TP replicas."""
-    throughput: float | UnsetType = UNSET
-    """On the frozen loop, the corrected throughput of the running plan."""
+    """The measured time per sample divided by the estimate, under the key `guests` for the
+    reduced-TP replicas."""
     step_seconds: float | UnsetType = UNSET
     """The measured time of a step."""
     expected_seconds: float | UnsetType = UNSET
@@ -398,14 +372,3 @@ class WaitingForDevicesEntry(JournalEntry, frozen=True, kw_only=True, tag="waiti
     """The reason why the remaining GPUs are not enough."""
     seconds: float
     """The longest time that the job waits for GPUs."""
-
-
-class DisksAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="disks_awaited"):
-    """On the frozen loop, the job waits for a missing node that holds local checkpoint shards."""
-
-    step: int
-    """The step of the node-local checkpoint."""
-    resume_step: int
-    """The step at which the job resumes if the node does not return."""
-    seconds: float
-    """The longest time that the job waits for the missing node."""

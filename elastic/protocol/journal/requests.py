@@ -63,16 +63,14 @@ class UpdateAppliedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_ap
     """The first recovery generation that runs with the requested change."""
     step: int
     """The first step that runs with the requested change."""
-    loop: str
-    """The value `megatron`.
-
-    On the frozen loop, it is `everstep`."""
+    loop: str = "megatron"
+    """The value `megatron`."""
     settings: Mapping[str, Any]
     """The settings that differ from those at the job's start, by their dotted names."""
 
 
 class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_reverted"):
-    """The job failed after `everstep update`, and returned to its previous command or settings."""
+    """The job failed after `everstep update`, and returned to its previous command."""
 
     identified_by = ("id",)
 
@@ -82,10 +80,8 @@ class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_r
     """The recovery generation that tried the requested change."""
     step: int
     """The step at which the job continues without the requested change."""
-    loop: str
-    """The value `megatron`.
-
-    On the frozen loop, it is `everstep`."""
+    loop: str = "megatron"
+    """The value `megatron`."""
     reason: str
     """The reason why the job failed with the requested change."""
     traceback: str

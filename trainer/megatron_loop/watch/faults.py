@@ -1,4 +1,4 @@
-"""Fault injection in a rank of Megatron's loop.
+"""Fault injection in a rank.
 
 `fault_points` maps each fault phase to a point in Megatron's loop. A fault fires once. If
 it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault on with each

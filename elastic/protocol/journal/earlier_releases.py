@@ -1,0 +1,32 @@
+"""Recognizes the journal entries that only the frozen loop of releases up to 0.9 wrote.
+
+None of them changes a run's steps, incidents or outcome, so readers pass over them.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from everstep.elastic.protocol.journal.entry import JournalEntry
+
+_RETIRED: Final = (
+    "callback_output",
+    "checkpoint_interval",
+    "checkpoint_skipped",
+    "disks_awaited",
+    "groups_not_kept",
+    "last_checkpoint_awaited",
+    "replicas_differ",
+    "runs_compared",
+)
+
+
+class RetiredEntry(JournalEntry, frozen=True, kw_only=True, tag="retired"):
+    """A journal entry of an event that is no longer written."""
+
+    name: str
+    """The name of the event in the journal."""
+
+
+def is_retired(fields: Mapping[str, Any]) -> bool:
+    """Return whether the JSON object of a journal entry is to be read as a `RetiredEntry`."""
+    return fields.get("event") in _RETIRED or fields.get("activity") == "running_callback"
