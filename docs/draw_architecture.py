@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 import grimp
 
-from everstep.trainer.views.svg import document, rect, text
+from docs.svg import document
+from everstep.trainer.views.svg import rect, text
 
 ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"

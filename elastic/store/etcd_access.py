@@ -11,8 +11,8 @@ gRPC's defaults do not suit a control plane, so these are changed:
 
 Certificates are rotated while a job runs for months, but a gRPC channel keeps the certificates that
 it was created with. So a client that stops getting responses rereads them and reconnects. It
-also looks up the Services of the Helm chart's etcd again (`etcd_services`), which a rollback to an
-earlier chart removes.
+also looks up the Services of the Helm chart's etcd again (`etcd_services`), in case they were
+replaced.
 """
 
 from __future__ import annotations

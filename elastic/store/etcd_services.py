@@ -5,8 +5,7 @@ each member has a Service with a cluster IP, and a client that has looked these 
 reconnect.
 
 The chart names them in a variable, as `ENDPOINT=HOST,HOST,HOST`, and `store.endpoints` keeps the
-one name of all members. Earlier versions, which accept only one name, can thus read the same job
-file, and certificates need no further names.
+one name of all members. Certificates thus need no further names.
 """
 
 from __future__ import annotations

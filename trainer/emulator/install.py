@@ -31,10 +31,7 @@ def install_stand_ins() -> None:
     _install_after("megatron.core", "megatron_kernels")
     before_import("transformer_engine", lambda: _install("engine"))
     after_import("everstep.trainer.launch.gpu_count", _count_gpus)
-    # The command may be a release up to 0.8.0, which counts them here.
-    after_import("everstep.trainer.launch.preflight", _count_gpus)
     after_import("everstep.trainer.launch.preflight", _find_kernels)
-    after_import("everstep.trainer.own_loop.step.preload", _import_compiler)
     _shrink_burn_in()
     missing.install()
 
@@ -62,12 +59,6 @@ def _install_after(module: str, part: str) -> None:
 
 def _install(part: str) -> None:
     import_module(f"{__package__}.{part}").install()
-
-
-def _import_compiler(_preload: object) -> None:
-    """With a CUDA build, the fork server imports it with megatron-core. Here each worker would
-    spend seconds on it, in `torch.use_deterministic_algorithms`."""
-    import_module("torch._inductor.config")
 
 
 def _count_gpus(gpu_count: Any) -> None:

@@ -1,1 +1,1 @@
-"""Megatron's loop: runs a script on Megatron's own training loop, with snapshots in host memory."""
+"""Runs a script on Megatron's own training loop, with snapshots in host memory."""

@@ -1,4 +1,4 @@
-"""The entry point of a worker on Megatron's loop. Importing this module does not load torch."""
+"""The entry point of a worker. Importing this module does not load torch."""
 
 from __future__ import annotations
 

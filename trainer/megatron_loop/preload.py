@@ -1,4 +1,4 @@
-"""The imports that a new fork server makes for the workers of Megatron's loop."""
+"""The imports that a new fork server makes for the workers."""
 
 import everstep.trainer.megatron_loop.rank.error_reports
 import everstep.trainer.megatron_loop.rank.generation

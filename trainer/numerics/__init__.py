@@ -1,1 +1,1 @@
-"""What both training loops use to detect loss spikes and to respond to them."""
+"""Detects loss spikes and wrong results, and decides on the response."""

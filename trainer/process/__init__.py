@@ -1,1 +1,1 @@
-"""Code that the worker processes of both training loops share."""
+"""A worker process's GPU, errors and profiler."""

@@ -45,9 +45,9 @@ def gpus_of(config: RunConfig, plan: Plan) -> int:
 def peak_flops(config: RunConfig, device: torch.device, layers: object) -> float | None:
     """Return the peak FLOP/s of `device` in the job's precision, or None if it is unknown.
 
-    `layers` is Megatron's arguments or its TransformerConfig, which say whether FP8 or FP4 is on.
+    `layers` is Megatron's arguments, which say whether FP8 or FP4 is on.
     """
-    if config.model.peak_flops or device.type != "cuda":
+    if config.model.peak_flops:
         return config.model.peak_flops
     narrow = (precision for precision in ("fp4", "fp8") if getattr(layers, precision, None))
     return listed_peak(torch.cuda.get_device_name(device), next(narrow, config.train.dtype))
@@ -63,13 +63,11 @@ def listed_peak(name: str, precision: str) -> float | None:
 
 
 def peak_memory(device: torch.device) -> int | None:
-    """Return `torch.cuda.max_memory_allocated`, or None on a CPU.
+    """Return `torch.cuda.max_memory_allocated`, or None if it is unknown.
 
     The allocator keeps this statistic on the host, so reading it neither launches a kernel nor
     waits for the GPU.
     """
-    if device.type != "cuda":
-        return None
     try:
         # torch's own function would flatten and sort all statistics, in every step.
         stats = torch.cuda.memory_stats_as_nested_dict(device)

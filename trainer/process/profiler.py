@@ -46,10 +46,9 @@ OTHER_PROFILER = (
 class Profiler:
     """The profiler of one worker process, which serves `everstep profile` requests from `link`."""
 
-    def __init__(self, spec: WorkerSpec, link: AgentLink, has_gpu: bool) -> None:
+    def __init__(self, spec: WorkerSpec, link: AgentLink) -> None:
         self._spec = spec
         self._link = link
-        self._has_gpu = has_gpu
         self._requests: deque[ProfileRequested] = deque()
         link.on_profile = self._requests.append
         self._seen: set[int] = set()
@@ -106,7 +105,7 @@ class Profiler:
             self._give_up(OTHER_PROFILER)
             return
         can_trace_gpu = profiler.ProfilerActivity.CUDA in torch.profiler.supported_activities()
-        device = "cuda" if self._has_gpu and can_trace_gpu else None
+        device = "cuda" if can_trace_gpu else None
         self._profile = profiler.profile(use_device=device, use_kineto=True)
         self._profile.__enter__()
         world = json.dumps({"rank": note.rank, "world_size": ranks})
@@ -151,7 +150,7 @@ class Profiler:
         folder = self._spec.error_file.parent.absolute() / f"profile-{note.first_step}-{note.id}"
         trace = folder / f"rank-{note.rank}.pt.trace.json.gz"
         partial = trace.with_suffix(".partial")
-        lacks_kernels = self._has_gpu
+        lacks_kernels = True
         try:
             with exported:
                 folder.mkdir(parents=True, exist_ok=True)

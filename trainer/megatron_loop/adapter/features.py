@@ -1,7 +1,7 @@
 """The adapter's features in the order of their hooks, and the check of the installed Megatron.
 
 A feature whose names Megatron lacks is switched off. If no job can run without it, the script
-runs without hooks, and is never moved to everstep's own loop.
+runs without hooks.
 """
 
 from __future__ import annotations

@@ -111,7 +111,7 @@ class RankContext:
 
     @property
     def megatron(self) -> MegatronPart:
-        """The plan's fields for Megatron's loop, such as its guests and the snapshot to load."""
+        """The plan's guests, the snapshot to load and the like."""
         return self.plan.megatron
 
     @property

@@ -41,16 +41,19 @@ _METHODS: Final = (
     *("gather_into_tensor", "reduce_scatter", "scatter"),
 )
 _ENVIRONMENT: Final = {
+    # The watchdog would end the process when an operation fails, is aborted or times out.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    # These two would make every wait block the process, or override the first setting.
     "TORCH_NCCL_BLOCKING_WAIT": "0",
     "TORCH_NCCL_DESYNC_DEBUG": "0",
+    # A monitor thread would end the process when an abort keeps the watchdog waiting.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
+    # The watchdog would rethrow a CUDA error in its own thread, which ends the process.
     "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
     # This wait keeps a process alive for its dump, which another thread writes in any case.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
 }
-"""`ntp.uneven.comm.nccl` explains each. A script may create groups before `RankMonitor` sets some
-of them."""
+"""A script may create groups before `RankMonitor` sets some of these."""
 _MARK: Final = "_everstep_intercepts"
 
 _torch: Any = dist.distributed_c10d

@@ -164,7 +164,7 @@ class RankMonitor:
         spec = assignment.spec
         self._faults = RankFaults(gpu, assignment, link)
         self._own_time = OwnTime()
-        self._profiler = Profiler(spec, link, has_gpu=True)
+        self._profiler = Profiler(spec, link)
         self._locator = Locator(index, spec.health.heartbeat_seconds)
         self._log = RankLog(
             assignment, self._patience, self._timeout, lambda: self._locator.timer.longest_timeout

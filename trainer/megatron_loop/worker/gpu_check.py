@@ -76,7 +76,7 @@ def _start_cuda(spec: WorkerSpec, config: RunConfig) -> tuple[int, torch.device]
     index = accelerator_of(spec.member.device, config.cluster, torch.cuda.device_count())
     if index is None:
         if not config.megatron.why_no_hooks:
-            raise RuntimeError("Megatron's loop needs GPUs, but torch sees none here.")
+            raise RuntimeError("Megatron needs GPUs, but torch sees none here.")
         return spec.member.device.index, torch.device("cpu")
     device = torch.device("cuda", index)
     torch.cuda.set_device(device)

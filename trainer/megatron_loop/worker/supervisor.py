@@ -1,4 +1,4 @@
-"""A worker of Megatron's loop: the process that starts, keeps and kills the ranks on one GPU.
+"""A worker: the process that starts, keeps and kills the ranks on one GPU.
 
 The worker carries out the decisions of `elastic.worker.restarts`. It never initializes CUDA, and
 has a thread only while it reads a dead rank's files, so it can fork. It keeps a *standby* process
