@@ -26,13 +26,7 @@ ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"
 DETAIL = "trainer.megatron_loop"
 """The package whose folders get a panel of their own."""
-LEFT_OUT = (
-    "everstep.__main__",
-    "everstep.trainer.frozen_loop",
-    "everstep.trainer.own_loop",
-    "everstep.ntp.uneven",
-)
-"""The picture shows the product alone, without the frozen loop."""
+LEFT_OUT = ("everstep.__main__",)
 
 STYLE = """
 text { font-family: system-ui, -apple-system, "Segoe UI", Roboto, sans-serif; font-size: 13px; }

@@ -27,7 +27,7 @@ CODE_OR_LINK: Final = re.compile(
     r"```.*?```|`[^`]*`|(?P<label>!?\[(?P<text>[^\]]*)\])\((?P<target>[^)\s]+)\)", re.DOTALL
 )
 LOW_BOOST: Final = 0.2
-"""The search weight of generated pages, the frozen loop's and those outside docs/."""
+"""The search weight of generated pages and those outside docs/."""
 
 log = logging.getLogger("mkdocs.hooks")
 
@@ -61,7 +61,6 @@ def on_page_markdown(markdown: str, page: Page, files: Files, **_: Any) -> str:
         address = f"{home}/blob/main/{os.path.relpath(path, ROOT)}"
         return f"{found['label']}({address}{mark}{anchor})" if home else found["text"]
 
-    is_frozen = source.parent.name == "own-loop"
-    if is_frozen or markdown.startswith("<!-- Generated") or source in OUTSIDE.values():
+    if markdown.startswith("<!-- Generated") or source in OUTSIDE.values():
         page.meta["search"] = {"boost": LOW_BOOST}
     return CODE_OR_LINK.sub(rewrite, markdown).replace('<img src="docs/', '<img src="')

@@ -6,10 +6,9 @@ from typing import Any
 
 import typer
 
-from docs.reference.text import blocks, note, prose, table
+from docs.reference.text import blocks, prose, table
 from everstep.trainer.cli.main import app
 from everstep.trainer.cli.overview import GROUPS
-from everstep.trainer.config.frozen_notes import FROZEN
 
 INTRODUCTION = """
 # Commands
@@ -24,29 +23,12 @@ def page() -> str:
     program: Any = typer.main.get_command(app)
     parts = [INTRODUCTION, _section(program, "everstep")]
     for title, summaries in GROUPS.items():
-        if title == FROZEN:
-            continue
         rows = ((f"[`{name}`](#everstep-{name})", text) for name, text in summaries.items())
         parts += [f"## {title}", table(["Command", "Purpose"], rows)]
         for name in summaries:
             for words, command in _with_subcommands(f"everstep {name}", program.commands[name]):
-                if command.rich_help_panel != FROZEN:
-                    parts.append(_section(command, words))
+                parts.append(_section(command, words))
     return blocks(*parts)
-
-
-def frozen_part() -> str:
-    """The frozen loop's own commands, and what it adds to the others."""
-    program: Any = typer.main.get_command(app)
-    own, shared = ["## Commands"], ["## Additions to other commands"]
-    for name, outer in program.commands.items():
-        for words, command in _with_subcommands(f"everstep {name}", outer):
-            options = _options(command, is_frozen=True)
-            if FROZEN in (outer.rich_help_panel, command.rich_help_panel):
-                own.append(_section(command, words, level=3))
-            elif options or command.epilog:
-                shared += [f"### `{words}`", note(command.epilog or ""), options]
-    return blocks(*own, *shared)
 
 
 def _with_subcommands(name: str, command: Any) -> Iterator[tuple[str, Any]]:
@@ -55,22 +37,21 @@ def _with_subcommands(name: str, command: Any) -> Iterator[tuple[str, Any]]:
         yield f"{name} {word}", inner
 
 
-def _section(command: Any, name: str, level: int | None = None) -> str:
+def _section(command: Any, name: str) -> str:
     """A command's usage, description and options."""
     context = command.context_class(command, info_name=name)
     return blocks(
-        f"{'#' * (level or len(name.split()) + 1)} `{name}`",
+        f"{'#' * (len(name.split()) + 1)} `{name}`",
         f"```text\n{name} {' '.join(command.collect_usage_pieces(context))}\n```",
         prose(inspect.cleandoc(command.help)),
-        _options(command, is_frozen=False),
+        _options(command),
     )
 
 
-def _options(command: Any, *, is_frozen: bool) -> str:
-    """The table of the options that are in the frozen loop's panel of `--help`, or of the rest."""
+def _options(command: Any) -> str:
+    """The table of a command's arguments and options."""
     context = command.context_class(command)
-    chosen = (each for each in command.params if (each.rich_help_panel == FROZEN) == is_frozen)
-    records = filter(None, (each.get_help_record(context) for each in chosen))
+    records = filter(None, (each.get_help_record(context) for each in command.params))
     rows = [(_code(names), prose(text.replace(r"\[", "["))) for names, text in records]
     return table(["Argument or option", "Description"], rows) if rows else ""
 

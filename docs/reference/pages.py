@@ -8,15 +8,13 @@ from docs.reference import (
     commands,
     failure_policy,
     fault_kinds,
-    frozen_loop,
     journal,
-    megatron_names,
     metrics,
     protocol,
     settings,
     torchrun,
 )
-from docs.reference.text import DOCS, blocks, linked_from
+from docs.reference.text import DOCS, blocks
 
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "api.md": api.page,
@@ -26,9 +24,6 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "metrics.md": metrics.page,
     "protocol.md": protocol.page,
     "settings.md": settings.page,
-    "own-loop/megatron-names.md": megatron_names.page,
-    "own-loop/reference.md": frozen_loop.page,
-    "own-loop/settings.md": settings.frozen_page,
 }
 PARTS: Final[dict[str, Callable[[], str]]] = {
     "recovery.md": failure_policy.part,
@@ -43,7 +38,7 @@ END: Final = "<!-- End of the generated part. -->"
 def generate(name: str) -> str:
     """The content that the file docs/`name` must have."""
     if name in PAGES:
-        return blocks(NOTICE, linked_from(name, PAGES[name]())) + "\n"
+        return blocks(NOTICE, PAGES[name]()) + "\n"
     before, rest = (DOCS / name).read_text(encoding="utf-8").split(BEGIN)
     _, after = rest.split(END)
-    return before + blocks(BEGIN, linked_from(name, PARTS[name]()), END) + after
+    return before + blocks(BEGIN, PARTS[name](), END) + after

@@ -1,9 +1,8 @@
-"""The pages of settings, from the same schema as `everstep config`."""
+"""The page of settings, from the same schema as `everstep config`."""
 
-from docs.reference.text import blocks, general, note, prose, table
-from everstep.trainer.config.frozen_notes import FROZEN
-from everstep.trainer.config.schema import FOR_USERS, RECORDED, Setting, with_entries
-from everstep.trainer.config.scopes import Kind
+from docs.reference.text import blocks, prose, table
+from everstep.trainer.config.schema import RECORDED, Setting, with_entries
+from everstep.trainer.config.scopes import is_fact
 
 USUAL_LIMITS = """
 Unless a setting says otherwise, a duration is a number of seconds from 0.001 to 10,000,000. Text
@@ -27,84 +26,33 @@ FILLED_IN = f"""
 These record what everstep found out about your script. You meet them in the job file of a dry run,
 and do not need to set them. `everstep config` prints their defaults and limits.
 """
-FROZEN_INTRODUCTION = """
-# Settings of the frozen loop
-
-[This loop](own-loop/index.md) has most of the [general settings](settings.md), and many of its own.
-`everstep config --loop everstep` prints them all.
-
-## General settings that differ
-"""
-FROZEN_ONLY = """
-## Its own settings
-
-Megatron's loop rejects these, or takes them from its flags, except where noted. Unless you pass
-`--loop megatron`, `--set` with one of them
-[selects the frozen loop](own-loop/index.md#how-the-default-loop-is-chosen). A name such as
-`train.stages[].path` is a key in each entry of a list.
-"""
 
 
 def page() -> str:
     """Return the Markdown of settings.md."""
-    entries = [
-        _entry(each, general(each.meaning), each.megatron_default or each.default)
-        for each in with_entries()
-        if each.part == FOR_USERS
-    ]
-    recorded = [
-        (f"`{each.name}`", general(each.meaning))
-        for each in with_entries()
-        if each.part == RECORDED
-    ]
+    entries = [_entry(each) for each in with_entries() if not is_fact(each.name)]
+    recorded = [(f"`{it.name}`", prose(it.meaning)) for it in with_entries() if is_fact(it.name)]
     return blocks(
         INTRODUCTION,
         USUAL_LIMITS,
-        f"## {FOR_USERS}",
+        "## Your settings",
         *entries,
         FILLED_IN,
         table(["Setting", "Meaning"], recorded),
     )
 
 
-def frozen_page() -> str:
-    """Return the Markdown of own-loop/settings.md."""
-    differences, rejected, own = [], [], []
-    for each in with_entries():
-        if each.part == FROZEN:
-            # The advice for a list covers its entries.
-            has_advice = "[]" not in each.name and each.scope.kind is not Kind.MEGATRON
-            advice = prose(each.scope.advice) if has_advice else ""
-            own.append(f"{_entry(each, prose(each.meaning), each.default)} {advice}".rstrip())
-        elif each.scope.rejected_by:
-            if not each.name.startswith("megatron."):
-                rejected.append(f"`{each.name}`")
-        else:
-            default = f"`{each.default}`" if each.megatron_default else ""
-            difference = "It is ignored." if each.scope.is_ignored else note(each.meaning)
-            if default or difference:
-                differences.append((f"`{each.name}`", default, difference))
-    return blocks(
-        FROZEN_INTRODUCTION,
-        f"It rejects {', '.join(rejected)} and the section `megatron`.",
-        table(["Setting", "Other default", "Other meaning"], differences),
-        FROZEN_ONLY,
-        USUAL_LIMITS,
-        *own,
-    )
-
-
-def _entry(setting: Setting, meaning: str, default: str) -> str:
+def _entry(setting: Setting) -> str:
     default = {
         "required": "This setting is required.",
         "derived": "The default follows from other settings.",
-    }.get(default, f"Default: `{default}`.")
+    }.get(setting.default, f"Default: `{setting.default}`.")
     allowed = setting.allowed
     for long, short in SHORT_FORMS.items():
         allowed = allowed.replace(long, short)
     return blocks(
         f"### `{setting.name}`",
         f"Alias: `{setting.alias}`" if setting.alias else "",
-        meaning,
+        prose(setting.meaning),
         f"{default} Allowed: {prose(allowed)}.",
     )

@@ -2,15 +2,12 @@
 
 import ast
 import inspect
-import posixpath
 import re
 import textwrap
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
-
-from everstep.trainer.config.frozen_notes import NOTE, split_note
 
 DOCS: Final = Path(__file__).parents[1]
 
@@ -26,31 +23,10 @@ def prose(text: str) -> str:
     return re.sub(r"`[^`]*`|docs/([\w/-]+\.md)|[*<\[]", _as_markdown, blocks(*paragraphs))
 
 
-def general(text: str) -> str:
-    """A description as Markdown, without its note on the frozen loop."""
-    return prose(split_note(text).general)
-
-
-def note(text: str) -> str:
-    """A description's note on the frozen loop as Markdown, for a page of that loop."""
-    rest = split_note(text).note.removeprefix(NOTE)
-    return prose(rest[:1].upper() + rest[1:])
-
-
 def _as_markdown(found: re.Match[str]) -> str:
     if page := found[1]:
         return f"[{page}]({page})" if (DOCS / page).exists() else found[0]
     return {"*": r"\*", "<": "&lt;", "[": r"\["}.get(found[0], found[0])
-
-
-def linked_from(page: str, markdown: str) -> str:
-    """Rewrite links that are relative to docs/, so that they work in docs/`page`."""
-    folder = (DOCS / page).parent
-    return re.sub(
-        r"(?<=\]\()[\w./-]+(?=[#)])",
-        lambda target: posixpath.relpath(DOCS / target[0], folder),
-        markdown,
-    )
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -1,7 +1,7 @@
 """The `cluster` and `parallel` sections: the job's nodes and its parallelism.
 
 One YAML file describes a run. The sections that the runtime reads are defined in this package. The
-model, data and training sections are defined in `trainer.config`, which combines all sections into
+sections about the script are defined in `trainer.config`, which combines all sections into
 a `RunConfig`. Every section is frozen and rejects unknown keys, so a configuration can be compared,
 sent to another process as JSON, and read back unchanged.
 
@@ -13,7 +13,7 @@ mistake or a spare that the user must declare.
 from __future__ import annotations
 
 from ipaddress import ip_network
-from typing import Any, Literal
+from typing import Any
 
 from pydantic import Field, field_validator
 
@@ -33,7 +33,7 @@ class ClusterConfig(Settings):
     nodes: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Number of nodes that the job starts with. One agent runs on each node."""
     devices_per_node: int = Field(default=8, ge=1, le=1000, json_schema_extra=_without_default)
-    """Number of GPUs (or CPU workers) on each node. One worker process runs on each GPU. The
+    """Number of GPUs on each node. One worker process runs on each GPU. The
     default is as many as the job and its spares need."""
     spare_devices: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """Number of hot spare GPUs in the whole cluster. The last GPUs are the spares. Their workers
@@ -41,19 +41,11 @@ class ClusterConfig(Settings):
     tensor_across_nodes: bool | None = None
     """Allow a GPU of any node to replace a lost member of a tensor-parallel group. If this is false
     or null, the group takes a GPU of its own NVLink domain, or moves as a whole
-    (docs/multi-node.md).
-
-    On the frozen loop, null means true, and false keeps a group on one node."""
-    placement: Literal["spread", "packed"] = "spread"
-    """Order in which ranks are assigned to GPUs. `spread` places one replica after another, so the
-    all-to-all of an expert-parallel group crosses nodes and each node holds little of the group.
-    `packed` puts the same pipeline stage of the group's replicas on adjacent GPUs, which is faster.
-    `everstep plan` shows what the loss of a node costs with either order."""
+    (docs/multi-node.md)."""
     least_gain: float = Field(default=0.02, ge=0, le=1000)
     """Minimum throughput gain for which everstep rearranges working GPUs, as a fraction of the
-    throughput of one replica at full TP. It applies to consolidating failed GPUs into fewer
-    replicas, dropping a reduced-TP replica, and splitting the batch by measured speeds. Straggler
-    mitigation must gain this fraction of the whole job's throughput."""
+    throughput of one replica at full TP. Straggler mitigation must gain this fraction of the whole
+    job's throughput."""
     start_timeout_seconds: Seconds | None = None
     """Seconds that a new job waits for all of its GPUs before it starts with the available ones, at
     reduced TP degrees. If null, the job waits for health.spawn_timeout_seconds, and starts only if
@@ -66,9 +58,7 @@ class ClusterConfig(Settings):
     returns no node to a running job, so there null means health.lease_seconds and then a requeue.
 
     A job that can neither shrink nor find a spare writes its snapshot to `--save` and waits this
-    long for GPUs. It resumes if they arrive, and otherwise exits with its state saved.
-
-    On the frozen loop, a job that waits has no snapshot to write, and waits as long under Slurm."""
+    long for GPUs. It resumes if they arrive, and otherwise exits with its state saved."""
     device_memory_bytes: int = Field(
         default=0, ge=0, le=10**13, json_schema_extra={"unit": "bytes"}
     )
@@ -77,13 +67,7 @@ class ClusterConfig(Settings):
 
     Layouts must also fit into the GPU by the ranks' measured peak (docs/reduced-tp.md). Until it is
     measured, 0 lets a guest (a replica that runs on fewer GPUs) hold up to twice the state of a
-    rank at full TP.
-
-    On the frozen loop, no peak is measured, and a worker that moves to another replica briefly
-    holds its state twice, which must fit too."""
-    share_gpus: Literal["gloo", "nccl"] | None = None
-    """Let several workers share a GPU, to try out a job on too few GPUs. With `gloo`, messages go
-    through host memory. `nccl` needs NCCL 2.30 or newer. If null, each worker has its own GPU."""
+    rank at full TP."""
     network: Text | None = None
     """Network interface (`ib0`) or subnet (`10.1.0.0/16`) on which the agents and workers of a
     multi-node job reach each other, and the default for gloo and NCCL. If null, they use the first
@@ -120,76 +104,19 @@ class ParallelConfig(Settings):
     """Tensor-parallel size (TP degree) of a replica that has all of its GPUs."""
     pipeline: int = Field(default=1, ge=1, le=1000)
     """Pipeline-parallel size: the number of pipeline stages of each replica."""
-    virtual_pipeline: int = Field(default=1, ge=1, le=1000)
-    """Number of virtual pipeline stages (model chunks) on each pipeline stage. A value above 1
-    selects the interleaved schedule."""
-    sequence_parallel: bool = False
-    """Split the sequence across the TP ranks between the linear layers. The sequence length need
-    not be divisible by the TP degree."""
-    split_kv_groups: bool = False
-    """Shard attention by query head instead of by KV group, so that reduced-TP replicas stay
-    balanced. This costs one more all-reduce in each layer. Attention is always sharded this way if
-    there are fewer KV groups than TP ranks.
-
-    A KV group can be split into any number of segments that divides both its query head count and
-    its row count. With 128 channels per head, 8 heads give 8 segments, 6 heads give 2, and 7 heads
-    cannot be split. Latent attention has no groups to split. You can change this setting at any
-    restart, and checkpoints then have format 3. `everstep plan` ignores the extra all-reduce, but a
-    running job measures its cost."""
     replicas: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Data-parallel size: the number of replicas of the model. If cluster.devices_per_node is set,
     the default is as many replicas as fit on the cluster."""
     min_replicas: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Smallest number of replicas that `everstep scale` may ask for. A job that would fall below
     this number saves and waits for GPUs instead. With a distributed optimizer, fewer replicas need
-    more memory on each GPU.
-
-    On the frozen loop, it limits only `everstep scale`."""
+    more memory on each GPU."""
     max_replicas: int | None = Field(default=None, ge=1, le=MAX_DEVICES)
     """Largest number of replicas that the running job may grow to, at the same global batch size.
     The additional nodes are optional, and are numbered from cluster.nodes upward. If null, the
     limit is parallel.replicas.
 
-    The job is rejected at the start if a step has too few microbatches for this many replicas.
-
-    On the frozen loop, samples count instead of microbatches."""
-    context: int = Field(default=1, ge=1, le=MAX_DEVICES)
-    """Context-parallel size: the number of replicas that split each sequence among them. These
-    replicas are counted in parallel.replicas.
-
-    The value must divide parallel.replicas, and also parallel.expert / parallel.tensor if that is
-    above 1. The sequence length need not be divisible by it."""
-    expert: int = Field(default=1, ge=1, le=MAX_DEVICES)
-    """Number of GPUs across which the experts of a pipeline stage are spread. An expert-parallel
-    (EP) group consists of whole replicas, so the value must be a multiple of parallel.tensor, and
-    parallel.expert / parallel.tensor must divide parallel.replicas. With 1, each replica has all
-    experts. The number of experts need not divide evenly.
-
-    Expert gradients are all-reduced after the backward pass, without overlap, and
-    train.shard_optimizer and sdc.check_reduced do not cover them. With expert or context
-    parallelism, failed GPUs are not consolidated into fewer replicas, replica speeds are not
-    calibrated, and `train.split_batch_by: speed` is rejected. A job with one EP group has no second
-    group on which to rerun a suspect step, or with which to compare a slow host. `everstep plan`
-    assumes even routing and free communication."""
-    expert_atoms: int | None = Field(default=None, ge=1, le=1000)
-    """Number of column blocks into which each expert is split, so that several GPUs can share the
-    experts of a lost GPU. It must divide an expert's hidden size. If null, it is 4 with expert
-    parallelism, as far as the hidden size allows, and 1 otherwise.
-
-    Splitting also helps without expert parallelism: at TP7, Mixtral's busiest rank has 1.25 times
-    its usual expert work with 4 blocks, and twice as much with 1 block. With `moe_grouped_gemm`,
-    each block gets a copy of its tokens, and blocks with biases do not use the grouped GEMM.
-    Checkpoints of a job with split experts have format 3."""
-
-    @property
-    def shares_experts(self) -> bool:
-        """Whether expert parallelism spreads the experts across several data-parallel replicas."""
-        return self.expert > self.tensor
-
-    @property
-    def ep_group(self) -> int:
-        """The number of replicas that exchange tokens within a step (an EP or CP group)."""
-        return self.expert // self.tensor if self.shares_experts else self.context
+    The job is rejected at the start if a step has too few microbatches for this many replicas."""
 
     @property
     def devices(self) -> int:

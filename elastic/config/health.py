@@ -34,18 +34,19 @@ of the other is adjusted so that the longer is at least `ratio` times the shorte
 class HealthConfig(Settings):
     """The timeouts and checks that detect failures. All times are in seconds."""
 
-    spawn_timeout_seconds: Seconds = 120.0
+    # Importing Megatron and Transformer Engine from a shared file system takes minutes.
+    spawn_timeout_seconds: Seconds = 600.0
     """Seconds that a new worker process may take to report that it is ready."""
     heartbeat_seconds: Seconds = 1.0
     """Seconds between a worker's heartbeats, which also carry its non-urgent reports."""
-    heartbeat_timeout_seconds: Seconds = 4.0
+    # Compiling kernels and building data indexes hold the GIL.
+    heartbeat_timeout_seconds: Seconds = 120.0
     """Seconds without a heartbeat after which a worker is killed as hung. The value must exceed two
     heartbeat intervals, and must be one interval more than the longest time for which the training
     thread holds the GIL. A rank that holds the GIL and uses the CPU counts as waiting and is not
-    killed.
-
-    On the frozen loop, a worker that holds the GIL is killed even if it uses the CPU."""
-    stopped_timeout_seconds: Seconds = 0.5
+    killed."""
+    # Debuggers and profilers such as py-spy stop a process for a moment.
+    stopped_timeout_seconds: Seconds = 10.0
     """Seconds that a worker may be stopped, by SIGSTOP or a debugger, before it is killed as hung.
     For a command without hooks, this applies to each of its processes."""
     silence_timeout_seconds: Seconds | None = None
@@ -53,7 +54,8 @@ class HealthConfig(Settings):
     (docs/launchers.md). Allow for its start, saves and evaluations. If null, the job only warns,
     after ten minutes or health.progress_initial_seconds, whichever is shorter. A job with hooks
     ignores this setting, because it watches the steps."""
-    progress_floor_seconds: Seconds = 10.0
+    # Only a steady step has so little time, and not a rank that reads, writes or compiles.
+    progress_floor_seconds: Seconds = 30.0
     """Lower bound of the hang timeout, in seconds. Each phase of a step, such as the forward pass,
     may always take this long, not counting waits for other workers. All workers may also wait for
     each other this long before the wait is aborted. A rank that reads data, writes files or
@@ -62,81 +64,65 @@ class HealthConfig(Settings):
     """Multiplier of the hang timeout. Each phase of a step may take this many times its longest
     recent duration. A wait for other workers within the phase may take this many times its longest
     recent wait."""
-    progress_initial_seconds: Seconds = 120.0
+    # A large job starts slowly, as it builds data indexes, loads a checkpoint and compiles.
+    progress_initial_seconds: Seconds = 3600.0
     """Hang timeout, in seconds, for a phase whose duration has not been measured yet. It applies
     during each reconfiguration and the first step after it, to saves, and to kernel compilation. It
     also applies to the start, the first two steps, the first evaluation and CUDA graph capture, but
     a collective still ends at its own timeout (docs/hardware.md)."""
     data_timeout_seconds: Seconds = 600.0
     """Seconds that a rank may wait for its data loader. It is killed after this time plus
-    health.progress_floor_seconds, unless a file system hangs (docs/hardware.md).
-
-    On the frozen loop, a longer read counts as an exception of the data set
-    (docs/own-loop/user-code.md). While a worker waits, `everstep status` shows `waiting_for_data`.
-
-    If other ranks time out first, in a gloo collective or while they rebuild their process groups,
-    the wait costs one recovery but no worker. A read that raises OSError is retried for two thirds
-    of health.collective_timeout_seconds in each attempt."""
-    callback_timeout_seconds: Seconds = 600.0
-    """Seconds that a script's callback may run before an exception interrupts it. While a callback
-    runs, `everstep status` shows `running_callback`."""
+    health.progress_floor_seconds, unless a file system hangs (docs/hardware.md)."""
     spawn_attempts: int = Field(default=3, ge=1, le=1000)
     """Number of consecutive worker processes that may fail to start on a GPU before the job stops
     waiting for it. The GPU is then tried again after pauses that double from 2 s to 10 minutes."""
-    lease_seconds: LeaseSeconds = 5.0
+    # Renewals share the network with snapshots, and a node that is dropped restarts all ranks.
+    lease_seconds: LeaseSeconds = 15.0
     """Seconds after an agent's last lease renewal at which its node counts as lost. etcd rounds the
     value up to whole seconds, and to at least two."""
-    drain_timeout_seconds: Seconds = 25.0
+    # A node that leaves waits for a step and its snapshot, or else for a checkpoint.
+    drain_timeout_seconds: Seconds = 600.0
     """Seconds that a draining agent waits for other nodes to take over its work. After that it
-    exits anyway, and the node counts as lost. By default, Kubernetes kills a pod after 30 seconds.
-    """
+    exits anyway, and the node counts as lost."""
     report_seconds: Seconds = 2.0
     """Seconds for which an agent batches non-urgent reports before it writes them to the store.
     Most of these reports announce completed steps. Two of the job's workers report their steps
     without this delay."""
-    leader_lease_seconds: LeaseSeconds = 2.0
+    # Training needs no leader, and a new one must read the keys of every node.
+    leader_lease_seconds: LeaseSeconds = 10.0
     """Seconds after the leading controller's last lease renewal at which a standby controller takes
     over."""
     agent_timeout_seconds: Seconds = 30.0
     """Seconds that an agent has to answer when workers have lost connections and no known failure
     explains the loss. After that, the job continues without the node until it rejoins. If most
     agents are silent, they get twenty times as long. A dead node is found sooner, by its lease."""
-    corroboration_seconds: Seconds = 1.0
+    # When one rank dies, thousands report a lost connection, and its own report may come last.
+    corroboration_seconds: Seconds = 3.0
     """Seconds to wait for a report of the failure that broke a connection. Without a report, the
     process groups are rebuilt and no worker is removed. The job also counts as stalled once all
     nodes have reported for this long that their workers are waiting for others."""
-    quiesce_timeout_seconds: Seconds = 45.0
+    # A process that holds much GPU memory takes a while to end.
+    quiesce_timeout_seconds: Seconds = 120.0
     """Seconds that the surviving workers may take to stop at a step boundary after a failure. A
-    worker that takes longer is killed. The value must be longer than a step. Keep it above
-    health.collective_timeout_seconds, because gloo may not notice an interrupted message any
-    sooner.
+    worker that takes longer is killed. The value must be longer than a step.
 
     A rank that tries to keep its process gets 30 seconds of this time, or less if the value is low.
     Each later stage of that recovery may take at least this long."""
     rebuild_timeout_seconds: Seconds = 10.0
     """Seconds that a recovery waits for a failed worker's replacement, to avoid moving its rank to
-    another node.
-
-    On the frozen loop, it is the time that the workers may take to rebuild their process groups."""
-    collective_timeout_seconds: Seconds = 30.0
+    another node."""
+    collective_timeout_seconds: Seconds = 600.0
     """Seconds that are added to the time that the ranks get to pause for a planned restart.
-    Collectives are limited by `--distributed-timeout-minutes` instead.
-
-    On the frozen loop, it is the time that one collective of a step may take before it counts as
-    hung."""
+    Collectives are limited by `--distributed-timeout-minutes` instead."""
     max_restarts: int = Field(default=0, ge=0, le=1_000_000)
     """Number of restarts that any error gets before it may halt the job, which `--max-restarts`
     sets. Many errors get more (docs/failures.md)."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)
-    """Number of recoveries that a job may have after its start. One more halts it.
-
-    On the frozen loop, planned reconfigurations count too."""
+    """Number of recoveries that a job may have after its start. One more halts it."""
     max_fruitless_recoveries: int = Field(default=20, ge=1, le=1_000_000)
     """Number of consecutive recoveries that may pass without completing (committing) a training
     step. One more halts the job, because the failure would most likely repeat. Errors of storage
-    and the network are first waited out (docs/failures.md).
-
-    On the frozen loop, errors of storage and the network are not waited out."""
+    and the network are first waited out (docs/failures.md)."""
     flap_window_seconds: Seconds = 600.0
     """A GPU that fails again within this many seconds of its return, or of the end of its
     quarantine, is quarantined (kept out of the job for a while). If it stays healthy for this long,
@@ -207,20 +193,12 @@ class HealthConfig(Settings):
 
     @property
     def slow_user_code_seconds(self) -> float:
-        """How long data loading or a callback may take before the worker reports the delay.
+        """How long data loading may take before the worker reports the delay.
 
         The controller must get this report before the other workers time out.
         """
         others = min(self.collective_timeout_seconds, self.quiesce_timeout_seconds)
         return min(self.progress_floor_seconds, others / 3)
-
-    @property
-    def data_retry_seconds(self) -> float:
-        """The time for which a worker retries a read of training data that raises OSError.
-
-        The other workers wait in a collective meanwhile, which must not time out.
-        """
-        return self.collective_timeout_seconds * 2 / 3
 
     @model_validator(mode="after")
     def _deadlines_fit_together(self) -> Self:

@@ -34,7 +34,7 @@ from everstep.health.liveness import Stalled
 from everstep.health.policy import Deadline
 
 CONFIGS = Path(__file__).parents[2] / "configs"
-DEMO = CONFIGS / "demo.yaml"
+DEMO = Path(__file__).with_name("job.yaml")
 LIMITS = HealthConfig(
     spawn_timeout_seconds=60.0,
     quiesce_timeout_seconds=10.0,

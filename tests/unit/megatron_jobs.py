@@ -1,4 +1,4 @@
-"""Large jobs on Megatron's loop, with sizes that keep the expected values easy to derive."""
+"""Large jobs, with sizes that keep the expected values easy to derive."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class MegatronJob(NamedTuple):
             },
             "checkpoint": {"every_seconds": None},
         }
-        tree = job_settings(Script(__file__, (), gpus), Flags(settings, [], (), ()), {})
+        tree = job_settings(Script(__file__, (), gpus), Flags(settings, [], (), ()))
         cluster = {"nodes": gpus // 8, "tensor_across_nodes": False}
         return RunConfig.model_validate(tree | {"cluster": cluster})
 

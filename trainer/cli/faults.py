@@ -103,8 +103,6 @@ def inject(
 
     The exit code is 0 if the job accepted the fault or the GPUs are back, 2 if the command was
     refused, and 6 if a healed GPU got no worker in time.
-
-    On the frozen loop, `--component writer` targets the writer of checkpoints.
     """
     named = {"node": node, "component": component}
     target: dict[str, Any] = {name: value for name, value in named.items() if value is not None}
@@ -193,17 +191,13 @@ def chaos(
     """Inject random faults one after another, and report how the job detected and survived each.
 
     Each kind is drawn once before any repeats. Kinds that the job cannot survive by design are
-    skipped, such as the loss of a node in a job with a single expert-parallel group. A job that
+    skipped, such as the loss of its only node. A job that
     already lacks GPUs gets faults too. Ctrl-C stops the command and prints the report so far.
 
     The exit code is 1 if a fault was not detected, a committed step was lost, a process was left
     running, or the job did not recover. It is 2 if the command was refused.
-
-    On the frozen loop, a job gets faults only while it has all its GPUs. A bitflip fires in a step
-    in which replicas are compared.
     """
     from everstep.elastic.faults.campaign import PRESETS
-    from everstep.trainer.launch.loops import loop_of
     from everstep.trainer.operations.chaos import FORGIVING, Campaign, started
     from everstep.trainer.views.chaos_report import notes, table
 
@@ -219,10 +213,6 @@ def chaos(
         if not job.is_dir():
             config = load_job(job, overrides := overrides or [], None)[0]
             name = config.job
-            is_set = "weights_digest_every" in config.train.model_fields_set
-            if not is_set and loop_of(config).campaign.compares_weights:
-                # The journal then names the first step after which replicas differ.
-                overrides = [*overrides, "train.weights_digest_every=1"]
             run_dir = holding.enter_context(run_dir_or_new(run_dir, f"{name}-chaos"))
             say(f"Starting job {name} in {run_dir}.")
             running = started(job, overrides, run_dir, campaign.left_over)

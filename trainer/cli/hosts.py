@@ -18,7 +18,6 @@ from everstep.elastic.run_files.output import last_line, say
 from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
-    NewStage,
     Overrides,
     RunOrJobFile,
     Slurm,
@@ -27,7 +26,6 @@ from everstep.trainer.cli.options import (
     path,
     refuse,
     refusing,
-    with_new_stage,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
@@ -72,7 +70,6 @@ def controller(
     ] = None,
     linger: Linger = False,
     join: Join = False,
-    new_stage: NewStage = False,
 ) -> None:
     """Run a controller, which coordinates a multi-node job and its recovery from failures.
 
@@ -96,7 +93,7 @@ def controller(
         refusing(ValueError, RuntimeError, OSError),
         watching_etcd_pods(os.environ, run_dir, name or "", say),
     ):
-        file = read_job_file(config, with_new_stage(overrides, new_stage))
+        file = read_job_file(config, overrides or [])
         finish = run_controller(file, faults, run_dir, name, say, lingers=linger, joins=join)
     if finish is not None:
         code = ExitCode.of(finish.outcome)
@@ -156,7 +153,6 @@ def agent(
             "2 if the job is not running, and most nodes have been rejected repeatedly.",
         ),
     ] = 0,
-    new_stage: NewStage = False,
 ) -> None:
     """Run the workers of one node of a multi-node job. Start one agent on every node.
 
@@ -180,15 +176,14 @@ def agent(
     from everstep.trainer.launch.roles import node_number, read_job_file, run_agent
 
     run_dir = run_dir or Path("runs", config.stem)
-    overrides = with_new_stage(overrides, new_stage)
+    overrides = overrides or []
     if node is not None and (slurm or torchrun):
         refuse("--node: The nodes of an allocation already have numbers. Remove this option.")
     if node is None:
         from everstep.trainer.launch.allocation_node import run_node
         from everstep.trainer.launch.early_settings import given_settings
-        from everstep.trainer.launch.loops import importing_ahead_for_file
+        from everstep.trainer.launch.megatron.head_start import importing_ahead_for_file
         from everstep.trainer.launch.read_job import read_job
-        from everstep.trainer.launch.written_job import Use
 
         if (allocation := own_allocation(slurm=slurm, torchrun=torchrun)) is None:
             refuse(
@@ -198,7 +193,6 @@ def agent(
         if linger or drained_exit_code:
             refuse("--linger and --drained-exit-code work only with --node. Remove them.")
         allocation = replace(allocation, host=host or allocation.host)
-        use = Use(trains=True, run_dir=run_dir)
         given = partial(given_settings, overrides, config)
         ahead = ExitStack()
 
@@ -206,7 +200,7 @@ def agent(
             # Only here does the node wait for the file's storage, and it may then call this again.
             ahead.close()
             ahead.enter_context(importing_ahead_for_file(given(), run_dir))
-            return read_job(config, overrides, faults, allocation, use)
+            return read_job(config, overrides, faults, run_dir, allocation)
 
         with ahead:
             raise typer.Exit(run_node(allocation, read, run_dir, given))
@@ -336,7 +330,6 @@ def slurm(
     submit: Annotated[
         bool, typer.Option("--submit", help="Submit the script with sbatch instead of printing it.")
     ] = False,
-    new_stage: NewStage = False,
 ) -> None:
     """Print a Slurm batch script that survives lost nodes, and requeues at the time limit.
 
@@ -348,7 +341,7 @@ def slurm(
     from everstep.trainer.launch.batch_script import batch_script, planned
 
     command = [sys.executable, "-m", "everstep", "agent", "--slurm", str(config)]
-    command += [f"--set={setting}" for setting in with_new_stage(overrides, new_stage)]
+    command += [f"--set={setting}" for setting in overrides or []]
     with refusing(ValueError):
         loaded = planned(config, overrides or [], options or [])
         script = batch_script(loaded, command, run_dir or Path("runs", config.stem), options or [])

@@ -10,7 +10,6 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -33,6 +32,7 @@ from everstep.trainer.cli.options import (
     JOB_COMMANDS,
     TORCHRUN,
     ExistingRun,
+    Loop,
     Overrides,
     RunOrJobFile,
     find_run,
@@ -41,7 +41,7 @@ from everstep.trainer.cli.options import (
     refusing,
 )
 from everstep.trainer.cli.overview import GroupedCommands
-from everstep.trainer.cli.plan import check_model, plan
+from everstep.trainer.cli.plan import plan
 from everstep.trainer.cli.profile import profile
 from everstep.trainer.cli.rollback import rollback
 from everstep.trainer.cli.run import run
@@ -69,8 +69,6 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
 )
-CONFIGS = Path(everstep.__file__).with_name("configs")
-"""The directory of the job files that come with everstep."""
 MUCH_BYTES = 100_000_000
 """The size of a run's files from which reading takes seconds, so the command prints a notice."""
 
@@ -112,12 +110,6 @@ _LIKE_TORCHRUN: dict[str, Any] = {
 app.command()(run)
 app.command(**_LIKE_TORCHRUN)(megatron)
 app.command(**_LIKE_TORCHRUN)(verify)
-app.command(
-    "script",
-    help="Run a script that calls `everstep.train` as a fault-tolerant job.\n\nThis command takes "
-    "the same options as `everstep megatron`, and uses everstep's training loop by default.",
-    **_LIKE_TORCHRUN,
-)(megatron)
 
 
 @app.command()
@@ -142,8 +134,6 @@ def compare(
 
     The exit code is 1 if losses differ by more than `--tolerance`, or if the samples or the numbers
     of steps differ.
-
-    On the frozen loop, digests of the weights are compared too.
     """
     from everstep.trainer.views.compare import compare_runs, render
 
@@ -179,7 +169,7 @@ def status(
         typer.Option(
             "--json",
             help="Print one JSON object, with null for unknown values. Besides the keys in "
-            "docs/monitoring.md, it has `job`, `loop`, `generation` (the number of the latest "
+            "docs/monitoring.md, it has `job`, `generation` (the number of the latest "
             "plan), `pods` (why Kubernetes pods have no agent), `slowest_nodes` and "
             "`slowest_devices` (step times relative to peers), `snapshot_copies`, "
             "`snapshot_interval`, `snapshot_interval_cause`, `snapshot_buffers`, "
@@ -203,9 +193,6 @@ def status(
     The exit code is 0 if the job is training, completed or saved, and 1 if it is starting,
     recovering or missing GPUs. It is 2 if the command was refused, 3 if the job halted, failed or
     was interrupted, and 4 if the job is silent but has not ended.
-
-    On the frozen loop, a replica is named as the slowest if it was so in at least 80% of the
-    averaged steps, among replicas with the same TP degree and local batch.
     """
     from everstep.trainer.views.status import (
         EXIT_CODES,
@@ -270,32 +257,8 @@ def report(
     typer.echo(f"Wrote the report to {output} ({len(content) / 1000:.0f} kB).")
 
 
-@app.command()
-def init(
-    config: Annotated[
-        Path, typer.Argument(help="The job file to write. It must not exist yet.")
-    ] = Path("job.yaml"),
-) -> None:
-    """Write a small, commented job file for everstep's own training loop.
-
-    For a Megatron script, `everstep megatron --dry-run` prints the job file instead.
-    """
-    try:
-        with config.open("x", encoding="utf-8") as file:
-            file.write((CONFIGS / "job.yaml").read_text(encoding="utf-8"))
-    except OSError as error:
-        refuse(f"{config} cannot be written: {error.strerror}. Choose another path.")
-    typer.echo(
-        f"Wrote {config}, a small job that is ready to run. Start it with: everstep run {config}"
-    )
-
-
-app.command()(plan)
-model = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
-model.command("check")(check_model)
-
-
 for command in (
+    plan,
     demo,
     gpu_check,
     hosts.controller,
@@ -317,53 +280,38 @@ for command in (
 app.command(context_settings={"allow_interspersed_args": False})(emulate)
 app.command(cls=hosts.WithSbatchOptions)(hosts.slurm)
 checkpoint.command()(export)
-app.add_typer(model, name="model", help="Check that a model can be trained with uneven shards.")
 app.add_typer(data, name="data", help="Tokenize text into datasets, and inspect them.")
 app.add_typer(health, name="health", help="Test this host's GPUs, and list bad nodes.")
 app.add_typer(checkpoint, name="checkpoint", help="List, verify and export checkpoints.")
 
 
-class Loop(StrEnum):
-    """The values of `everstep config --loop`."""
-
-    MEGATRON = "megatron"
-    EVERSTEP = "everstep"
-
-
 @app.command("config")
 def show_config(
-    loop: Annotated[
-        Loop | None,
-        typer.Option(help="`megatron` lists only what a Megatron job can set, with its defaults."),
-    ] = None,
+    loop: Loop = "megatron",
     schema: Annotated[
         bool, typer.Option("--schema", help="Print a JSON Schema for editors instead.")
     ] = False,
 ) -> None:
     """List the settings for `--set` and job files, with defaults and allowed values.
 
-    The settings of a Megatron job come first, with the defaults that such a job gets.
+    Those that you can set come first, and then those that everstep fills in.
 
     In a pipe, each setting is one line, so you can search them with grep. Headings begin with `#`.
 
     To have an editor complete and check a job file, run `everstep config --schema >
     everstep.schema.json` in the file's directory, and make `# yaml-language-server:
     $schema=everstep.schema.json` the file's first line.
-
-    On the frozen loop, run `everstep config --loop everstep`, because some defaults differ.
     """
     import json
 
     from everstep.trainer.config.schema import describe, json_schema
 
-    if schema and loop:
-        refuse("--schema prints one schema for the job files of both loops. Remove --loop.")
     if schema:
         typer.echo(json.dumps(json_schema(), indent=2))
         return
     terminal = console()
     width = terminal.width if terminal.is_terminal else None
-    typer.echo(describe(width, loop.value if loop else None))
+    typer.echo(describe(width))
 
 
 def main() -> None:
@@ -375,6 +323,9 @@ def main() -> None:
     survive_lost_output()
     provide_user_and_home()
     words = sys.argv[1:]
+    if words[:1] == ["script"]:
+        # This command ran scripts on the frozen loop, so say how to migrate.
+        words = ["megatron", "--loop=everstep", "script.py"]
     if TORCHRUN in os.environ and words:
         # torchrun starts one process per GPU, and `run` would start a whole job in each.
         if words[0] == "run":

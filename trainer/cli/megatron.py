@@ -1,14 +1,11 @@
-"""``everstep megatron`` and ``everstep script``, which run a training script as a job."""
+"""``everstep megatron``, which runs a training script as a job."""
 
 from __future__ import annotations
 
 import os
-import sys
-import textwrap
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +15,7 @@ from everstep.elastic.run_files.output import say
 from everstep.trainer.cli.options import (
     TORCHRUN,
     FaultsFile,
+    Loop,
     Overrides,
     Slurm,
     own_allocation,
@@ -26,7 +24,6 @@ from everstep.trainer.cli.options import (
 )
 from everstep.trainer.cli.run import run_and_exit
 from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
-from everstep.trainer.config.frozen_notes import FROZEN
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
@@ -34,15 +31,7 @@ if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
     from everstep.trainer.launch.script_command import Launch
 
-OWN_OPTIONS = {"--set", "--faults", "--run-dir", "--loop", "--nproc-per-node", "--nnodes"}
-
-
-class Loop(StrEnum):
-    """The values of --loop."""
-
-    AUTO = "auto"
-    MEGATRON = "megatron"
-    EVERSTEP = "everstep"
+OWN_OPTIONS = {"--set", "--faults", "--run-dir", "--nproc-per-node", "--nnodes"}
 
 
 PerNode = Annotated[
@@ -82,16 +71,6 @@ DryRun = Annotated[
         "GPUs, but needs none itself.",
     ),
 ]
-WhichLoop = Annotated[
-    Loop,
-    typer.Option(
-        rich_help_panel=FROZEN,
-        help="The training loop. `megatron` is Megatron's own loop, which needs GPUs and supports "
-        "all of Megatron's flags and checkpoints. `everstep` is the frozen loop, which also runs "
-        "on CPUs. With `auto`, a run stays on the loop that it began on, and a new run gets "
-        "Megatron's loop unless only the frozen loop can run the command.",
-    ),
-]
 
 
 def megatron(
@@ -113,7 +92,7 @@ def megatron(
     faults: FaultsFile = None,
     run_dir: RunDir = None,
     dry_run: DryRun = False,
-    loop: WhichLoop = Loop.AUTO,
+    loop: Loop = "megatron",
     slurm: Slurm = False,
 ) -> None:
     """Run a Megatron-LM or Megatron Bridge script, unchanged, as a fault-tolerant job.
@@ -136,7 +115,7 @@ def megatron(
     """
     from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.launch.gpu_count import count_accelerators
-    from everstep.trainer.launch.loops import importing_ahead
+    from everstep.trainer.launch.megatron.head_start import importing_ahead
     from everstep.trainer.launch.script_command import Launch
 
     torchrun: TorchrunOptions = context.meta[GIVEN]
@@ -151,7 +130,6 @@ def megatron(
         [word for word in arguments or [] if word != "--dry-run"],
         per_node=torchrun.nproc_per_node or nproc_per_node,
         nodes=nnodes or 1,
-        loop=Loop.EVERSTEP if loop is Loop.AUTO and context.info_name == "script" else loop,
         form=torchrun.form,
         overrides=[*torchrun.overrides, *(overrides or [])],
         faults=faults,
@@ -164,11 +142,11 @@ def megatron(
         with refusing(ValueError), StartWatch([], 0.0).watching():
             run_dir = launch.run_dir_of_nodes(prefers_save=not is_allocated)
         launch = replace(launch, nodes=nnodes or allocation.nodes)
-        with importing_ahead(launch.loop, lambda: run_dir, launch.per_node):
+        with importing_ahead(lambda: run_dir, launch.per_node):
             raise typer.Exit(_run_node(launch, allocation, run_dir))
     else:
         workers = launch.nodes * launch.per_node
-        with importing_ahead(launch.loop, lambda: _likely_run_dir(launch), workers):
+        with importing_ahead(lambda: _likely_run_dir(launch), workers):
             _run_here(launch)
 
 
@@ -192,7 +170,7 @@ def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
 
     def read_job() -> tuple[RunConfig, tuple[Fault, ...]]:
         job = launch.job()
-        for note in job_notes(job, launch):
+        for note in job_notes(job):
             say(note)
         return job_to_run(job, launch, allocation)
 
@@ -206,20 +184,13 @@ def _run_here(launch: Launch) -> None:
         with refusing(OSError), _hinting_at_order(launch.arguments):
             job = launch.job() if launch.is_dry_run else launch.job_despite_outage()
         if launch.is_dry_run:
-            typer.echo(job_file(job, launch), nl=False)
-            if not sys.stdout.isatty():
-                _warn(job.warning)
+            typer.echo(job_file(job), nl=False)
             return
-        for note in job_notes(job, launch):
+        for note in job_notes(job):
             say(note)
         config, faults = job_to_run(job, launch)
         run_dir = launch.run_dir or job.run_dir
         run_and_exit(config, faults, run_dir, follows_save=launch.run_dir is None)
-
-
-def _warn(banner: str) -> None:
-    """Repeat a warning on standard error, as YAML comments in case that goes into the file too."""
-    typer.secho(textwrap.indent(banner, "# "), err=True, nl=bool(banner), fg="red", bold=True)
 
 
 @contextmanager

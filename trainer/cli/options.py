@@ -14,16 +14,14 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import typer
 
 from everstep.elastic.run_files.output import last_line
-from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
     from everstep.elastic.faults.schema import Fault
     from everstep.trainer.config.run import RunConfig
-    from everstep.trainer.launch.written_job import Use
 
-JOB_COMMANDS = ("agent", "controller", "megatron", "run", "script")
+JOB_COMMANDS = ("agent", "controller", "megatron", "run")
 """The commands that keep a job alive. All others may wait for the reader of their output."""
 TORCHRUN = "TORCHELASTIC_RUN_ID"
 """An environment variable that torchrun sets in the processes that it starts."""
@@ -37,6 +35,20 @@ Slurm = Annotated[
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
+
+
+def _only_megatron(loop: str) -> str:
+    if loop == "everstep":
+        from everstep.trainer.config.earlier_releases import needs_migration
+
+        refuse(needs_migration("The command asks for the frozen loop"))
+    if loop not in ("auto", "megatron"):
+        refuse(f"--loop {loop}: everstep trains only with Megatron. Remove this option.")
+    return loop
+
+
+Loop = Annotated[str, typer.Option(hidden=True, callback=_only_megatron)]
+"""The option --loop, which has no effect."""
 
 
 def path(text: str) -> Path:
@@ -73,16 +85,7 @@ Overrides = Annotated[
         "--set",
         metavar="KEY=VALUE",
         help="Override a setting, as in cluster.spare_devices=1. You can repeat this option. "
-        "`everstep config --loop megatron` lists the settings.",
-    ),
-]
-NewStage = Annotated[
-    bool,
-    typer.Option(
-        "--new-stage",
-        rich_help_panel=FROZEN,
-        help="When resuming, confirm that a changed dataset, batch size, sequence length, rotary "
-        "base or learning rate begins a new training stage.",
+        "`everstep config` lists the settings.",
     ),
 ]
 FaultsFile = Annotated[
@@ -94,19 +97,14 @@ FaultsFile = Annotated[
 ]
 
 
-def with_new_stage(overrides: list[str] | None, new_stage: bool) -> list[str]:
-    """Return the overrides of --set, plus the setting that --new-stage stands for."""
-    return [*(overrides or []), *(["checkpoint.new_stage=true"] if new_stage else [])]
-
-
 def load_job(
-    config: Path, overrides: list[str], faults: Path | None, use: Use | None = None
+    config: Path, overrides: list[str], faults: Path | None
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
     """Read a job file and the faults to inject, or exit with an error if they are invalid."""
     from everstep.trainer.launch.read_job import read_job
 
     with refusing(ValueError):
-        return read_job(config, overrides, faults, use=use)
+        return read_job(config, overrides, faults)
 
 
 def load_running_job(config: Path, overrides: list[str]) -> RunConfig:

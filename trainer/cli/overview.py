@@ -7,7 +7,6 @@ from typing import Any, Final
 from typer.core import TyperCommand, TyperGroup
 
 from everstep.trainer.cli.value_labels import label_values
-from everstep.trainer.config.frozen_notes import FROZEN, split_note
 
 GROUPS: Final = {
     "Start training": {
@@ -51,11 +50,6 @@ GROUPS: Final = {
         "checkpoint": "List, verify and export checkpoints.",
         "sample": "Generate text from a checkpoint, on the CPU.",
     },
-    FROZEN: {
-        "init": "Write a small job file that trains without a script.",
-        "script": "Run a script that calls `everstep.train`.",
-        "model": "Check that a model trains correctly with uneven shards.",
-    },
 }
 """Every command, by what the user is doing, with a summary that fits an 80-column terminal."""
 
@@ -70,16 +64,7 @@ class GroupedCommands(TyperGroup):
                 command = commands[name]
                 command.rich_help_panel = title
                 command.short_help = summary
-                _move_notes_last(command)
                 self.add_command(command, name)
         missing = commands.keys() - self.commands.keys()
         assert not missing, f"Add {missing} to GROUPS."
         label_values(self)
-
-
-def _move_notes_last(command: Any) -> None:
-    """Print the note on the frozen loop below the options, also in subcommands."""
-    command.help, note = split_note(command.help or "")
-    command.epilog = note or command.epilog
-    for subcommand in getattr(command, "commands", {}).values():
-        _move_notes_last(subcommand)

@@ -11,15 +11,12 @@ from everstep.elastic.run_files.output import last_line, say
 from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
-    NewStage,
     Overrides,
     path,
     refuse,
     refusing,
     run_dir_or_new,
-    with_new_stage,
 )
-from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
 if TYPE_CHECKING:
@@ -39,15 +36,6 @@ def run(
             show_default=False,
         ),
     ] = None,
-    from_step: Annotated[
-        int | None,
-        typer.Option(
-            metavar="STEP",
-            rich_help_panel=FROZEN,
-            help="Roll back to the checkpoint of this step, which `everstep checkpoint ls` lists. "
-            "If you repeat the command later, it resumes without rolling back again.",
-        ),
-    ] = None,
     new: Annotated[
         bool,
         typer.Option(
@@ -56,7 +44,6 @@ def run(
             "run.",
         ),
     ] = False,
-    new_stage: NewStage = False,
 ) -> None:
     """Run a job file on this machine, with one worker process per GPU.
 
@@ -71,25 +58,19 @@ def run(
     The exit code is 0 if the job completed, 2 if it was refused, 3 if it halted, and 4 if it
     failed. A job that was stopped early exits with 18 if it saved a checkpoint, and with 130
     otherwise.
-
-    On the frozen loop, a job also runs on CPUs, and a resume may change settings that would not
-    have affected the completed steps. Other changes need `--new-stage`.
     """
     from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.launch.early_settings import given_settings, retry_seconds
-    from everstep.trainer.launch.loops import importing_ahead_for_file
+    from everstep.trainer.launch.megatron.head_start import importing_ahead_for_file
     from everstep.trainer.launch.read_job import read_job
-    from everstep.trainer.launch.written_job import Use
 
-    back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
-    use = Use(trains=True, run_dir=run_dir)
-    overrides = [*with_new_stage(overrides, new_stage), *back]
+    overrides = overrides or []
     watch = StartWatch([run_dir or Path(), config.parent], retry_seconds(given_settings(overrides)))
     with refusing(ValueError, OSError):
         settings = watch.outlast(lambda: given_settings(overrides, config))
     with importing_ahead_for_file(settings, run_dir):
         with refusing(ValueError, OSError):
-            loaded, injected = watch.outlast(lambda: read_job(config, overrides, faults, use=use))
+            loaded, injected = watch.outlast(lambda: read_job(config, overrides, faults, run_dir))
         run_and_exit(loaded, injected, run_dir, new=new)
 
 
@@ -110,18 +91,17 @@ def run_and_exit(
     from everstep.trainer.config.file import ConfigError
     from everstep.trainer.launch.earlier_facts import settings_that_hold
     from everstep.trainer.launch.local import run_job
-    from everstep.trainer.launch.loop_choice import default_run_dir, note_default_run_dir
+    from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
     from everstep.trainer.launch.prepare import RunRefused
     from everstep.trainer.launch.process_role import Existing
-    from everstep.trainer.launch.resume import own_run_dir
-    from everstep.trainer.launch.script_job_file import with_arguments
+    from everstep.trainer.launch.run_dirs import default_run_dir, own_run_dir
 
     watch = StartWatch([run_dir or Path()], loaded.checkpoint.timeout_seconds)
     with refusing(OSError):
         run_dir = watch.read(lambda: run_dir and own_run_dir(loaded, run_dir))
     existing = Existing.REFUSE if new else Existing.RESUME
     if follows_save:
-        note_default_run_dir(loaded)
+        leave_pointer(loaded.script.called, loaded.checkpoint.location)
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:
             with refusing(OSError):
@@ -133,11 +113,11 @@ def run_and_exit(
             loaded = relaunched(loaded, ended.relaunch)
             if follows_save:
                 target = default_run_dir(loaded) or target
-                note_default_run_dir(loaded)
+                leave_pointer(loaded.script.called, loaded.checkpoint.location)
             target = own_run_dir(loaded, target)
             ended = run_job(loaded, injected, target, loaded.job)
     except (RunRefused, ConfigError) as error:
-        refuse(with_arguments(str(error)) if loaded.adapts_megatron_script else str(error))
+        refuse(str(error))
     skipped = ended.summary.get("skipped_updates", 0)
     warning = (
         f" WARNING: {skipped} updates were skipped because the loss or the gradients were not "

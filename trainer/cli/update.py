@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Annotated
 from uuid import uuid4
 
 import typer
 
 from everstep.trainer.cli.options import ExistingRun, refusing
-from everstep.trainer.config.frozen_notes import FROZEN
 
 
 def update(
@@ -30,15 +28,6 @@ def update(
             metavar="KEY=VALUE",
             help="Change script.path, parallel.min_replicas, megatron.damaged_replicas, "
             "megatron.max_snapshot_overhead, megatron.network_gbps and train.batch_tolerance.",
-        ),
-    ] = None,
-    file: Annotated[
-        Path | None,
-        typer.Option(
-            "--file",
-            help="Take the changes from this edited job file.",
-            rich_help_panel=FROZEN,
-            show_default=False,
         ),
     ] = None,
     replace: Annotated[
@@ -66,10 +55,6 @@ def update(
 
     The exit code is 0 if the update was applied or changed nothing, 2 if it was refused, and 4 if
     the job reverted it or ended first.
-
-    On the frozen loop, `--set` changes data.path, data.blend, model.rotary_base, train.seq_length,
-    train.global_batch_size, the settings of the learning-rate schedule, and the train.stages that
-    have not begun. That begins a new training stage at the next step, and no worker restarts.
     """
     from everstep.elastic.protocol.updates import UpdateRequested
     from everstep.trainer.operations.running_job import RunningJob
@@ -79,6 +64,12 @@ def update(
     settings = tuple(overrides or ())
     with refusing(ValueError, OSError):
         job = RunningJob(run_dir)
+        if job.config.megatron.why_no_hooks:
+            # Only a committed step could show that an update works.
+            raise ValueError(
+                f"The job in {run_dir} cannot be updated, because everstep only restarts its "
+                "command. Stop the job, and start it with the new command."
+            )
         request = UpdateRequested(id, tuple(arguments or ()), replace, settings, keep_code, dry_run)
-        code = update_job(job, job.loop.checked_update(request, file, run_dir))
+        code = update_job(job, request)
     raise typer.Exit(code)

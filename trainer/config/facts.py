@@ -1,4 +1,4 @@
-"""Exchanges the *facts* of a job on Megatron's loop: the settings that follow from its script."""
+"""Exchanges the *facts* of a job: the settings that follow from its script."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
+from everstep.trainer.config.scopes import is_fact
 
 Sections = dict[str, dict[str, Any]]
 
@@ -50,7 +50,7 @@ def facts_in(settings: Mapping[str, Any]) -> Sections:
     facts: Sections = {"script": {"world_size": settings["script"]["world_size"]}}
     for section in "parallel", "megatron", "train", "checkpoint":
         values = settings.get(section, {}).items()
-        facts[section] = {name: it for name, it in values if _is_fact(f"{section}.{name}")}
+        facts[section] = {name: it for name, it in values if is_fact(f"{section}.{name}")}
     if facts["checkpoint"].get("every_steps") is None:
         facts["checkpoint"]["every_seconds"] = None
     return facts
@@ -64,10 +64,6 @@ def facts_for_size(earlier: Mapping[str, Any], ranks: int) -> Sections | None:
     facts["script"]["world_size"] = ranks
     parallel["replicas"], rest = divmod(ranks, parallel["tensor"] * parallel["pipeline"])
     return facts if ranks and not rest else None
-
-
-def _is_fact(name: str) -> bool:
-    return name in FROM_FLAGS or scope_of(name).kind is Kind.RECORDED
 
 
 def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
@@ -120,7 +116,11 @@ def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> Ru
     A requeue would otherwise be misread again, or run into the same error of the hooks.
     """
     was_corrected = earlier.get("megatron", {}).get("facts_from", "read") != "read"
-    if not was_corrected or config.megatron.why_no_hooks or not _is_same_command(config, earlier):
+    if (
+        not was_corrected
+        or config.megatron.why_no_hooks
+        or not config.script.is_command_of(earlier)
+    ):
         return config
     # The batch may not suit another number of GPUs.
     with suppress(ConfigError):
@@ -133,11 +133,6 @@ def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> Ru
 
 def with_facts_of(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
     """Give a process that joins a job with these `settings` that job's facts."""
-    if not _is_same_command(config, settings):
+    if not config.script.is_command_of(settings):
         return config
     return with_facts(config, facts_in(settings), settings["megatron"].get("facts_from", "read"))
-
-
-def _is_same_command(config: RunConfig, settings: Mapping[str, Any]) -> bool:
-    is_same_loop = settings.get("script", {}).get("loop") == config.script.loop
-    return config.on_megatron_loop and is_same_loop and config.script.is_command_of(settings)

@@ -6,7 +6,6 @@ allowed values. For an unknown setting, the line suggests the one that was proba
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -20,12 +19,8 @@ from pydantic_core import ErrorDetails
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.config.limits import (
-    MAX_HF_CONFIG_BYTES,
     MAX_NESTING,
-    LimitExceeded,
     first_problems,
-    parse_json,
-    read_json,
 )
 from everstep.elastic.config.yaml_file import (
     YamlRefused,
@@ -37,21 +32,10 @@ from everstep.elastic.config.yaml_file import (
     shown,
     shown_key,
 )
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.aliases import ALIASES, name_in
-from everstep.trainer.config.bridged import BRIDGE_MODEL, bridged_settings
-from everstep.trainer.config.checks import beyond_limits
-from everstep.trainer.config.hf import settings_of
-from everstep.trainer.config.hub import main_file
-from everstep.trainer.config.model import ModelConfig
-from everstep.trainer.config.other_names import DERIVED, OTHER_NAMES
+from everstep.trainer.config.earlier_releases import is_of_frozen_loop, needs_migration, upgraded
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
-from everstep.trainer.config.script import ScriptConfig
-
-_OURS = {other: ours for ours, others in OTHER_NAMES.items() for other in others}
-_OTHER_SECTIONS = {other.rpartition(".")[0] for other in _OURS}
-_FORMER_RERUN_SETTINGS = {"mode", "tolerance", "transient_window_seconds", "rollback_window_steps"}
 
 
 class ConfigError(ValueError):
@@ -82,24 +66,8 @@ def load_settings(
     Error messages name `source` in place of the file.
     """
     with explained(source):
-        tree = _with_hf(with_overrides(settings, overrides))
-        if _lacks_loop(settings) and "model" not in tree:
-            raise ConfigError(
-                f"{source} cannot be used:\nscript.loop: This setting is required for a Megatron "
-                "script. Write `loop: megatron` in the file's section `script`, and everstep takes "
-                "the model and the training from the script's flags. If the script calls "
-                "`everstep.train` instead, generate the file with `everstep script --dry-run`."
-            )
-        config = RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
-    if problem := next(beyond_limits(config.model), None):
-        raise ConfigError(problem)
-    return config
-
-
-def _lacks_loop(settings: dict[str, Any]) -> bool:
-    """Return whether a job file names a script, but not the loop that should run it."""
-    script = settings.get("script")
-    return isinstance(script, dict) and bool(script) and "loop" not in script
+        tree = with_overrides(settings, overrides)
+        return RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
 
 
 @contextmanager
@@ -119,7 +87,6 @@ def with_overrides(settings: dict[str, Any], overrides: Sequence[str]) -> dict[s
     """Return a copy of `settings` with `overrides`, typed but unvalidated. Raises ConfigError."""
     tree = deepcopy(settings)
     _resolve_aliases(tree)
-    _drop_former_policy(tree)
     for override in overrides:
         _apply(tree, override)
     return dict(_meant(tree, ()))
@@ -140,60 +107,17 @@ def merged(settings: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
-def _drop_former_policy(tree: dict[str, Any]) -> None:
-    """Keep the former default of rerun.on_correct_result from counting as the user's choice.
-
-    A run's config.yaml lists every setting, but back then there was no rerun.max_skips.
-    """
-    rerun = tree.get("rerun")
-    if not isinstance(rerun, dict) or "max_skips" in rerun:
-        return
-    if rerun.keys() >= _FORMER_RERUN_SETTINGS and rerun.get("on_correct_result") == "continue":
-        rerun["on_correct_result"] = None
-
-
 def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
     try:
         cluster = ClusterConfig.model_validate(tree.get("cluster", {}))
         parallel = ParallelConfig.model_validate(tree.get("parallel", {}))
-        is_megatron = ScriptConfig.model_validate(tree.get("script", {})).loop == "megatron"
-        fitted = allocation.fit(cluster, parallel, keeps_replicas=is_megatron)
+        fitted = allocation.fit(cluster, parallel, keeps_replicas=True)
     except ValidationError:
         # Validating the whole configuration reports this error along with all others.
         return tree
     except ValueError as error:
         raise ConfigError(str(error)) from None
     return tree | {name: tree.get(name, {}) | settings for name, settings in fitted.items()}
-
-
-def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:
-    """Fill in the omitted model settings from the config.json that model.hf names."""
-    own = tree.get("model")
-    train = tree.get("train")
-    if not isinstance(own, dict) or not isinstance(name := own.get("hf"), str):
-        return tree
-    if own.get("provider") not in (None, BRIDGE_MODEL):
-        raise ConfigError("model.hf and model.provider both name a model. Remove one of them.")
-    length = train.get("seq_length") if isinstance(train, dict) else None
-    # A value that is not a number is rejected later, along with all other problems.
-    layers, length = (n if isinstance(n, int) else 0 for n in (own.get("num_layers"), length))
-    try:
-        if not (text := own.get("hf_config")):
-            if (file := main_file(name, "config.json")) is None:
-                raise ModelRefused(
-                    "The model has no config.json. Give that file, or its directory."
-                )
-            text = json.dumps(read_json(file, MAX_HF_CONFIG_BYTES))
-        named = parse_json(text)
-        fields = bridged_settings(named, own) or settings_of(named, layers, length)
-    except (ModelRefused, LimitExceeded) as error:
-        raise ConfigError(f"model.hf: {name}: {error}") from None
-    except (OSError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError) as error:
-        raise ConfigError(f"model.hf: {name}: Its config.json cannot be used: {error!r}") from None
-    model = {key: fields.pop(key) for key in ModelConfig.model_fields if key in fields} | own
-    if isinstance(given := own.get("megatron", {}), dict):
-        model["megatron"] = fields | given
-    return tree | {"model": model | {"hf_config": text}}
 
 
 def read_settings(path: Path) -> dict[str, Any]:
@@ -206,10 +130,12 @@ def read_settings(path: Path) -> dict[str, Any]:
         return {}
     if not isinstance(tree, dict):
         raise ConfigError(
-            f"{path} contains {shown(tree)}. Write sections, such as 'train:', at its top level."
+            f"{path} contains {shown(tree)}. Write sections, such as 'script:', at its top level."
         )
+    if is_of_frozen_loop(tree):
+        raise ConfigError(needs_migration(f"{path} is a job file for the frozen loop"))
     _resolve_aliases(tree)
-    return tree
+    return upgraded(tree)
 
 
 def _resolve_aliases(tree: dict[str, Any]) -> None:
@@ -277,9 +203,7 @@ def _meant(value: Any, place: tuple[str | int, ...]) -> Any:
 
     The value of a string setting stays a string.
     """
-    # megatron-core's fields have no schema here.
-    is_free = place[:2] == ("model", "megatron")
-    types = {"object", "array", "number", "null"} if is_free else types_at(place)
+    types = types_at(place)
     match value:
         case dict() if "object" in types:
             return {key: _meant(inner, (*place, key)) for key, inner in value.items()}
@@ -322,9 +246,6 @@ def _explain(detail: ErrorDetails) -> Iterator[str]:
             yield from str(detail["ctx"]["error"]).splitlines()
         case "value_error":
             yield f"{name}: {detail['ctx']['error']}"
-        case "extra_forbidden" if isinstance(value, dict) and value and name in _OTHER_SECTIONS:
-            for key in value:
-                yield from _explain({**detail, "loc": (name, key), "input": None})
         case "extra_forbidden" | "invalid_key":
             yield f"{name}: There is no such setting. {_instead(place)}"
         case "missing":
@@ -344,24 +265,18 @@ def _instead(place: tuple[str | int, ...]) -> str:
     section = ".".join(map(str, place[:-1]))
     leaf = str(place[-1]).lstrip("-").replace("-", "_")
     names += ALIASES.values()
-    if leaf in DERIVED:
-        return DERIVED[leaf]
     if not section.startswith("megatron"):
         # `everstep megatron` writes these, so a user is unlikely to mean them.
         names = [name for name in names if not name.startswith("megatron.load.")]
     if any(isinstance(part, int) for part in place[:-1]):
-        # An entry of a list, such as a stage, has settings of its own.
+        # An entry of a list has settings of its own.
         own = list((schema_at(place[:-1]) or {}).get("properties", ()))
         meant = closest(leaf, own)
         return f"Did you mean {meant}?" if meant else f"This entry may have {', '.join(own)}."
-    if ours := _OURS.get(f"{section}.{leaf}"):
-        return f"Did you mean {ours}?"
     # The right name in the wrong section is the best match, then a similar name in this section.
-    for name in (*names, *_OURS):
-        # The last part of a torchtitan name, such as interval, matches only in the right section.
-        fits = name not in _OURS or "." not in name or _OURS[name].startswith(section)
-        if fits and name.rpartition(".")[2] == leaf:
-            return f"Did you mean {_OURS.get(name, name)}?"
+    for name in names:
+        if name.rpartition(".")[2] == leaf:
+            return f"Did you mean {name}?"
     siblings = [name for name in names if name.rpartition(".")[0] == section]
     if not section:
         siblings += RunConfig.model_fields
@@ -369,4 +284,4 @@ def _instead(place: tuple[str | int, ...]) -> str:
         leaves = {name.rpartition(".")[2]: name for name in choices}
         if (meant := closest(leaf, leaves)) is not None:
             return f"Did you mean {leaves[meant]}?"
-    return "`everstep config` lists all settings."
+    return "`everstep config` lists all settings. The script's flags define the training."

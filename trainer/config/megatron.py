@@ -1,4 +1,4 @@
-"""The `megatron` section: everstep's settings for a job on Megatron's own loop."""
+"""The `megatron` section: snapshots, recoveries, and what follows from the script's flags."""
 
 from __future__ import annotations
 
@@ -197,11 +197,9 @@ class ModuleConfig(Settings):
 
 
 class MegatronConfig(Settings):
-    """The settings of a job on Megatron's loop (docs/fewer-replicas.md).
+    """How a job is protected (docs/fewer-replicas.md).
 
-    You may set `protection`, `recovery`, `snapshots`, `stateless_saves`, `max_snapshot_overhead`,
-    `damaged_replicas`, `network_gbps` and `resume_arguments`. `everstep megatron` derives the
-    others from the script's flags.
+    You may set those up to `network_gbps`. `everstep megatron` derives the others from the script.
     """
 
     protection: Literal["auto", "restarts", "trusted"] = "auto"

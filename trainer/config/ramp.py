@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from everstep.trainer.config.stages import stage_at
 from everstep.trainer.config.train import TrainConfig
 
 
 def samples_before(train: TrainConfig, step: int) -> int:
     """Return the number of samples in the steps before `step`."""
-    return stage_at(train, step).samples_until(step)
-
-
-def batch_size(train: TrainConfig, step: int) -> int:
-    """Return the global batch size of a step."""
-    return samples_before(train, step + 1) - samples_before(train, step)
+    samples = 0
+    for part in train.batch_ramp:
+        steps = min(step, part.steps)
+        samples += steps * part.samples
+        step -= steps
+    return samples + step * train.global_batch_size

@@ -41,22 +41,15 @@ def _growth_problems(config: RunSettings) -> Iterator[str]:
     parallel = config.parallel
     train = config.train
     most = config.parallel.most_replicas
-    together = parallel.ep_group
-    context = parallel.context
-    pieces = train.global_batch_size
-    what = "samples"
-    if config.on_megatron_loop:
-        together = config.megatron.replicas_together
-        context = config.megatron.context
-        pieces = pieces // train.micro_batch_size
-        what = "microbatches"
-    is_one_ep_group = parallel.shares_experts and parallel.ep_group == parallel.replicas
+    together = config.megatron.replicas_together
+    context = config.megatron.context
+    pieces = train.global_batch_size // train.micro_batch_size
     if why := why_fixed(config):
         yield f"The job cannot change its number of replicas: {why}. Remove the setting."
     elif most > (limit := pieces * context // together * together):
         yield (
-            f"The {pieces} {what} of a step are too few for {most} replicas. Set it to {limit} or "
-            "less."
+            f"The {pieces} microbatches of a step are too few for {most} replicas. Set it to "
+            f"{limit} or less."
         )
     elif most % together:
         yield (
@@ -67,10 +60,4 @@ def _growth_problems(config: RunSettings) -> Iterator[str]:
         yield (
             f"{most:,} replicas need {devices:,} devices, but a job may have at most "
             f"{MAX_DEVICES:,}."
-        )
-    elif is_one_ep_group and train.optimizer_mirrors:
-        yield (
-            "A job with one expert-parallel group mirrors its experts within that group, and "
-            f"cannot grow. Start it with {2 * together} replicas, or set train.optimizer_mirrors "
-            "to 0."
         )

@@ -7,7 +7,7 @@ Nothing checks them again later, because a `RunConfig` is always consistent.
 
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Self
 
 from pydantic import model_validator
 
@@ -21,8 +21,6 @@ class RunConfig(RunSettings):
     @model_validator(mode="after")
     def _consistent(self) -> Self:
         self._fill_cluster()
-        if not self.on_megatron_loop:
-            self._fill_sdc()
         if problems := problems_of(self):
             raise ValueError("\n".join(problems))
         return self
@@ -41,13 +39,3 @@ class RunConfig(RunSettings):
             if replicas > 0 and not rest:
                 parallel = parallel.model_copy(update={"replicas": replicas})
         self.__dict__.update(cluster=cluster, parallel=parallel)
-
-    def _fill_sdc(self) -> None:
-        """Adjust the SDC detection defaults for a job with one replica or no checkpoints."""
-        update: dict[str, Any] = {}
-        if self.parallel.replicas == 1:
-            update["every_steps"] = None
-        if not self.checkpoint.is_on:
-            update["on_tie"] = "continue"
-        left_out = {name: update[name] for name in update.keys() - self.sdc.model_fields_set}
-        self.__dict__["sdc"] = self.sdc.model_copy(update=left_out)

@@ -1,7 +1,7 @@
 """Describes the settings, for editors, `everstep config`, the manual and error messages.
 
 All descriptions come from one JSON Schema, which pydantic derives from each setting's bounds,
-default and docstring. `trainer.config.scopes` adds the training loop that it belongs to.
+default and docstring.
 """
 
 from __future__ import annotations
@@ -15,16 +15,13 @@ from functools import cache, partial
 from typing import Any, Final
 
 from everstep.trainer.config.aliases import ALIASES
-from everstep.trainer.config.frozen_notes import FROZEN, split_note
-from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import SETTABLE, Kind, Scope, scope_of
+from everstep.trainer.config.scopes import is_fact
 
 Schema = Mapping[str, Any]
 SEPARATED: Final = 10**15
 """The size from which a setting's limit is printed as a power instead of in digits with commas."""
 INDENT: Final = "    "
-FOR_USERS: Final = "Settings of a Megatron job"
 RECORDED: Final = "Filled in by everstep"
 TOPICS: Final = {
     "Nodes, GPUs and spares": ("job", "cluster", "parallel"),
@@ -40,13 +37,7 @@ TOPICS: Final = {
     "Slurm": ("slurm",),
     "Fault injection": ("faults",),
 }
-"""The headings of a Megatron job's settings in `everstep config`, each with its sections."""
-_MEGATRON_DEFAULTS: Final[dict[str, object]] = {
-    f"{section}.{key}": value
-    for section, defaults in (("health", HEALTH), ("checkpoint", CHECKPOINT))
-    for key, value in defaults.items()
-    if not scope_of(f"{section}.{key}").is_ignored
-} | {"checkpoint.every_seconds": None}  # The script's --save-interval takes its place.
+"""The headings of the user's settings in `everstep config`, each with its sections."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,29 +53,6 @@ class Setting:
     alias: str | None = None
     entries: tuple[Setting, ...] = ()
     """The settings of each entry, if this setting is a list of sections."""
-    megatron_default: str | None = None
-    """The default on Megatron's loop, if it differs."""
-
-    @property
-    def scope(self) -> Scope:
-        """The training loops to which the setting applies."""
-        return scope_of(self.name)
-
-    @property
-    def part(self) -> str:
-        """The title under which the setting is listed."""
-        if self.scope.kind is Kind.RECORDED:
-            return RECORDED
-        if self.scope.kind in SETTABLE["megatron"] and split_note(self.meaning).general:
-            return FOR_USERS
-        return FROZEN
-
-    @property
-    def label(self) -> str:
-        """The sentences that say how the two loops treat the setting."""
-        if self.megatron_default:
-            return f"{self.scope.label} With Megatron, the default is {self.megatron_default}."
-        return self.scope.label
 
 
 @cache
@@ -101,7 +69,6 @@ def json_schema() -> dict[str, Any]:
         properties = root["properties"]
         for section in sections:
             properties = _resolved(root, properties[section])["properties"]
-        properties[key]["description"] += f"\n\n{setting.label}"
         if alias := setting.alias:
             description = f"Alias of {setting.name}. {properties[key]['description']}"
             properties[alias.partition(".")[2]] = properties[key] | {"description": description}
@@ -114,63 +81,36 @@ def all_settings() -> Iterator[Setting]:
 
 
 def with_entries() -> Iterator[Setting]:
-    """Yield every job file setting, including fields of list items such as train.stages[].path."""
+    """Yield every setting, and those of a list's entries, such as megatron.modules[].name."""
     for setting in all_settings():
         yield from (setting, *setting.entries)
 
 
-def describe(width: int | None, loop: str | None = None) -> str:
-    """List the settings with default, meaning and bounds, one per line or wrapped to `width`.
-
-    Given a `loop`, the list has only what a user can set there, with that loop's defaults.
-    Otherwise, it begins with the list for Megatron, and all other settings follow.
-    """
-    settings = list(with_entries())
-    if loop == "everstep":
-        settable = [each for each in settings if each.scope.kind in SETTABLE[loop]]
-        return "\n".join(line for each in settable for line in _lines(each, width, loop))
-    blocks: list[list[str]] = []
-    for topic, sections in TOPICS.items():
-        # Programs may rely on the list for one loop having nothing but settings.
-        lines = [f"# {topic}"] if width or not loop else []
-        for setting in settings:
-            if setting.part == FOR_USERS and setting.name.partition(".")[0] in sections:
-                lines += _lines(setting, width, "megatron")
-        blocks.append(lines)
-    for part in () if loop else (RECORDED, FROZEN):
-        lines = [f"# {part}"]
-        for setting in settings:
-            if setting.part == part:
-                lines += _lines(setting, width, None)
-        blocks.append(lines)
-    if width and not loop:
-        # A terminal shows only the end of so long a list.
-        hint = "A Megatron job's settings are at the top. `--loop megatron` lists only those."
-        blocks.append(textwrap.wrap(hint, width, initial_indent="# ", subsequent_indent="# "))
-    return ("\n\n" if width else "\n").join("\n".join(lines) for lines in blocks)
+def describe(width: int | None) -> str:
+    """List the settings with default, meaning and bounds, one per line or wrapped to `width`."""
+    chosen = [setting for setting in with_entries() if not is_fact(setting.name)]
+    parts = {
+        topic: [setting for setting in chosen if setting.name.partition(".")[0] in sections]
+        for topic, sections in TOPICS.items()
+    }
+    parts[RECORDED] = [setting for setting in with_entries() if is_fact(setting.name)]
+    blocks = (
+        "\n".join([f"# {title}", *(line for each in part for line in _lines(each, width))])
+        for title, part in parts.items()
+    )
+    return ("\n\n" if width else "\n").join(blocks)
 
 
-def _lines(setting: Setting, width: int | None, loop: str | None) -> list[str]:
+def _lines(setting: Setting, width: int | None) -> list[str]:
     """Return one setting's lines in the list of `describe`."""
-    default = setting.default
-    meaning = setting.meaning
-    if loop == "megatron":
-        default = setting.megatron_default or default
-        meaning = split_note(meaning).general
-    label = "" if loop else f" {setting.label}"
     alias = f" Alias: {setting.alias}." if setting.alias else ""
-    head = f"{setting.name}: {default}"
-    meaning = " ".join(meaning.split())
-    details = f"{alias} Allowed: {setting.allowed}."
+    head = f"{setting.name}: {setting.default}"
+    text = f"{' '.join(setting.meaning.split())}{alias} Allowed: {setting.allowed}."
     if width is None:
-        return [f"{head}  {meaning}{label}{details}"]
+        return [f"{head}  {text}"]
     # Flags and the entries of a list must not break at their hyphens.
     wrap = partial(textwrap.wrap, width=width, subsequent_indent=INDENT, break_on_hyphens=False)
-    return [
-        *wrap(head),
-        *wrap(label.lstrip(), initial_indent=INDENT),
-        *wrap(meaning + details, initial_indent=INDENT),
-    ]
+    return [*wrap(head), *wrap(text, initial_indent=INDENT)]
 
 
 def schema_at(place: Sequence[str | int]) -> Schema | None:
@@ -280,11 +220,10 @@ def _setting(section: Schema, name: str, schema: Schema) -> Setting:
         default = "derived"
     else:
         default = _written(schema["default"], schema)
-    on_megatron = _written(_MEGATRON_DEFAULTS[name], schema) if name in _MEGATRON_DEFAULTS else None
     entry = _resolved(_declared(), schema.get("items", {}))
     entries = tuple(_settings(entry, f"{name}[].")) if "properties" in entry else ()
     meaning = schema["description"]
-    return Setting(name, default, allowed(schema), meaning, ALIASES.get(name), entries, on_megatron)
+    return Setting(name, default, allowed(schema), meaning, ALIASES.get(name), entries)
 
 
 def _written(value: object, schema: Schema) -> str:

@@ -1,4 +1,4 @@
-"""The `script` section: the user's training script, which provides the model, data and loss."""
+"""The `script` section: the user's training script and its arguments."""
 
 from __future__ import annotations
 
@@ -17,8 +17,6 @@ from everstep.elastic.config.cluster import MAX_DEVICES
 from everstep.elastic.config.log_names import train_alike
 from everstep.elastic.run_files.output import say
 
-SCRIPT_MODEL: Final = "__main__:model"
-"""The model.provider of a job whose script builds the model."""
 _ARGUMENT: Final = re.compile(r"(?<=\s)(--?[a-zA-Z][\w.-]*|\+*[\w.]+=\S+)")
 """A flag, or an override such as Bridge's `train.train_iters=5`."""
 NumaBinding = Literal["node", "socket", "exclusive", "core-complex"]
@@ -51,11 +49,6 @@ class Script:
             return self.path, *self.arguments
         target = ("-m", self.module) if self.module else (self.path,)
         return *self.wrapper, python, "-u", *target, *self.arguments
-
-    @property
-    def is_plain(self) -> bool:
-        """Whether the command is just a Python file with arguments, as everstep's loop needs."""
-        return not (self.module or self.wrapper or self.is_program or self.numa_binding)
 
     def settings(self) -> dict[str, Any]:
         """Return the `script` section of a job file, without the options that were not given."""
@@ -106,7 +99,7 @@ def _check_comment(text: str, start: int, comment: str) -> None:
 class ScriptConfig(Settings):
     """The training script, as `everstep megatron --dry-run` writes it (docs/configuration.md)."""
 
-    path: Text | None = None
+    path: Text
     """The script's Python file or, with script.is_program, the program. The path must be the same
     on every node."""
     arguments: tuple[str, ...] = ()
@@ -125,20 +118,8 @@ class ScriptConfig(Settings):
     world_size: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """World size for which the script's arguments are validated. 0 means the size of one replica.
     """
-    loop: Literal["everstep", "megatron"] = "everstep"
-    """Write `megatron` here in the job file of a Megatron script, as a dry run does. The job then
-    runs the script's own call of `pretrain`.
-
-    On the frozen loop, the value is `everstep`, which takes only the script's model, data and
-    loss."""
-    fallback: bool = False
-    """On the frozen loop, run a job file with `loop: megatron` if only that loop can run it, such
-    as on CPUs. A dry run without `--loop` turns this on, and it applies only in a job file
-    (docs/own-loop/index.md)."""
-    calls_pretrain: bool | None = None
-    """On everstep's loop, whether the script calls Megatron's `pretrain` instead of
-    `everstep.train`. `everstep megatron` sets this. If it is null, as in job files of 0.3.0, a
-    script with train.schedule_by_samples is assumed to call `pretrain`."""
+    loop: Literal["megatron"] = "megatron"
+    """This setting has no effect, and you can leave it out."""
 
     @model_validator(mode="before")
     @classmethod
@@ -154,7 +135,7 @@ class ScriptConfig(Settings):
         return is_same_script and train_alike(theirs.get("arguments", ()), self.arguments)
 
     @property
-    def called(self) -> Script | None:
-        """The script with its command line, or None if the job has no script."""
+    def called(self) -> Script:
+        """The script with its command line."""
         values = {field.name: getattr(self, field.name) for field in fields(Script)}
-        return Script(**values) if self.path else None
+        return Script(**values)

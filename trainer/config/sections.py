@@ -18,14 +18,12 @@ from everstep.elastic.config.faults import FaultsConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
-from everstep.elastic.config.numerics import RerunConfig, SdcConfig, SpikeConfig
+from everstep.elastic.config.numerics import RerunConfig, SpikeConfig
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.config.store import StoreConfig
-from everstep.trainer.config.data import DataConfig
 from everstep.trainer.config.megatron import MegatronConfig
-from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.config.script import ScriptConfig
-from everstep.trainer.config.train import TrainConfig
+from everstep.trainer.config.train import DataConfig, ModelConfig, TrainConfig
 
 
 class RunSettings(Settings):
@@ -43,25 +41,23 @@ class RunSettings(Settings):
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     """The nodes, GPUs and spares."""
     parallel: ParallelConfig = Field(default_factory=ParallelConfig)
-    """Tensor, pipeline, data, expert and context parallelism."""
-    script: ScriptConfig = Field(default_factory=ScriptConfig)
-    """The training script that provides the model, data and loss."""
+    """Tensor, pipeline and data parallelism."""
+    script: ScriptConfig
+    """The training script and its arguments."""
     megatron: MegatronConfig = Field(default_factory=MegatronConfig)
-    """The settings of a job on Megatron's own loop."""
-    model: ModelConfig
-    """The model's architecture."""
+    """Snapshots, recoveries, and what everstep has found out about the script."""
+    model: ModelConfig = Field(default_factory=ModelConfig)
+    """The peak speed from which MFU is computed."""
     data: DataConfig = Field(default_factory=DataConfig)
-    """The training and validation data."""
+    """The batches to skip."""
     train: TrainConfig
-    """The steps, batch sizes, precision, optimizer and learning-rate schedule."""
+    """The steps, batch sizes and precision."""
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
     """When and where checkpoints are saved."""
     rerun: RerunConfig = Field(default_factory=RerunConfig)
     """The response to a step with a NaN or a spike in its loss or gradient."""
     spike: SpikeConfig = Field(default_factory=SpikeConfig)
     """The detection of loss spikes."""
-    sdc: SdcConfig = Field(default_factory=SdcConfig)
-    """The detection of silent data corruption."""
     health: HealthConfig = Field(default_factory=HealthConfig)
     """The detection of GPU failures, hangs and stragglers."""
     store: StoreConfig = Field(default_factory=StoreConfig)
@@ -74,27 +70,3 @@ class RunSettings(Settings):
     """The response to nodes that Slurm drains, and the reporting of faulty nodes."""
     faults: FaultsConfig = Field(default_factory=FaultsConfig)
     """The permissions for fault injection."""
-
-    @property
-    def on_megatron_loop(self) -> bool:
-        """Whether the job runs Megatron's own training loop, and not everstep's."""
-        return self.script.loop == "megatron"
-
-    @property
-    def adapts_megatron_script(self) -> bool:
-        """Whether everstep's loop runs a script that was written for Megatron's `pretrain`."""
-        if self.script.calls_pretrain is None:
-            return bool(self.script.path) and self.train.schedule_by_samples
-        return self.script.calls_pretrain
-
-    @property
-    def vocabulary(self) -> int:
-        """The number of rows of the embedding, including padding."""
-        multiple = (self.model.make_vocab_size_divisible_by or 0) * self.parallel.tensor or 1
-        padded = -(-self.model.vocab_size // multiple) * multiple
-        return max(padded, self.model.padded_vocab_size or 0)
-
-    @property
-    def softmax_rows(self) -> int:
-        """The softmax's vocabulary size, which includes padding if train.revision is 1."""
-        return self.vocabulary if self.train.revision == 1 else self.model.vocab_size

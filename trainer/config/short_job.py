@@ -17,7 +17,6 @@ from everstep.elastic.config.cluster import ClusterConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.trainer.config.file import (
-    ConfigError,
     explained,
     load_settings,
     merged,
@@ -68,21 +67,20 @@ class ShortJob:
 
 def is_short(settings: dict[str, Any]) -> bool:
     """Return whether these are the settings of a short job file."""
-    script = settings.get("script")
-    return "model" not in settings and isinstance(script, dict) and script.get("loop") == "megatron"
+    train = settings.get("train")
+    return not (isinstance(train, dict) and "steps" in train)
 
 
 def short_job(settings: dict[str, Any], source: str, overrides: Sequence[str] = ()) -> ShortJob:
     """Validate a short job file as far as possible without its script. Raises ConfigError."""
     tree = with_overrides(settings, overrides)
+    tree.setdefault("script", {})
     with explained(source):
         known = _Known.model_validate(tree)
-    if (path := known.script.path) is None:
-        raise ConfigError(f"{source} has no script.path. Set it to the path of your script.")
+    path = known.script.path
     if not known.script.is_program:
         tree["script"]["path"] = path = str(Path(path).absolute())
     script = known.script.model_copy(update={"path": path}).called
-    assert script is not None
     name = tree.get("job", job_name(script))
     return ShortJob(source, tree, name, script, known.store, known.metrics)
 

@@ -1,7 +1,4 @@
-"""Applies an `everstep update` to a job's settings, and lists what may change on Megatron's loop.
-
-`trainer.own_loop.config.restaging` lists what may change on everstep's loop.
-"""
+"""Applies an `everstep update` to a job's settings, and lists what may change."""
 
 from __future__ import annotations
 
@@ -62,7 +59,7 @@ def with_settings(config: RunConfig, settings: dict[str, Any]) -> RunConfig:
 
 
 def updated(config: RunConfig, update: Update | None) -> RunConfig:
-    """Return `config` with an `everstep update` applied, for a job on Megatron's loop."""
+    """Return `config` with an `everstep update` applied."""
     if update is None:
         return config
     settings = json.loads(update.settings)

@@ -13,10 +13,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Final
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-
 OLDEST_TORCH: Final = "2.7"
-OWN_LOOP_NEEDS: Final = {"torch": OLDEST_TORCH, "megatron-core": "0.16"}
 PACKAGE_INFO: Final = "megatron/core/package_info.py"
 NEWEST_MEGATRON: Final = "0.21.0"
 """The newest megatron-core that everstep's tests run on."""
@@ -56,19 +53,6 @@ def outdated_torch() -> str | None:
         f"{installed_version('torch')}. Use a newer container, or upgrade torch together with "
         "what was compiled against it, such as Transformer Engine and Apex."
     )
-
-
-def check_own_loop_versions() -> None:
-    """Raise ModelRefused if torch or megatron-core is too old for everstep's loop."""
-    if needs := [
-        f"{package} {oldest} or newer (this environment has {installed_version(package)})"
-        for package, oldest in OWN_LOOP_NEEDS.items()
-        if is_older(package, oldest)
-    ]:
-        raise ModelRefused(
-            f"everstep's loop needs {' and '.join(needs)}. Install everstep into a new virtual "
-            "environment, or train a script on GPUs with `everstep megatron --loop megatron`."
-        )
 
 
 def hidden_checkout() -> str | None:

@@ -53,7 +53,7 @@ def in_forked_children(count: int, function: Callable[[int], Result]) -> list[Re
     except EOFError:
         code = os.waitstatus_to_exitcode(os.waitpid(copies.pop(ready), 0)[1])
         how = f"code {code}" if code >= 0 else signal.Signals(-code).name
-        raise ModelRefused(f"The subprocess that tested the model ended with {how}.") from None
+        raise ModelRefused(f"The subprocess that read the script ended with {how}.") from None
     finally:
         for connection, pid in copies.items():
             os.kill(pid, signal.SIGKILL)
@@ -65,11 +65,6 @@ def _outcome(function: Callable[[int], Result], rank: int) -> Result | ModelRefu
     try:
         return function(rank)
     except Exception as error:
-        # megatron-core re-raises a module's exception once for each enclosing module.
-        while isinstance(error.__context__, type(error)) and "when instantiating" in str(error):
-            error = error.__context__
         if isinstance(error, ModelRefused):
             return error
-        return refusal_for(
-            error, f"The model, its data or its loss raised:\n{users_traceback(error)}"
-        )
+        return refusal_for(error, f"Reading the script raised:\n{users_traceback(error)}")

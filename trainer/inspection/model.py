@@ -1,4 +1,4 @@
-"""The subprocess in which the launcher reads a script or inspects a model.
+"""The subprocess in which the launcher reads a script.
 
 `trainer.model.reader` starts it.
 """
@@ -19,8 +19,6 @@ from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.model.megatron_import import import_megatron
-from everstep.trainer.model.reader import READING
 from everstep.trainer.script import code_archive
 
 
@@ -34,9 +32,6 @@ def main(preload: Sequence[str]) -> None:
         import_module(module)
     gc.freeze()
     function, removed, variables = json.loads(sys.stdin.buffer.readline())
-    if not function.startswith(f"{READING}:"):
-        # The others build models, whose tensors must be freed. This is Python's default.
-        gc.set_threshold(700)
     for name in removed:
         os.environ.pop(name, None)
     os.environ.update(variables)
@@ -53,9 +48,6 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
     """
     code_archive.install()
     tolerate_missing_triton()
-    # A script on Megatron's loop chooses its Megatron itself, and may have none.
-    if not function.startswith(f"{READING}:"):
-        import_megatron()
     try:
         return msgspec.json.encode(
             [None, *in_forked_children(1, lambda _: resolve_name(function)(question))]

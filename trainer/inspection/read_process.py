@@ -21,8 +21,6 @@ from typing import Any, Final, NamedTuple, NoReturn
 import psutil
 
 from everstep.elastic.linux.system_calls import adopt_orphans
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer import frozen_loop
 from everstep.trainer.inspection.private_files import MAX_BYTES, PrivateFiles
 from everstep.trainer.megatron_loop.base.children import Child, end_orphans, run_and_exit
 from everstep.trainer.model.in_subprocess import Inconclusive
@@ -75,23 +73,6 @@ def outcome_of(run: Callable[[ReadProcess], None]) -> tuple[Any, list[Path]]:
         report = _attempt(run, creates_for_real=True)
         return report.outcome, [*filter(os.path.lexists, report.created)]
     return report.outcome, []
-
-
-def try_own_loop(question: bytes) -> bool:
-    """Raise ModelRefused if everstep's loop cannot read a JSON-encoded Script."""
-
-    def run(process: ReadProcess) -> None:
-        read = frozen_loop.script_reader()
-        process.files.install()
-        try:
-            read(question)
-        except ModelRefused as error:
-            process.end(error, str(error))
-        process.end(None)
-
-    if isinstance(outcome := outcome_of(run)[0], ModelRefused):
-        raise outcome
-    return True
 
 
 def _attempt(run: Callable[[ReadProcess], None], *, creates_for_real: bool) -> _Report:

@@ -1,4 +1,4 @@
-"""Validates an `everstep update` of a job on Megatron's loop, in a fork of a worker process.
+"""Validates an `everstep update` in a fork of a worker process.
 
 The new command is therefore read with the job's own Python, environment, working directory and
 files.

@@ -5,12 +5,11 @@ from __future__ import annotations
 from importlib import import_module
 
 from everstep.elastic.config.device_rules import load_rules
-from everstep.trainer.launch.loops import loop_named
 
 
 def load_ahead(*, has_etcd: bool) -> None:
-    """Make the slow imports of a job on Megatron's loop, and parse the shipped health rules."""
-    loop_named("megatron")
+    """Make the slow imports of a start, and parse the shipped health rules."""
+    import_module("everstep.trainer.launch.prepare")
     load_rules()
     if has_etcd:
         import_module("everstep.elastic.store.etcd")

@@ -53,6 +53,7 @@ from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.addresses import interfaces, node_address, resolved, snapshot_hosts
 from everstep.elastic.linux.file_systems import has_hard_links
 from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.megatron.choice import choose_on_nodes
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.keys import start_key
@@ -63,7 +64,6 @@ from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, reserved_port
 from everstep.elastic.store.job_address import JobAddress
 from everstep.elastic.store.private_etcd import find_etcd
-from everstep.health.formatting import step_noun
 from everstep.health.node_signals import NodeState
 from everstep.trainer.config.facts import relaunched, with_earlier_correction, with_facts_of
 from everstep.trainer.config.run import RunConfig
@@ -71,9 +71,7 @@ from everstep.trainer.launch.earlier_facts import settings_that_hold
 from everstep.trainer.launch.early_settings import read_with_code
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_code import join_allocation
-from everstep.trainer.launch.loop import Prepared
-from everstep.trainer.launch.loops import loop_of
-from everstep.trainer.launch.prepare import prepare
+from everstep.trainer.launch.prepare import Prepared, prepare
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.script import code_archive
 
@@ -243,7 +241,7 @@ class Rendezvous:
         """
         is_expected = config.cluster.start_timeout_seconds is not None
         is_expected |= self._allocation.is_slurm and config.slurm.requeue_to_grow
-        return loop_of(config).resumes_on_fewer_nodes and (self._saved >= 0 or is_expected)
+        return self._saved >= 0 or is_expected
 
     def _missing(self, infos: Sequence[NodeInfo]) -> list[NodeState]:
         absent = sorted({*range(self._allocation.nodes)} - {info.node for info in infos})
@@ -382,8 +380,7 @@ class Rendezvous:
         job = self._job
         if job is None or not job.found.is_done(job.config):
             return None
-        noun = step_noun(job.config.script.loop)
-        says = f"completed: all {job.config.train.steps} {noun}s were already committed."
+        says = f"completed: all {job.config.train.steps} iterations were already committed."
         return End(ExitCode.COMPLETED, says)
 
     @property
@@ -482,7 +479,7 @@ def _may_be_done(run_dir: Path) -> bool:
 
 
 def _why_no_layout(job: Prepared, nodes: int) -> str:
-    forecast = loop_of(job.config).throughput_on(job.run, nodes)
+    forecast = choose_on_nodes(job.run.shape, nodes, job.run.cluster.devices_per_node)
     return forecast.reason if isinstance(forecast, NoPlan) else ""
 
 

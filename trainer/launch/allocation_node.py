@@ -47,6 +47,7 @@ from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.linux.threads import Threads
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import LaunchedNodes
+from everstep.elastic.planning.megatron.choice import choose_on_nodes
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.lines import replace_file
@@ -71,12 +72,11 @@ from everstep.trainer.launch.allocation_meeting import (
 from everstep.trainer.launch.early_settings import retry_seconds, trust_store
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.local import PASSWORD
-from everstep.trainer.launch.loop import Prepared
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
-from everstep.trainer.launch.prepare import all_settings
+from everstep.trainer.launch.prepare import Prepared, all_settings
 from everstep.trainer.launch.roles import KUBE_NODE
 from everstep.trainer.launch.srun_step import following_step
+from everstep.trainer.launch.stored_run import may_have_saved_after
 from everstep.trainer.views.job_output import notifier, shown_job, shown_node
 
 FINAL = (ExitCode.COMPLETED, ExitCode.FAILED_ON_RESULT_VALIDATION)
@@ -361,9 +361,8 @@ class _Participant:
             # A node that joins would otherwise find the code of an earlier launch.
             with raising_only_outages():
                 run.code.save(run.run_dir)
-        is_elastic = loop_of(job.config).resumes_on_fewer_nodes
         launched = None
-        if is_elastic and controller:
+        if controller:
             are_final = run.may_save and self._slurm is not None and self._slurm.can_requeue
             launched = LaunchedNodes(len(membership.node_infos), membership.may_be_fewer, are_final)
         bad_hosts = self._slurm.record().bad_hosts if self._slurm and controller else ()
@@ -388,8 +387,8 @@ class _Participant:
             facts=LaunchFacts(str(folder.path), launched, tuple(bad_hosts), meeting.reason),
             standing_requests=standing_requests(journal),
             slurm_job=self._slurm,
-            forecast=partial(_throughput_on, job) if is_elastic else None,
-            may_meet_again=is_elastic and run.may_save,
+            forecast=partial(_throughput_on, job),
+            may_meet_again=run.may_save,
             has_trained=lambda: _size(progress) != progress_bytes,
             was_signaled=self._was_signaled,
         )
@@ -403,13 +402,13 @@ class _Participant:
         code = end.exit_code
         before = max(info.saved for info in self._meetings[0].membership.node_infos)
         # A launch without hooks does not know what the one before it has saved.
-        loops = {bool(job.config.megatron.why_no_hooks): loop_of(job.config) for job in jobs}
-        has_saved = any(it.may_have_saved_after(before, run.run_dir, code) for it in loops.values())
+        configs = {bool(job.config.megatron.why_no_hooks): job.config for job in jobs}.values()
+        has_saved = any(may_have_saved_after(before, it, run.run_dir, code) for it in configs)
         could_not_save = code == ExitCode.INTERRUPTED and self._has_trained and bool(run.save)
         outcome = AllocationOutcome(
             has_saved=has_saved or (code == NODES_LOST and self._has_trained),
             was_unlucky=code == NODES_LOST or could_not_save,
-            has_journal=self._has_journal and loop_of(config).resumes_on_fewer_nodes,
+            has_journal=self._has_journal,
         )
         requeue = Requeue(is_early=True) if has_saved else None
         with ErrorLog(run.logs).contained("Choosing the nodes for the requeue"):
@@ -479,8 +478,8 @@ def _end_of_job(over: JobOver, allocation: Allocation) -> End:
 
 
 def _throughput_on(job: Prepared, nodes: int) -> float:
-    forecast = loop_of(job.config).throughput_on(job.run, nodes)
-    return 0.0 if isinstance(forecast, NoPlan) else forecast
+    forecast = choose_on_nodes(job.run.shape, nodes, job.run.cluster.devices_per_node)
+    return 0.0 if isinstance(forecast, NoPlan) else forecast.throughput
 
 
 def _size(path: Path) -> int:
@@ -494,7 +493,7 @@ def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...
     if store.password is not None:
         os.environ[PASSWORD] = store.password.get_secret_value()
         store = store.model_copy(update={"password_env": PASSWORD})
-    config = loop_of(job.config).config_for_children(job.run).model_copy(update={"store": store})
+    config = job.config.model_copy(update={"store": store})
     _write_if_changed(path, yaml.safe_dump(all_settings(config)))
     words = ["controller", str(path), "--run-dir", str(job.run.run_dir)]
     if job.run.faults:

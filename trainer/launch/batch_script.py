@@ -11,7 +11,7 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.slurm import SRUN_OPTIONS, SRUN_VARIABLES
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import REQUEUE, ExitCode
-from everstep.trainer.launch.written_job import Use, load_for
+from everstep.trainer.launch.read_job import load_job_file
 
 RETRIES = 3
 """The most times that the job is requeued because srun died, counted since its last checkpoint."""
@@ -80,9 +80,9 @@ def planned(path: Path, overrides: Sequence[str], options: Sequence[str]) -> Run
     nodes = re.findall(r" (?:-N|--nodes)[= ]?(?:\d+-)?(\d+) ", words)
     gpus = re.findall(r" (?:--gpus-per-node[= ]|--gres[= ]gpu:)(?:\S+:)?(\d+) ", words)
     devices = int(gpus[-1]) if gpus else None
-    count = max(1, int(nodes[-1])) if nodes else load_for(Use(), path, overrides).cluster.nodes
+    count = max(1, int(nodes[-1])) if nodes else load_job_file(path, overrides).cluster.nodes
     asked = Allocation("the allocation (-N)", count, 0, "", devices or None, "", is_slurm=True)
-    return load_for(Use(), path, overrides, allocation=asked)
+    return load_job_file(path, overrides, allocation=asked)
 
 
 def batch_script(

@@ -8,11 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.store.job_address import trust
 from everstep.trainer.config.file import ConfigError, overridden
-from everstep.trainer.config.megatron_defaults import CHECKPOINT
 from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.script import code_archive
 
@@ -34,7 +34,7 @@ def retry_seconds(given: Mapping[str, Any]) -> float:
     match given:
         case {"checkpoint": {"timeout_seconds": int(seconds) | float(seconds)}}:
             return seconds
-    return float(CHECKPOINT["timeout_seconds"])
+    return CheckpointConfig().timeout_seconds
 
 
 def trust_store(given: Mapping[str, Any]) -> None:

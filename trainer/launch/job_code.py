@@ -23,7 +23,6 @@ from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.script import code_archive, user_files
@@ -35,28 +34,13 @@ STORE_SECONDS = 10.0
 
 def open_script(script: Script) -> None:
     """Take a snapshot of a script's source code before it first runs. Raises ModelRefused."""
-    keep_script(script)
-    if not code_archive.exists(script.path):
-        raise ModelRefused(f"{script.path} is not a file. Give the path of a Python script.")
-
-
-def keep_script(script: Script) -> None:
-    """Snapshot a script's source before it first runs, unless this process has a code snapshot."""
     if not _has(code_archive.absolute(script.path)):
         code_archive.release()
         # An unreadable script is reported when it is run.
         with raising_only_outages():
             code_archive.hold(user_files.of_script(script.path, script.module))
-
-
-def keep_code(config: RunConfig) -> None:
-    """Snapshot the source of a job's script or model provider, unless this process already has."""
-    if script := config.script.called:
-        keep_script(script)
-    elif not (provider := config.model.provider) or provider == BRIDGE_MODEL:
-        code_archive.release()
-    elif not _has(entry := f"{provider} in {Path.cwd()}"):
-        code_archive.hold(user_files.of_module(entry, provider.partition(":")[0]))
+    if not code_archive.exists(script.path):
+        raise ModelRefused(f"{script.path} is not a file. Give the path of a Python script.")
 
 
 def final_code(
@@ -94,7 +78,7 @@ def join_stored_job(config: RunConfig, run_dir: Path) -> None:
     The running job's file digests come from the key-value store.
     """
     with raising_only_outages():
-        if (config.script.path or config.model.provider) and not _has_complete_snapshot():
+        if not _has_complete_snapshot():
             saved = code_archive.read_archive(run_dir / CODE_FILE)
             if saved.digests() == _running_digests(config):
                 _use(saved, run_dir)
@@ -108,7 +92,8 @@ def unread_code(config: RunConfig) -> Code | None:
     if _has_complete_snapshot():
         return final_code((), ())
     digests = _running_digests(config)
-    if digests is None and (script := config.script.called):
+    if digests is None:
+        script = config.script.called
         with suppress(OSError):
             digests = user_files.of_script(script.path, script.module).digests()
     return Code(digests, archive="") if digests else None

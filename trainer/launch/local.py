@@ -25,7 +25,7 @@ from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
-from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
+from everstep.elastic.run_files.ownership import ForeignFile
 from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
     RunDirTaken,
@@ -38,12 +38,11 @@ from everstep.elastic.run_files.run_dir import (
 from everstep.elastic.store.job_address import runs_at, trust
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
-from everstep.health.formatting import step_noun
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
-from everstep.trainer.launch.resume import Resumable
 from everstep.trainer.script import code_archive
 from everstep.trainer.views.job_output import notifier, shown_job
 
@@ -83,13 +82,10 @@ def run_job(
             role = Role.launcher(config, existing)
             config, run, found = watch.read(partial(prepare, config, faults, run_dir, role))
             if found.is_done(config):
-                noun = step_noun(config.script.loop)
-                reason = f"all {config.train.steps} {noun}s were already committed"
+                reason = f"all {config.train.steps} iterations were already committed"
                 return RunResult("completed", reason, read_summary(run_dir))
             if not is_there:
                 watch.outlast(lambda: holding.enter_context(held(run_dir)))
-            if existing is Existing.REPLACE:
-                clear_for_demo(run_dir)
             if run.checkpoint.is_on:
                 trust(config.store)
                 owner = _owner(run)
@@ -117,11 +113,11 @@ def _owner(run: RunSpec) -> Owner:
     location = run.checkpoint.location
     run_dir = run.run_dir.resolve()
     who = f"job {run.job} in {run_dir} on {socket.gethostname()}"
-    is_within = "://" not in location and Path(location).resolve().is_relative_to(run_dir)
+    is_within = Path(location).resolve().is_relative_to(run_dir)
     return Owner(location, "run" if is_within else xxh3_64_hexdigest(os.fsencode(who)), who)
 
 
-def _write_inputs(run: RunSpec, config: RunConfig, found: Resumable) -> None:
+def _write_inputs(run: RunSpec, config: RunConfig, found: MegatronStart) -> None:
     run_dir = run.run_dir
     reopen(run_dir) if found.earlier else claim(run_dir)
     try:
@@ -135,7 +131,7 @@ def _write_inputs(run: RunSpec, config: RunConfig, found: Resumable) -> None:
 
 
 def _run(
-    run: RunSpec, config: RunConfig, found: Resumable, title: str, *, had_logs: bool
+    run: RunSpec, config: RunConfig, found: MegatronStart, title: str, *, had_logs: bool
 ) -> RunResult:
     """Run a job after its run directory has been prepared. Raises RunRefused if it cannot start."""
     run_dir = run.run_dir

@@ -37,7 +37,7 @@ from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.versions import outdated_torch
 from everstep.trainer.launch.gpu_count import count_accelerators
-from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.process.accelerators import accelerator_of
 
 MAX_DESCRIPTORS: Final = 1 << 17
@@ -105,30 +105,11 @@ def _packages(start: Start) -> Iterator[str]:
             )
     if problem := outdated_torch():
         yield problem
-    wants_engine = start.config.model.transformer_impl == "transformer_engine"
-    if wants_engine and not _is_installed("transformer_engine"):
-        yield (
-            "model.transformer_impl: The package transformer_engine is not installed. Set this to "
-            "local, or install the package with: python -m pip install --no-build-isolation "
-            "'transformer_engine[pytorch]'"
-        )
 
 
-def _recurrent_kernels(start: Start) -> Iterator[str]:
-    """Check for the kernels that Mamba and gated delta net layers need on GPUs."""
-    fields = start.config.model.megatron
-    needed = dict[str, str]()
-    if "M" in str(fields.get("hybrid_layer_pattern")):
-        needed |= {"causal_conv1d": "causal-conv1d", "mamba_ssm": "mamba-ssm"}
-    if fields.get("experimental_attention_variant") in ("gated_delta_net", "gdn"):
-        needed["fla"] = "flash-linear-attention"
-    lacking = [package for module, package in needed.items() if not _is_installed(module)]
-    if lacking and start.nodes and count_accelerators():
-        yield (
-            f"On GPUs, the model's {'gated delta net' if 'fla' in needed else 'Mamba'} layers need "
-            "kernels that are not installed. Install them with: "
-            "python -m pip install --no-build-isolation " + " ".join(lacking)
-        )
+def _program(start: Start) -> Iterator[str]:
+    if start.nodes and (problem := missing_program(start.config.script.called)):
+        yield problem
 
 
 def _accelerators(start: Start) -> Iterator[str]:
@@ -137,22 +118,26 @@ def _accelerators(start: Start) -> Iterator[str]:
         return
     config = start.config
     cluster = start.config.cluster
-    needs_all = start.whole and not cluster.share_gpus
-    is_short = needs_all and 0 < present < cluster.devices
+    is_short = start.whole and 0 < present < cluster.devices
     most = len(start.nodes) * cluster.devices_per_node
-    if needs_all and cluster.devices <= present < most:
+    if start.whole and cluster.devices <= present < most:
         yield (
             f"parallel.max_replicas: This machine has {present} GPUs, but the job would need "
             f"{most} with {config.parallel.most_replicas} replicas. Lower this setting, or use "
             "more hosts."
         )
-    yield from loop_of(config).gpu_problems(present, is_short=is_short)
-    if config.model.transformer_impl == "transformer_engine" and present == 0:
+    # As under torchrun, a command that is only restarted may need no GPU.
+    if present == 0 and not config.megatron.why_no_hooks:
         yield (
-            "model.transformer_impl: Transformer Engine runs on GPUs, but torch would find none on "
-            "this machine. Set this to local, or start the job on a machine with GPUs."
+            "Megatron needs GPUs, but torch would find none on this machine. Start the job on a "
+            "machine with GPUs, or try a tiny model on emulated ones by beginning the command "
+            f"with: everstep emulate --gpus {cluster.devices_per_node} --"
         )
     if is_short:
+        yield (
+            f"This machine has {present} GPUs for {cluster.devices} ranks and spares (--nnodes x "
+            "--nproc-per-node), but each needs its own GPU. Lower these options."
+        )
         return
     try:
         accelerator_of(DeviceId(start.nodes[0], 0), cluster, present)
@@ -218,31 +203,21 @@ def _unwritable(path: Path) -> str | None:
 
 
 def _checkpoints(start: Start) -> Iterator[str]:
-    """Check by a test write that the checkpoint location and the node's local disk are usable."""
+    """Check by a test write that --save is usable."""
     if not start.nodes or not start.config.checkpoint.is_on:
         return
-    settings = start.config.checkpoint
-    resolved = settings.under(start.run_dir)
-    directory = resolved.local.directory
-    if directory is not None and _unwritable(start.run_dir) is None:
-        problem = _unwritable(Path(os.path.normpath(directory)))
-        if problem is not None:
-            yield (
-                f"checkpoint.local.directory: {problem}. Choose another directory, or remove this "
-                "setting."
-            )
-    loop = loop_of(start.config)
-    location = resolved.location
-    path = settings.location.removeprefix("file://")
+    save = start.config.checkpoint.location
+    path = save.removeprefix("file://")
     problem = None
-    if "://" not in path:
-        if _unwritable(start.run_dir) is None:  # Otherwise that may be the only real problem.
-            # The run directory may not exist yet, nor the components of the path before a `..`.
-            problem = _unwritable(Path(os.path.normpath(start.run_dir.resolve() / path)))
-    else:
-        problem = loop.url_problem(location)
+    if "://" in path:
+        problem = (
+            "This is a URL, but everstep needs the checkpoints in a directory that all nodes see"
+        )
+    elif _unwritable(start.run_dir) is None:  # Otherwise that may be the only real problem.
+        # The components of the path before a `..` may not exist yet.
+        problem = _unwritable(Path(os.path.normpath(path)))
     if problem is not None:
-        yield loop.location_refusal(location, problem)
+        yield f"--save {save}: {problem}. Choose another directory."
 
 
 def _descriptors(start: Start) -> Iterator[str]:
@@ -252,8 +227,10 @@ def _descriptors(start: Start) -> Iterator[str]:
     # Measured in runs of 4 to 12 workers: an agent holds 4 files for each of its workers, and a
     # worker that uses gloo holds up to 3 for each other worker.
     peers = cluster.devices if workers and count_accelerators() == 0 else 0
-    # Any node with workers may come to serve the store in which all ranks meet.
-    clients = loop_of(start.config).store_connections() if workers else 0
+    # Any node with workers may come to serve rank 0's TCPStore, to which each rank connects for
+    # torch, for votes and for guests.
+    each = 1 if start.config.megatron.why_no_hooks else 3
+    clients = each * cluster.devices if workers else 0
     needed = 40 + max(4 * workers + clients, 3 * peers, cluster.nodes)
     usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = MAX_DESCRIPTORS if most == resource.RLIM_INFINITY else most
@@ -397,7 +374,7 @@ def _hardware_rules(start: Start) -> Iterator[str]:
 CHECKS: Final[tuple[Callable[[Start], Iterator[str]], ...]] = (
     _kernel,
     _packages,
-    _recurrent_kernels,
+    _program,
     _accelerators,
     _snapshot_memory,
     _directories,

@@ -1,4 +1,4 @@
-"""Prepares a run: checks the machine, finds what to resume from, and builds the `RunSpec`.
+"""Prepares a job that has been read: compares it with the stored run, and checks the machine.
 
 Every process of a job calls `prepare`, each with its own `Role`. All problems are found before any
 worker starts, and are reported together.
@@ -10,17 +10,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
-from msgspec import structs
 
-from everstep.elastic.config.device_rules import retired_rules
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.explain import few
-from everstep.elastic.run_files.earlier_run import STAGES
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.ownership import ForeignFile, is_ours
 from everstep.elastic.run_files.run_dir import (
@@ -30,43 +27,39 @@ from everstep.elastic.run_files.run_dir import (
     read_inputs,
     set_aside,
 )
-from everstep.trainer.config.megatron_checks import changed_settings
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import used_by_megatron
-from everstep.trainer.launch.gpu_count import count_accelerators
-from everstep.trainer.launch.loop import Prepared
-from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron.faults import unsupported
+from everstep.trainer.launch.megatron.start import MegatronStart, NotResumable, Unreadable
 from everstep.trainer.launch.preflight import Start, missing
-from everstep.trainer.launch.process_role import Existing, Role
-from everstep.trainer.launch.resume import (
-    NotResumable,
-    Resumable,
-    Unreadable,
-    loop_of_run,
-    own_run_dir,
-)
-from everstep.trainer.process.accelerators import absent_gpus
+from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.run_dirs import own_run_dir
+from everstep.trainer.launch.run_spec import run_spec
+from everstep.trainer.launch.stored_run import find_start, start_problems
 
 
 class RunRefused(ValueError):
     """An error for a run that cannot start. The message gives the reason and the remedy."""
 
 
+class Prepared(NamedTuple):
+    """A job with everything that it needs to start. `run` is given to all of its processes."""
+
+    config: RunConfig
+    run: RunSpec
+    found: MegatronStart
+
+
 def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> Prepared:
-    """Check the machine, find what to resume from, and build the `RunSpec`. Raises RunRefused."""
+    """Find what to resume from, check the machine, and build the `RunSpec`. Raises RunRefused."""
     run_dir = own_run_dir(config, run_dir)
-    if (begun := loop_of_run(run_dir)) and role.existing is not Existing.REPLACE:
-        _check_loop(config, begun, run_dir)
-    loop = loop_of(config)
     if config.megatron.facts_from != "read":
         # A job that has lost its hooks no longer sees the steps in which these would fire.
-        faults = tuple(fault for fault in faults if not any(loop.fault_problems(fault)))
-    found = None
+        faults = tuple(fault for fault in faults if not any(unsupported(fault, config)))
+    found = MegatronStart()
     refusal = None
     try:
         # This comes first, because it waits for storage that the preflight checks need too.
-        if role.existing is not Existing.REPLACE:
-            found = loop.find_start(run_dir, role)
+        found = find_start(config, run_dir, role)
     except NotResumable as error:
         refusal = error
     problems = _preflight(config, faults, run_dir, role)
@@ -74,25 +67,18 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     if refusal is not None and not (problems and isinstance(refusal, Unreadable)):
         problems.append(str(refusal))
     try:
-        (config, run, start), unfit = loop.build(faults, run_dir, role, found)
-        problems += unfit
-        resumes = start.newest is not None and not role.is_launched
-        if config.checkpoint.initial and not (problems or resumes):
-            loop.check_initial_weights(config, run)
-        if role.has_controller and not (problems or role.is_launched):
-            for warning in retired_rules(config.health.policy):
-                say(f"WARNING: {warning}", err=True)
+        run = run_spec(config, faults, run_dir, role)
+        if not role.is_launched:
+            problems += start_problems(found, config, run_dir)
     except (ValueError, OSError) as error:
         problems.append(str(error))
     if problems:
         raise RunRefused("\n".join(problems))
-    run = replace(run, shape=start.shaped(run.shape))
-    if role.nodes:
-        run = replace(run, absent_gpus=absent_gpus(config.cluster, count_accelerators()))
-    run = _as_launched(run, role) if role.is_launched else _resumed(run, config, start)
+    run = replace(run, shape=found.shaped(run.shape))
+    run = _as_launched(run, role) if role.is_launched else _resumed(run, config, found)
     if role.has_controller and not role.is_launched:
         _check_run_dir(run, role)
-    return Prepared(config, run, start)
+    return Prepared(config, run, found)
 
 
 def _check_run_dir(run: RunSpec, role: Role) -> None:
@@ -112,18 +98,6 @@ def _check_run_dir(run: RunSpec, role: Role) -> None:
             say(f"WARNING: {error}", err=True)
 
 
-def _check_loop(config: RunConfig, begun: str, run_dir: Path) -> None:
-    """Raise RunRefused if the earlier run used the other training loop.
-
-    The job could not read that run's checkpoints.
-    """
-    if begun != config.script.loop:
-        raise RunRefused(
-            f"The run in {run_dir} began with --loop {begun}, and must stay on that loop. Give "
-            f"--loop {begun}, or start a new run with another --save and --run-dir."
-        )
-
-
 def _preflight(
     config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role
 ) -> list[str]:
@@ -135,15 +109,11 @@ def _preflight(
     return list(dict.fromkeys(problems))
 
 
-def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
+def _resumed(run: RunSpec, config: RunConfig, found: MegatronStart) -> RunSpec:
     """Add the input files and, on a resume, a restart event for the journal to a job's `RunSpec`.
 
     The input files, such as config.yaml, are later written to the run directory.
     """
-    if found.ignored:
-        ignore = config.checkpoint.model_copy(update={"ignore": found.ignored})
-        config = config.model_copy(update={"checkpoint": ignore})
-        run = replace(run, checkpoint=ignore.under(run.run_dir))
     if (changed := found.changed_code(run.code)) and not found.is_done(config):
         say(
             f"WARNING: The code changed since this run last started: {', '.join(few(changed))}. "
@@ -151,24 +121,16 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
             err=True,
         )
     settings = all_settings(config)
-    if config.on_megatron_loop:
-        # The other loop's defaults, such as its learning rate, would pass for the job's values.
-        settings = used_by_megatron(settings, keep=changed_settings(config))
-    inputs = {**_inputs(settings, run.faults), **run.inputs}
-    restart = found.restart(settings, run.code)
-    if restart is not None and STAGES in run.settings:
-        entry = structs.replace(restart.entry, stages=run.settings[STAGES])
-        restart = replace(restart, entry=entry)
-    return replace(run, inputs=inputs, restart=restart)
+    inputs = _inputs(settings, run.faults)
+    return replace(run, inputs=inputs, restart=found.restart(settings, run.code))
 
 
 def _as_launched(run: RunSpec, role: Role) -> RunSpec:
     """Return the `RunSpec` for a controller or an agent that a launcher started as its child.
 
-    The launcher logs to TensorBoard and W&B itself. A controller keeps copies of the launcher's
-    files, to write them again if they are lost.
+    A controller keeps copies of the launcher's files, to write them again if they are lost.
     """
-    run = replace(run, scalar_logs=(), is_launched=True)
+    run = replace(run, is_launched=True)
     if not role.has_controller:
         return run
     code = {CODE_FILE: run.code.stored()} if run.code else {}

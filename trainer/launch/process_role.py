@@ -17,7 +17,6 @@ class Existing(Enum):
 
     RESUME = auto()
     REFUSE = auto()
-    REPLACE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +38,11 @@ class Role:
     reads_run: bool = False
     """Whether this process reads the earlier run's files although it runs no controller. Most
     agents do not, because a job may have thousands of them."""
+
+    @property
+    def is_new(self) -> bool | None:
+        """Whether the run directory must have no run, or None if the job may be running."""
+        return None if self.existing is None else self.existing is Existing.REFUSE
 
     @classmethod
     def launcher(cls, config: RunConfig, existing: Existing) -> Role:

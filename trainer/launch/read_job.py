@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from everstep.elastic.allocation.allocation import Allocation
@@ -11,30 +12,32 @@ from everstep.elastic.faults.schema import Fault
 from everstep.trainer.config.file import load_settings, read_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import is_short, short_job
-from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron.faults import check_injectable
 from everstep.trainer.launch.script_command import read_short_job
-from everstep.trainer.launch.written_job import Use, load_for
+
+
+def load_job_file(
+    path: Path,
+    overrides: Sequence[str] = (),
+    run_dir: Path | None = None,
+    allocation: Allocation | None = None,
+) -> RunConfig:
+    """Return the settings of a job file, whose script is read if it is short. Raises ValueError."""
+    settings = read_settings(path)
+    if is_short(settings):
+        return read_short_job(short_job(settings, str(path), overrides), run_dir, allocation)
+    return load_settings(settings, str(path), overrides, allocation)
 
 
 def read_job(
-    config: Path,
-    overrides: list[str],
+    path: Path,
+    overrides: Sequence[str],
     faults: Path | None,
+    run_dir: Path | None = None,
     allocation: Allocation | None = None,
-    use: Use | None = None,
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
-    """Return a job's settings and the validated faults to inject. Raises ValueError.
-
-    If `use` is given, a job file that --dry-run wrote may fall back from Megatron's loop to
-    everstep's.
-    """
-    if use is not None:
-        loaded = load_for(use, config, overrides, faults, allocation)
-    elif is_short(settings := read_settings(config)):
-        loaded = read_short_job(short_job(settings, str(config), overrides), None, allocation)
-    else:
-        loaded = load_settings(settings, str(config), overrides, allocation)
-    return with_faults(loaded, faults, allocation)
+    """Return a job's settings and the validated faults to inject. Raises ValueError."""
+    return with_faults(load_job_file(path, overrides, run_dir, allocation), faults, allocation)
 
 
 def with_faults(
@@ -42,11 +45,8 @@ def with_faults(
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
     """Return a job's settings with the faults that the file `faults` injects into it.
 
-    This also selects the Megatron checkout of the job's script. Raises ValueError if the job does
-    not accept the faults.
+    Raises ValueError if the job does not accept the faults.
     """
-    loop = loop_of(loaded)
-    loop.choose_megatron()
     injected = load_faults(faults) if faults is not None else ()
     if injected and allocation and not loaded.faults.allowed:
         raise ValueError(
@@ -54,5 +54,5 @@ def with_faults(
             "faults.allowed=true."
         )
     check_allowed(injected, loaded.faults, loaded.store)
-    loop.check_faults(injected)
+    check_injectable(injected, loaded)
     return loaded, injected

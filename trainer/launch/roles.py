@@ -32,7 +32,7 @@ from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.job_code import STORE_SECONDS, join_stored_job
 from everstep.trainer.launch.job_file import JobFile
-from everstep.trainer.launch.loops import importing_ahead_for_file, loop_of
+from everstep.trainer.launch.megatron.head_start import importing_ahead_for_file
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
@@ -195,10 +195,9 @@ def _launch_as_asked(
             return await next_launch(store, config.job, file.shared)
 
     request = None
-    if loop_of(config).restarts_ranks:
-        # A problem with the store recurs when the process joins, and is reported then.
-        with suppress(OSError, StoreUnavailable, StoreRefused):
-            request = asyncio.run(present_request())
+    # A problem with the store recurs when the process joins, and is reported then.
+    with suppress(OSError, StoreUnavailable, StoreRefused):
+        request = asyncio.run(present_request())
     while True:
         ended = launch(relaunched(config, request) if request else config)
         request = asyncio.run(next_request()) if relaunch_in(ended) else None

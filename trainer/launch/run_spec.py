@@ -1,33 +1,42 @@
-"""Builds the part of a job's `RunSpec` that is the same on both loops."""
+"""Builds a job's `RunSpec`. Only the ranks open the data and build the model."""
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from everstep.elastic.agent.processes import WorkerMain
-from everstep.elastic.config.kubernetes import KubernetesConfig
-from everstep.elastic.config.metrics import MetricsConfig
-from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.agent.spawn import EarlyServer
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_variables
-from everstep.trainer.config.payload import Payload
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.payload import Payload, for_workers
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.launch.gpu_count import count_accelerators
+from everstep.trainer.launch.job_code import final_code, unread_code
+from everstep.trainer.launch.megatron import flags, head_start
+from everstep.trainer.launch.megatron.command_digest import command_digest
+from everstep.trainer.launch.megatron.hints import job_code
+from everstep.trainer.launch.process_role import Role
+from everstep.trainer.megatron_loop import entry
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.model.megatron_shape import obstacles_of
+from everstep.trainer.process.accelerators import absent_gpus, accelerator_of
 from everstep.trainer.script import code_archive
 
 
-def common_spec(
-    config: RunConfig,
-    faults: tuple[Fault, ...],
-    run_dir: Path,
-    main: WorkerMain,
-    payload: Payload,
-    code: Code | None,
-) -> RunSpec:
-    """Return the `RunSpec` of a job whose workers run `main` with `payload`."""
+def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> RunSpec:
+    """Return the job as if it were new. Raises ValueError or OSError if its code is unusable."""
+    code = _code(config, role)
+    # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
+    if config.cluster.devices_per_node > 1:
+        os.environ.setdefault("OMP_NUM_THREADS", "1")
+    payload = Payload(config=for_workers(config, run_dir))
+    checkpoint = payload.config.checkpoint
+    main = entry.worker_main
     return RunSpec(
         job=config.job,
         shape=job_shape(config),
@@ -36,16 +45,57 @@ def common_spec(
         faults=faults,
         run_dir=run_dir,
         worker_main=partial(code_archive.run_installed, code.archive, main) if code else main,
-        preload=(),
+        preload=head_start.PRELOAD,
         payload=payload.model_dump_json(),
-        checkpoint=payload.config.checkpoint,
+        checkpoint=checkpoint,
         rerun=config.rerun,
         may_be_cut=config.faults.partitions and not config.store.endpoints,
         metrics=config.metrics,
         kubernetes=config.kubernetes,
         code=code,
         secrets=_secrets(config),
+        early_server=_early_server(config, role),
+        save=checkpoint.location if checkpoint.is_on else "",
+        obstacles=obstacles_of(config),
+        absent_gpus=absent_gpus(config.cluster, count_accelerators()) if role.nodes else 0,
+        command_digest=command_digest(config),
+        is_moe=bool(config.megatron.expert_sizes),
     )
+
+
+def _code(config: RunConfig, role: Role) -> Code | None:
+    if config.megatron.why_no_hooks:
+        # The command reads its files itself.
+        code_archive.release()
+        return None
+    kept = code_archive.current()
+    if role.nodes and kept and kept.lacks_values:
+        # Only the script knows where its secrets are. Without them, nothing is preloaded.
+        with suppress(ModelRefused):
+            final_code((), (), flags.read_flags(config.script.called).imports)
+    # Importing the script may need a GPU's driver, which a controller's own host may lack.
+    may_read = role.nodes or role.is_launched
+    return job_code(config) if may_read else unread_code(config)
+
+
+def _early_server(config: RunConfig, role: Role) -> EarlyServer | None:
+    """Tell the processes that have a head start what the job is."""
+    if (begun := head_start.current) is None:
+        return None
+    if role.existing is not None and config.store.kind != "memory":
+        # This launcher's agents are processes of their own.
+        begun.end()
+        return None
+    present = count_accelerators() or 0
+    gpus = {}
+    # Only its worker can find the CPUs that a rank is bound to before it imports anything.
+    for device in () if config.script.numa_binding else cluster_devices(config):
+        if device.node in role.nodes:
+            with suppress(ValueError):
+                if (gpu := accelerator_of(device, config.cluster, present)) is not None:
+                    gpus[device] = gpu
+    begun.confirm(code_archive.current(), gpus)
+    return begun.take
 
 
 def _secrets(config: RunConfig) -> frozenset[str]:
@@ -54,18 +104,3 @@ def _secrets(config: RunConfig) -> frozenset[str]:
     for each in code.imports if code else ():
         secrets |= secrets_of_variables(each.variables)
     return frozenset(secrets)
-
-
-def for_workers(config: RunConfig, run_dir: Path) -> RunConfig:
-    """Return the job's settings for workers, with the sections that workers do not use reset.
-
-    Those sections (store, metrics and kubernetes) may differ between hosts.
-    """
-    return config.model_copy(
-        update={
-            "store": StoreConfig(),
-            "checkpoint": config.checkpoint.under(run_dir),
-            "metrics": MetricsConfig(),
-            "kubernetes": KubernetesConfig(),
-        }
-    )

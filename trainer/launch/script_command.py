@@ -1,4 +1,4 @@
-"""Turns a command line of ``everstep megatron`` into a job on Megatron's or everstep's loop."""
+"""Turns a command line of ``everstep megatron`` into a job, by reading its script."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.run_files.output import say
-from everstep.trainer import frozen_loop
-from everstep.trainer.config.file import ConfigError, load_settings, merged, overridden
-from everstep.trainer.config.megatron_checks import ignored_tolerance
+from everstep.trainer.config.checks import ignored_tolerance
+from everstep.trainer.config.file import load_settings, merged, overridden
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.config.short_job import ShortJob
@@ -22,7 +21,6 @@ from everstep.trainer.launch.ahead import load_ahead
 from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.job_code import final_code, open_script
-from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.command_form import as_python_file, script_of
 from everstep.trainer.launch.megatron.first_save import (
     first_save,
@@ -37,17 +35,31 @@ from everstep.trainer.launch.megatron.flags import (
     job_settings,
     keeping_save,
     read_flags,
-    try_own_loop,
     why_unread,
     without_hooks,
 )
 from everstep.trainer.launch.megatron.hints import hint_for_command
-from everstep.trainer.model.in_subprocess import Inconclusive
+from everstep.trainer.launch.run_dirs import default_run_dir, has_steps
 from everstep.trainer.model.reader import discard_early
 
 
+class ScriptJob(NamedTuple):
+    """A script's job, with the result of reading its flags and notes about them."""
+
+    config: RunConfig
+    notes: list[str]
+    flags: Flags
+
+    @property
+    def run_dir(self) -> Path | None:
+        """The default run directory. A job without hooks must not bypass a run in its --save."""
+        if self.flags.own_save and has_steps(Path(self.flags.own_save, "run")):
+            return Path(self.flags.own_save, "run")
+        return default_run_dir(self.config)
+
+
 @dataclass(frozen=True)
-class Launch(Command):
+class Launch:
     """A command line of ``everstep megatron``. `per_node` is 0 without --nproc-per-node."""
 
     path: Path | str
@@ -55,8 +67,13 @@ class Launch(Command):
     arguments: Sequence[str]
     per_node: int = 0
     nodes: int = 1
-    loop: str = "auto"
     form: Form = field(default_factory=Form)
+    overrides: Sequence[str] = ()
+    faults: Path | None = None
+    run_dir: Path | None = None
+    """None stands for the default."""
+    is_dry_run: bool = False
+    """A dry run does not train, and may be meant for another machine."""
     is_allocated: bool = False
     """Whether each node runs this command line, as under srun."""
 
@@ -73,18 +90,15 @@ class Launch(Command):
         return self.run_dir or shared_run_dir(self.script, prefers_save=prefers_save)
 
     def job(self) -> ScriptJob:
-        """Return the command's job, on the training loop of --loop or else the one that fits.
-
-        Raises ValueError.
-        """
+        """Read the script, and return the command's job. Raises ValueError."""
         # Reading the script would fail with a less helpful error.
         if problem := outdated_torch():
             raise ValueError(problem)
         if not self.script.is_program:
             open_script(self.script)
-        job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)
+        job = self._read()
         discard_early()
-        if job.flags and not (self.is_dry_run or job.config.megatron.why_no_hooks):
+        if not (self.is_dry_run or job.config.megatron.why_no_hooks):
             # With the complete snapshot, preparing the run does not read the script again.
             final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
         return job
@@ -96,38 +110,12 @@ class Launch(Command):
         folders = [self.run_dir or Path(given_save(script)), Path(script.path).parent]
         return read_with_code(StartWatch(folders, seconds), self.job)
 
-    def needs_megatron(self) -> bool:
-        """Return whether the command can only be restarted, or is more than a Python file."""
-        is_program = script_of(self.form, str(self.path), self.arguments).is_program
-        return bool(self._why_unread) or is_program or not self.script.is_plain
-
-    @cached_property
-    def _why_unread(self) -> str:
-        megatron = self._given("megatron")
-        return why_unread(self.script, megatron.get("protection", "auto"))
-
-    def on(self, loop: str) -> ScriptJob:
-        """Return the command's job for the training loop `loop`, Megatron's or everstep's."""
-        workers = self._workers()
-        if self.nodes > 1 and not workers:
+    def _read(self) -> ScriptJob:
+        if self.nodes > 1 and not (self.per_node or count_accelerators()):
             raise ValueError(
                 f"--nnodes {self.nodes}: No GPUs were found to count the workers of a node. Give "
                 "--nproc-per-node too."
             )
-        script = replace(self.script, world_size=workers)
-        if loop == "megatron":
-            return self._on_megatron(script)
-        found = frozen_loop.job_of_script(script, self.nodes)
-        return ScriptJob(self._loaded(found.settings), found.notes)
-
-    def try_own_loop(self) -> None:
-        """Read the script for everstep's loop, without changing any files."""
-        try_own_loop(replace(self.script, world_size=self._workers()))
-
-    def _workers(self) -> int:
-        return self.nodes * (self.per_node or count_accelerators() or 0)
-
-    def _on_megatron(self, script: Script) -> ScriptJob:
         cluster = self._cluster()
         devices = cluster["nodes"] * cluster["devices_per_node"]
         spares = cluster["spare_devices"]
@@ -137,26 +125,19 @@ class Launch(Command):
                 "to train. Set a smaller number."
             )
         # Spares do not count in Megatron's world size.
-        script = replace(script, world_size=max(0, devices - spares))
+        script = replace(self.script, world_size=max(0, devices - spares))
         flags = self._flags(script)
-        settings = job_settings(script, flags, self._given("health"))
+        settings = job_settings(script, flags)
         settings["cluster"] = {name: count for name, count in cluster.items() if count}
-        try:
-            config = self._loaded(settings)
-        except ConfigError as error:
-            is_in_doubt = flags.start.is_guessed or settings["megatron"].get("why_no_hooks")
-            if is_in_doubt and not self._why_unread:
-                # The read may be to blame, and must not move the job to everstep's loop.
-                raise Inconclusive(str(error)) from None
-            raise
+        config = self._loaded(settings)
         check_against_flags(config, script, flags)
         missing = flags.missing and f"On this machine, {flags.missing}."
         notes = filter(None, (*flags.notes, missing, ignored_tolerance(config)))
         return ScriptJob(config, list(notes), flags)
 
     def _flags(self, script: Script) -> Flags:
-        if self._why_unread:
-            return without_hooks(script, self._why_unread)
+        if why := why_unread(script, self._given("megatron").get("protection", "auto")):
+            return without_hooks(script, why)
         # This costs nothing while the reader imports torch.
         load_ahead(has_etcd=self.is_allocated)
         flags = hint_for_command(
@@ -192,13 +173,7 @@ class Launch(Command):
         return dict(overridden(self.overrides).get(section, {}))
 
     def _loaded(self, settings: dict[str, Any]) -> RunConfig:
-        config = load_settings(settings, f"the job of {self.path}", self.overrides)
-        if config.script.loop != settings["script"].get("loop", "everstep"):
-            raise ValueError(
-                "--set script.loop: The loop cannot be chosen with --set. Give --loop "
-                f"{config.script.loop} instead."
-            )
-        return config
+        return load_settings(settings, f"the job of {self.path}", self.overrides)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,7 +205,6 @@ def read_short_job(
     job = _ShortLaunch(
         short.script.path,
         short.script.arguments,
-        loop="megatron",
         run_dir=run_dir,
         is_allocated=has_other_nodes or allocation is not None,
         short=short,

@@ -10,23 +10,22 @@ import yaml
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.planning.megatron.forecast import outcome_of_loss
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.loop_choice import ScriptJob
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.read_job import with_faults
-from everstep.trainer.launch.script_command import Launch
-
-ARGUMENTS = {
-    "train.steps": "--train-iters",
-    "train.decay_steps": "--lr-decay-iters, or else --train-iters",
-    "train.warmup_steps": "--lr-warmup-iters",
-    "train.learning_rate": "--lr",
-    "train.min_learning_rate": "--min-lr",
-    "model.vocab_size": "--padded-vocab-size",
-    "checkpoint.location": "--save",
-}
-"""Megatron's flags for the settings that error messages mention."""
+from everstep.trainer.launch.script_command import Launch, ScriptJob
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.model.megatron_shape import obstacles_of
+from everstep.trainer.views.plan_formatting import after_a_loss
+from everstep.trainer.views.plan_megatron import (
+    gpu_memory_warning,
+    host_memory_need,
+    restart_after_a_loss,
+)
+from everstep.trainer.views.progress_text import no_snapshots
+from everstep.trainer.views.recoveries_text import how_ranks_recover
 
 
 class _Dumper(yaml.SafeDumper):
@@ -38,19 +37,16 @@ class _Dumper(yaml.SafeDumper):
         return super().represent_data(data)
 
 
-def job_notes(job: ScriptJob, launch: Launch) -> list[str]:
-    """Return the lines of the notes on the job's training loop and the script's flags."""
-    notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes), *job.ignored_options]
-    return [line for note in notes for line in note.splitlines()]
+def job_notes(job: ScriptJob) -> list[str]:
+    """Return the lines of the notes on the script's flags."""
+    return [line for note in dict.fromkeys(job.notes) for line in note.splitlines()]
 
 
-def job_file(job: ScriptJob, launch: Launch) -> str:
+def job_file(job: ScriptJob) -> str:
     """Return the job file that --dry-run prints."""
-    settings = _settings(job)
-    if job.is_default:
-        settings["script"].setdefault("fallback", True)
-    text = yaml.dump(settings, Dumper=_Dumper, sort_keys=False, default_flow_style=None)
-    return "".join(f"# {line}\n" for line in job_notes(job, launch)) + text
+    text = yaml.dump(_settings(job), Dumper=_Dumper, sort_keys=False, default_flow_style=None)
+    forecast = [line for note in dry_run_notes(job.config) for line in note.splitlines()]
+    return "".join(f"# {line}\n" for line in (*forecast, *job_notes(job))) + text
 
 
 def job_to_run(
@@ -60,26 +56,32 @@ def job_to_run(
 
     If a Slurm or torchrun `allocation` is given, the job is sized for it. Raises ValueError.
     """
-    settings = _settings(job)
-    # The run's own files record its loop permanently.
-    settings["script"].pop("fallback", None)
-    config = load_settings(settings, f"the job of {launch.path}", allocation=allocation)
+    config = load_settings(_settings(job), f"the job of {launch.path}", allocation=allocation)
     return with_faults(config, launch.faults, allocation)
+
+
+def dry_run_notes(config: RunConfig) -> Iterator[str]:
+    """Name the level of protection, the cost of a lost GPU, and the memory that is needed."""
+    yield str(obstacles_of(config).protection)
+    if config.megatron.why_no_hooks:
+        yield restart_after_a_loss(config)
+        return
+    yield how_ranks_recover(config.megatron)
+    shape = job_shape(config)
+    devices = cluster_devices(config)
+    yield after_a_loss(shape, devices, config.checkpoint.is_on)
+    outcomes = [outcome_of_loss(shape, devices, devices[:1])]
+    if warning := gpu_memory_warning(shape, outcomes):
+        yield warning
+    if need := host_memory_need(config, outcomes):
+        yield need
+    if config.megatron.why_no_snapshots == TRAINS_NOTHING:
+        return
+    if why := config.megatron.without_snapshots:
+        yield no_snapshots(why, config.checkpoint.is_on)
+    elif sign := config.megatron.sign_of_trouble:
+        yield f"WARNING: The job trusts its snapshots, although {sign.partition('; ')[0]}."
 
 
 def _settings(job: ScriptJob) -> dict[str, Any]:
     return job.config.model_dump(mode="json", exclude_unset=True)
-
-
-def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
-    """Yield notes on why a job has the frozen loop, and on what a lost GPU would cost."""
-    if job.warning:
-        yield job.warning
-    if launch.is_dry_run:
-        yield from loop_of(job.config).dry_run_notes()
-
-
-def with_arguments(refusal: str) -> str:
-    """Return an error message with the matching Megatron flag added after each setting it names."""
-    names = "|".join(rf"\b{re.escape(name)}\b" for name in ARGUMENTS)
-    return re.sub(names, lambda name: f"{name[0]} ({ARGUMENTS[name[0]]})", refusal)

@@ -30,11 +30,11 @@ from everstep.health.lost_pods import LostPods
 from everstep.health.node_signals import Unreachable
 from everstep.trainer.config.facts import with_earlier_correction
 from everstep.trainer.config.file import ConfigError
+from everstep.trainer.config.payload import for_workers
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.earlier_facts import settings_that_hold
 from everstep.trainer.launch.job_code import STORE_SECONDS
-from everstep.trainer.launch.run_spec import for_workers
 from everstep.trainer.launch.script_command import read_short_job
 
 LOOK_SECONDS: Final = 0.5

@@ -18,7 +18,7 @@ Result = TypeVar("Result")
 
 
 class Inconclusive(ModelRefused):
-    """An I/O error or a crash of the subprocess, which says nothing about the model or script."""
+    """An I/O error or a crash of the subprocess, which says nothing about the script."""
 
 
 def refusal_for(error: BaseException, message: str) -> ModelRefused:
@@ -40,7 +40,7 @@ def run_in_subprocess(
 ) -> Result:
     """Call ``module:function`` with `question` in a subprocess, and return its result as `kind`.
 
-    `doing` describes the work to the user, as in "checking the model". Any exception of the
+    `doing` describes the work to the user, as in "reading pretrain_gpt.py". Any exception of the
     function is raised as ModelRefused. `wrapper` is a command that starts Python.
     """
     refusal, result = msgspec.json.decode(_ask(function, question, doing, *wrapper))

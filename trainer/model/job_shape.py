@@ -12,16 +12,13 @@ from everstep.elastic.planning.job_shape import cluster_devices as devices_of
 from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer import frozen_loop
 from everstep.trainer.config.replica_range import why_fixed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.megatron_shape import shape_from_flags
 
 
 def job_shape(config: RunConfig) -> JobShape:
-    """Return the planner's inputs: sharding units (atoms), parallel sizes, batch size and steps."""
-    if not config.on_megatron_loop:
-        return frozen_loop.job_shape(config)
+    """Return the planner's inputs: the parallel sizes, the batch size and the steps."""
     return replace(
         shape_from_flags(config), scaling=replica_range(config), left_out=left_out(config)
     )

@@ -101,7 +101,7 @@ class CheckpointVerdict(NamedTuple):
 def save_directory(where: str | Path) -> Path | None:
     """Return the --save directory for `where`, which is a run directory or already that directory.
 
-    Returns None if `where` is neither a --save directory nor a run on Megatron's loop.
+    Returns None if `where` is neither a --save directory nor a Megatron job's run.
     """
     path = Path(where)
     if (path / INPUTS[0]).exists():

@@ -1,4 +1,4 @@
-"""Derives the planner's inputs (the job shape) for a job on Megatron's loop."""
+"""Derives the planner's inputs (the job shape)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ USUAL_UTILIZATION = 0.4
 
 
 def shape_from_flags(config: RunConfig) -> JobShape:
-    """Return the planner's inputs for a job on Megatron's loop, as if it started at step 0."""
+    """Return the planner's inputs, as if it started at step 0."""
     cluster = config.cluster
     parallel = config.parallel
     train = config.train

@@ -1,4 +1,4 @@
-"""Starts the subprocess that reads a script or inspects a model, and that sees no GPU.
+"""Starts the subprocess that reads a script, and that sees no GPU.
 
 It needs seconds to import torch before it looks at its question. `everstep megatron` therefore
 starts one ahead of its own imports, which is why this module has only the standard library's.
@@ -51,8 +51,7 @@ def ask(
     function: str, question: bytes, variables: Mapping[str, str], wrapper: Sequence[str] = ()
 ) -> subprocess.CompletedProcess[bytes]:
     """Have a subprocess set `variables` after its imports, and call ``module:function``."""
-    is_plain_read = function.startswith(f"{READING}:") and not wrapper
-    if _early and is_plain_read and _early[-1].is_current(variables):
+    if _early and not wrapper and _early[-1].is_current(variables):
         ended = _early.pop().ask(function, question, variables)
         # Its imports may have run into an outage, which the launcher has since waited out.
         if not ended.returncode:

@@ -31,6 +31,7 @@ from everstep.elastic.run_files.output import open_log
 from everstep.elastic.run_files.run_dir import STEPS, check_free
 from everstep.health.stragglers import LEARNED
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.launch.megatron.faults import CAMPAIGN
 from everstep.trainer.operations.running_job import LOOK_SECONDS, RunningJob
 
 FORGIVING = (
@@ -121,14 +122,14 @@ class Campaign:
 
     def _possible(self, job: RunningJob) -> list[str]:
         has = job.has() | (RECKLESS_WAIVES if self.is_reckless else frozenset())
-        kinds = job.loop.campaign.kinds
+        kinds = CAMPAIGN.kinds
         for name in self.names:
             lacks = (
                 [LACKS[need] for need in kinds[name].needs if need not in has]
                 if name in kinds
                 else [LEFT_OUT[name]]
             )
-            of_loop = job.loop.campaign.left_out.get(name)
+            of_loop = CAMPAIGN.left_out.get(name)
             if why := of_loop or next(iter(lacks), None):
                 self.left_out[name] = why
         if possible := [name for name in self.names if name not in self.left_out]:
@@ -170,14 +171,14 @@ class Campaign:
     def _await_recovery(self, job: RunningJob, step: int = 0) -> bool:
         """Wait until the job has recovered, has passed `step`, and has measured its step time.
 
-        A job has recovered when no rank is missing. On Megatron's loop, it only needs as many ranks
-        as before the fault, so that faults are also injected while replicas run at reduced TP.
+        It only needs as many ranks as before the fault, so that faults are also injected while
+        replicas run at reduced TP.
         """
         stats = job.stats
 
         def has_recovered() -> bool:
             is_full = stats.condition is Condition.STEPPING and all(stats.members.values())
-            if job.loop.campaign.injects_while_degraded and stats.condition is Condition.DEGRADED:
+            if stats.condition is Condition.DEGRADED:
                 is_full = stats.active >= self._active
             since = stats.plan.resume_step if stats.plan else 0
             # Stragglers are found in committed steps, which the next fault must not undo.
@@ -231,7 +232,7 @@ def _patience(job: RunningJob) -> float:
 
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
     """Draw a random fault. Return it as an entry of a faults file, with the devices it targets."""
-    kind = job.loop.campaign.kinds[name]
+    kind = CAMPAIGN.kinds[name]
     parallel = job.config.parallel
     sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
     position = Coordinate(*map(rng.randrange, sizes))
@@ -249,21 +250,9 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         devices = [f"node{node}/{index}" for index in range(job.config.cluster.devices_per_node)]
     entry: dict[str, Any] = {"at_seconds": 0, "kind": kind.kind, "target": target}
     if kind.target == "slot" and kind.event is FailureEntry:
-        phases = ["forward", "backward", "grad_sync", "vote", "optimizer"]
-        parallel = job.config.parallel
-        # A stage may have no experts.
-        if parallel.shares_experts and parallel.pipeline == 1:
-            phases.append("dispatch")
-        if parallel.context > 1:
-            phases.append("keys")
-        entry["phase"] = rng.choice(phases)
+        entry["phase"] = rng.choice(("forward", "backward", "grad_sync", "vote", "optimizer"))
     if kind.target == "checkpoints":
         entry["phase"] = "checkpoint"
-    if name == "bitflip" and (every := job.config.sdc.every_steps):
-        # Fire in a step that compares replicas, or the error would spread through the gradients.
-        soon = job.step + 3 + math.ceil(3.0 / _step_seconds(job))
-        del entry["at_seconds"]
-        entry["at_step"] = soon - soon % -every
     if kind.heals is not None:
         seconds, steps = kind.heals
         steps += math.ceil(seconds / _step_seconds(job))

@@ -17,7 +17,7 @@ from everstep.elastic.protocol.journal.job import ProfileEntry
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.time_breakdown import LATE_STEPS
-from everstep.health.formatting import counted, step_name, step_noun, step_number
+from everstep.health.formatting import counted
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.status import status_now
@@ -47,7 +47,7 @@ def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileReq
         ranks.update(range(first, last + 1))
     assert stats.plan is not None and stats.line is not None
     seconds = max(stats.time_breakdown.usual_seconds or stats.line["seconds"], 1e-3)
-    # On Megatron's loop the ranks are ahead of the newest step that they have reported.
+    # The ranks are ahead of the newest step that they have reported.
     late = LATE_STEPS if stats.trained else stats.time_breakdown.late_steps
     ahead = LEAD_SECONDS / seconds + late
     lead = LEAD_STEPS + math.ceil(ahead) if len(ranks) > 1 else 0
@@ -65,7 +65,6 @@ class ProfileProgress:
         self._job = job
         self._seconds = seconds
         self._began = time.monotonic()
-        self._loop = job.config.script.loop
         self._ranks: dict[int, ProfileEntry] = {}
         """The newest entry of each rank."""
 
@@ -74,7 +73,7 @@ class ProfileProgress:
 
         self._request = request
         self._job.listener = self._listen
-        steps = counted(request.steps, step_noun(self._loop))
+        steps = counted(request.steps, "iteration")
         what = f"{steps} of {counted(len(request.ranks), 'rank')}"
         typer.echo(f"Asking job {self._job.config.job} for a trace of {what}.", err=True)
         self._job.request(request)
@@ -126,24 +125,18 @@ class ProfileProgress:
             return
         states = {trace.state for trace in self._ranks.values()}
         if entry.state == "recording" and states <= {"waiting", "starting"}:
-            typer.echo(f"Recording {_steps(entry, self._loop)}.", err=True)
+            typer.echo(f"Recording {_steps(entry)}.", err=True)
         self._ranks[entry.rank] = entry
 
     def _is_done(self) -> bool:
-
-        job = self._job
         plan = self._job.stats.plan
         if plan is not None and plan.generation != self._request.generation:
-            # Only a process that outlives its generation can finish its file.
-            ready = () if job.loop.restarts_ranks else job.stats.ready.values()
-            alive = {member for members in ready for member in members}
             problem = (
                 f"The job changed its layout during the profile ({plan.reason}). Run the command "
                 "again."
             )
             for rank, trace in self._ranks.items():
-                is_writing = trace.state == "writing" and trace.member in alive
-                if trace.state != "written" and not is_writing:
+                if trace.state != "written":
                     self._ranks[rank] = replace(trace, state="failed", problem=problem)
         return all(trace.state in ("written", "failed") for trace in self._ranks.values())
 
@@ -152,7 +145,7 @@ class ProfileProgress:
         problems: dict[str, list[str]] = {}
         for rank, trace in sorted(self._ranks.items()):
             if trace.state == "written":
-                steps = _steps(trace, self._loop)
+                steps = _steps(trace)
                 typer.echo(f"rank {rank} ({trace.member}), {steps}: {self._location(trace)}")
             if trace.problem:
                 what = (
@@ -181,8 +174,8 @@ class ProfileProgress:
         return f"{written.host}:{written.path} (not visible here; copy it from that host)"
 
 
-def _steps(entry: ProfileEntry, loop: str) -> str:
+def _steps(entry: ProfileEntry) -> str:
+    first = entry.first_step + 1
     if entry.steps <= 1:
-        return step_name(entry.first_step, loop)
-    first = step_number(entry.first_step, loop)
-    return f"{step_noun(loop)}s {first} to {first + entry.steps - 1}"
+        return f"iteration {first}"
+    return f"iterations {first} to {first + entry.steps - 1}"

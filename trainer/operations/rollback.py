@@ -32,7 +32,6 @@ from everstep.health.formatting import duration
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron.history import History
 from everstep.trainer.launch.megatron.saved_states import SavedStates
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob, config_of_run
@@ -48,8 +47,11 @@ class Rollback:
         self._run_dir = run_dir
         self._status = StatusReader(run_dir).read()
         config = config_of_run(run_dir)
-        if problem := loop_of(config).rollback_problem():
-            raise ValueError(f"The job in {run_dir} {problem}")
+        if config.megatron.why_no_hooks:
+            raise ValueError(
+                f"The job in {run_dir} cannot be rolled back, because everstep only restarts its "
+                "command. Stop it, and have the script load an earlier checkpoint."
+            )
         self._save = config.checkpoint.location if config.checkpoint.is_on else ""
         self._history = history = History(run_dir, self._save)
         self._config = with_settings(config, history.update["settings"] if history.update else {})

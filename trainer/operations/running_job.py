@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -24,9 +23,9 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.run_dir import LOCK
-from everstep.health.formatting import step_name
+from everstep.trainer.config.earlier_releases import is_of_frozen_loop, needs_migration, upgraded
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron.faults import check_injectable
 from everstep.trainer.views.status import open_run
 
 LOOK_SECONDS = 0.1
@@ -39,9 +38,11 @@ minute to appear."""
 def config_of_run(run_dir: Path) -> RunConfig:
     """Return the settings of a run's last start. Raises ValueError."""
     settings = read_config(run_dir)
+    if is_of_frozen_loop(settings):
+        raise ValueError(needs_migration(f"{run_dir} has a run of the frozen loop", run_dir))
     # The store's password is not stored, and is not needed here.
     store = {**settings.get("store", {}), "user": None, "password_env": None}
-    return RunConfig.model_validate({**settings, "store": store})
+    return RunConfig.model_validate({**upgraded(settings), "store": store})
 
 
 class JobOver(ValueError):
@@ -64,7 +65,6 @@ class RunningJob:
         self.run_dir = run_dir
         self._reader = cached.reader
         self.config = config_of_run(run_dir)
-        self.loop = loop_of(self.config)
         self.stats = cached.results
         self.listener: Listener = lambda _entry: None
         self.wait(lambda: True, 0.0)
@@ -84,7 +84,7 @@ class RunningJob:
     @property
     def step_name(self) -> str:
         """That step as the job's own log names it, such as "iteration 21"."""
-        return step_name(self.step, self.config.script.loop)
+        return f"iteration {self.step + 1}"
 
     def require_steps(self, command: str) -> None:
         """Raise ValueError if everstep does not see the steps that `command` would wait for."""
@@ -110,14 +110,16 @@ class RunningJob:
         `elastic.faults.campaign.LACKS` lists the prerequisites.
         """
         config = self.config
-        replicas = self.stats.replicas or config.parallel.replicas
+        parallel = config.parallel
+        # A NaN spreads to all GPUs of its replica.
+        is_alone = parallel.tensor * parallel.pipeline * config.megatron.replicas_together == 1
         is_launched = config.store.kind == "etcd" and (self.run_dir / LOCK).exists()
         has_store = is_launched and not config.store.endpoints
         facts = {
-            **self.loop.fault_prerequisites(replicas, self.dispensable_nodes()),
-            "tensor": config.parallel.tensor > 1,
+            "nodes": bool(self.dispensable_nodes()),
+            "reruns": is_alone and not config.megatron.modules,
+            "tensor": parallel.tensor > 1,
             "saves": config.checkpoint.is_on,
-            "scratch": config.checkpoint.local.directory,
             "processes": is_launched,
             "store": has_store,
             "network": has_store and config.faults.partitions,
@@ -125,13 +127,10 @@ class RunningJob:
         return {name for name, holds in facts.items() if holds}
 
     def dispensable_nodes(self) -> list[int]:
-        """Return the active nodes that the job could lose without losing training state."""
-        hosted = defaultdict(set)
-        for place, member in self.stats.members.items():
-            if member is not None:
-                hosted[int(member[4:].partition("/")[0])].add(int(place.split()[1]))
-        replicas = self.stats.replicas or self.config.parallel.replicas
-        return self.loop.dispensable_nodes(replicas, hosted)
+        """Return the active nodes if there are several, as each one's snapshots have a copy."""
+        members = filter(None, self.stats.members.values())
+        nodes = sorted({int(member[4:].partition("/")[0]) for member in members})
+        return nodes if len(nodes) > 1 else []
 
     def inject(self, entry: Mapping[str, Any]) -> int:
         """Send the job a fault in the format of a faults file, and return its number once accepted.
@@ -139,7 +138,7 @@ class RunningJob:
         Raises ValueError if the fault cannot fire in this job, and OSError.
         """
         fault = fault_of(1, dict(entry))
-        self.loop.check_faults([fault])
+        check_injectable([fault], self.config)
         for name, step in (
             ("--at-step", fault.at_step),
             ("--heal-at-step", fault.heal_at_step or None),

@@ -33,7 +33,6 @@ from everstep.elastic.store.open import open_store
 from everstep.health.formatting import counted, duration
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.event_text import Narrator, describe
 from everstep.trainer.views.progress_text import size_asked
@@ -93,7 +92,7 @@ class ScaleProgress:
                 | WaitingForDevicesEntry()
                 | ScriptErrorEntry()
             ):
-                typer.echo(Narrator(self.config.script.loop).tell(entry))
+                typer.echo(Narrator().tell(entry))
 
     def _accepted(self) -> None:
 
@@ -139,7 +138,11 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
             f"This size needs {counted(nodes, 'node')}. If the job has fewer, start `everstep "
             f"agent --node N` on more hosts, with an unused N up to {last}."
         )
-    if loop_of(config).has_single_copy(replicas) and replicas < parallel.replicas:
+    if (
+        replicas * parallel.tensor * parallel.pipeline
+        <= cluster.devices_per_node
+        < parallel.devices
+    ):
         yield (
             "WARNING: At this size no other node has a copy of the state, so a failure may cost "
             "the steps since the last checkpoint."

@@ -39,9 +39,8 @@ def update_job(job: RunningJob, request: UpdateRequested) -> ExitCode:
             code = _CODES.get(type(entry))
             typer.echo(sentence, err=bool(code))
             if isinstance(entry, UpdateCheckedEntry) and not request.is_dry_run:
-                does = "restart with" if job.loop.restarts_ranks else "switch to"
                 typer.echo(
-                    f"The ranks will {does} the update after their current step, and test it."
+                    "The ranks will restart with the update after their current step, and test it."
                 )
             if code is not None:
                 codes.append(code)

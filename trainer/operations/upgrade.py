@@ -17,6 +17,7 @@ from uuid import uuid4
 
 import typer
 
+from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.launch.job_end import wait_until_over
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.serve import reached
@@ -37,9 +38,9 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.store.port import AlreadyExists, Store
 from everstep.health.pod_signals import node_of_pod
 from everstep.health.probes.kubernetes import list_pods, pod_images, replace_pods
-from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_file import JobFile
+from everstep.trainer.launch.megatron.update_file import update_of
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.operations.update import update_job
 
@@ -159,9 +160,8 @@ class Upgrade:
                 raise file.needs_stop(image_problem)
             # An update without changes clears the last refusal from the status.
             if (changes := file.changes_since(before)) or job.stats.update_problem:
-                return job.loop.file_update(id, file, changes)
+                return update_of(id, file, changes, job.config)
         except ValueError as error:
-            # A leader of an earlier version ignores the problem, and sees only a dry run.
             return UpdateRequested(id, is_dry_run=True, problem=str(error))
         return None
 
@@ -230,7 +230,7 @@ class Upgrade:
 
     async def _restart(self, store: Store) -> None:
         with suppress(NoJob):
-            await end_job(store, self.file.job, HEALTH["lease_seconds"], typer.echo)
+            await end_job(store, self.file.job, HealthConfig().lease_seconds, typer.echo)
         if self.controllers is None:
             typer.echo("Delete the pods of the controllers and agents to start the job.")
             return

@@ -67,7 +67,7 @@ class Import(msgspec.Struct, frozen=True):
 
 
 class Start(msgspec.Struct, frozen=True):
-    """What a rank on Megatron's loop must know before it runs the script."""
+    """What a rank must know before it runs the script."""
 
     variables: dict[str, str] = {}
     """The environment variables that Megatron needs, and that the command lacks."""
@@ -120,7 +120,7 @@ class CodeSnapshot(msgspec.Struct, frozen=True):
     """Whether the imports that the source code does not show have been added, by running the job's
     code once."""
     imports: tuple[Import, ...] = ()
-    """The imports of that run which may be made before the script starts, on Megatron's loop."""
+    """The imports of that run which may be made before the script starts."""
     start: Start = Start()
     readers: Readers = Readers()
     """Who else could read all of the files when the snapshot was completed."""

@@ -66,7 +66,7 @@ class Command:
 
     def under_everstep(self, scratch: Path, *options: str) -> list[str]:
         """Return the command line for `everstep megatron`, with further `options`."""
-        program = sys.executable, "-m", "everstep", "megatron", "--loop=megatron"
+        program = sys.executable, "-m", "everstep", "megatron"
         settings = [f"--set={override}" for override in self.overrides]
         return [*program, *settings, *options, *self._nodes(), *self._ranks(scratch)]
 

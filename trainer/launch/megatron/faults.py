@@ -1,12 +1,12 @@
-"""The faults that can be injected on Megatron's loop."""
+"""The faults that can be injected into a job."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 from everstep.elastic.checkpoint.manifest import StateKind
-from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.faults.campaign import KINDS, STORAGE, CampaignRules
+from everstep.elastic.faults.checks import check_faults
 from everstep.elastic.faults.schema import (
     PRODUCT,
     Component,
@@ -14,8 +14,11 @@ from everstep.elastic.faults.schema import (
     Fault,
     FaultInjection,
     FaultPhase,
+    NodeTarget,
     SampleTarget,
+    SlotTarget,
 )
+from everstep.trainer.config.run import RunConfig
 
 CAMPAIGN = CampaignRules(
     KINDS | STORAGE,
@@ -27,8 +30,24 @@ CAMPAIGN = CampaignRules(
 )
 
 
-def unsupported(fault: Fault, checkpoint: CheckpointConfig) -> Iterable[str]:
+def check_injectable(faults: Iterable[Fault], config: RunConfig) -> None:
+    """Raise FaultsError unless every fault can fire in this job."""
+    sizes = config.parallel, config.cluster, config.train.steps, config.train.global_batch_size
+    check_faults(faults, *sizes, config.store, lambda fault: unsupported(fault, config))
+
+
+def unsupported(fault: Fault, config: RunConfig) -> Iterable[str]:
     """Yield the reasons why `fault` cannot fire, each with its remedy."""
+    if config.megatron.why_no_hooks:
+        is_kill = fault.kind is FaultInjection.SIGKILL
+        has_step = fault.at_step is not None or fault.heal_at_step
+        if has_step or not (is_kill and isinstance(fault.target, SlotTarget | NodeTarget)):
+            yield (
+                "everstep only restarts this command, and does not see its steps. While the job "
+                "runs, `everstep inject` can end a worker with sigkill."
+            )
+        return
+    checkpoint = config.checkpoint
     if fault.targets_writer or fault.fills_local_disk:
         yield (
             "target: On Megatron's loop, the ranks write the checkpoints. Target a rank with "

@@ -1,4 +1,4 @@
-"""Builds the job file of a script that runs on Megatron's loop, without loading torch."""
+"""Builds the job file of a script, without loading torch."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ from typing import Any
 
 import msgspec
 
-from everstep.elastic.config.health import PAIRS
 from everstep.elastic.run_files.output import say
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.facts import facts_without_hooks
-from everstep.trainer.config.megatron_checks import disagreements
-from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.script import SCRIPT_MODEL, Script, job_name
+from everstep.trainer.config.scopes import disagreements
+from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.launch.megatron.command_form import python_prefix, variables_for_reading
 from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
@@ -26,7 +24,7 @@ from everstep.trainer.script.plain_load import PlainLoad
 
 
 class Flags(msgspec.Struct, frozen=True, tag="Flags"):
-    """The result of reading a script's flags for Megatron's loop."""
+    """The result of reading a script's flags."""
 
     settings: dict[str, dict[str, Any]]
     """The sections of the job file that follow from the script's flags."""
@@ -94,12 +92,6 @@ def read_flags(script: Script, *folders: str) -> Flags:
     return flags
 
 
-def try_own_loop(script: Script) -> None:
-    """Raise ModelRefused if everstep's loop cannot read a script, and spare the user's files."""
-    function = "everstep.trainer.inspection.read_process:try_own_loop"
-    run_in_subprocess(function, msgspec.json.encode(script), bool, "reading the script again")
-
-
 def keeping_save(
     script: Script, flags: Flags, first: str, *, is_new_command: bool = False
 ) -> Flags:
@@ -130,26 +122,15 @@ def keeping_save(
     return msgspec.structs.replace(flags, settings=settings, notes=[*flags.notes, note])
 
 
-def job_settings(script: Script, flags: Flags, health: dict[str, Any]) -> dict[str, Any]:
-    """Return the job file's settings for a script's flags, without the ``cluster`` section.
-
-    `health` has the user's overrides of the ``health`` section.
-    """
+def job_settings(script: Script, flags: Flags) -> dict[str, Any]:
+    """Return the job file's settings for a script's flags, without the ``cluster`` section."""
     found = flags.settings
-    return {
-        "job": job_name(script),
-        **found,
-        "script": script.settings() | found["script"] | {"loop": "megatron"},
-        "model": {"provider": SCRIPT_MODEL},
-        "data": {"kind": "script"},
-        "checkpoint": found["checkpoint"] | CHECKPOINT,
-        "health": _deadlines(health),
-    }
+    return {"job": job_name(script), **found, "script": script.settings() | found["script"]}
 
 
 def config_of_flags(script: Script, flags: Flags) -> RunConfig:
     """Return the job configuration that a Megatron script's flags imply, without any overrides."""
-    settings = job_settings(script, flags, {})
+    settings = job_settings(script, flags)
     # Any cluster with enough devices will do.
     settings["cluster"] = {"nodes": settings["script"]["world_size"], "devices_per_node": 1}
     return RunConfig.model_validate(settings)
@@ -161,29 +142,3 @@ def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None
     meant = config_of_flags(script, flags)
     if problems := list(disagreements(config, meant)):
         raise ModelRefused("\n".join(problems))
-    # Job files of earlier versions lack this setting, and must still start.
-    given = config.megatron.neighbors
-    needed = meant.megatron.neighbors
-    if needed and (not given or given % needed):
-        say(
-            f"WARNING: The script's DeepEP, HybridEP or Userbuffers needs NVLink among every "
-            f"{needed} ranks, but megatron.neighbors is {given}, so a recovery may separate them "
-            "and fail. Generate the job file again with `everstep megatron --dry-run`.",
-            err=True,
-        )
-
-
-def _deadlines(given: dict[str, Any]) -> dict[str, float]:
-    """Return the default timeouts for Megatron's loop, adjusted to the timeouts that the user set.
-
-    Some timeouts must be at least a certain multiple of others, so a default is raised or lowered
-    to keep that ratio.
-    """
-    seconds = dict(HEALTH)
-    numbers = {name: value for name, value in given.items() if isinstance(value, int | float)}
-    for longer, ratio, shorter in PAIRS:
-        if longer in seconds and shorter in numbers:
-            seconds[longer] = max(seconds[longer], ratio * numbers[shorter])
-        if shorter in seconds and longer in numbers:
-            seconds[shorter] = min(seconds[shorter], numbers[longer] / ratio)
-    return seconds

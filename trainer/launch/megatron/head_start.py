@@ -12,11 +12,11 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -29,6 +29,7 @@ from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.health.events import DeviceId
+from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.megatron_loop.adapter.preloading import changes_since
 from everstep.trainer.megatron_loop.worker import early, shared_imports
 from everstep.trainer.model import reader
@@ -148,10 +149,28 @@ class HeadStart:
 current: HeadStart | None = None
 
 
+def importing_ahead_for_file(
+    settings: Mapping[str, Any], run_dir: Path | None
+) -> AbstractContextManager[None]:
+    """Do what `importing_ahead` does, for the unvalidated settings of a job file."""
+    match settings:
+        case {"script": dict(), "cluster": {"devices_per_node": int(workers)}}:
+            return importing_ahead(lambda: run_dir, workers)
+        case {"script": dict()}:
+            return importing_ahead(lambda: run_dir, 0)
+    return nullcontext()
+
+
 @contextmanager
-def importing_ahead(find_run_dir: Callable[[], Path | None], gpus: int) -> Iterator[None]:
-    """Give a head start to the job that the `with` block launches, probably on `gpus` GPUs."""
+def importing_ahead(find_run_dir: Callable[[], Path | None], workers: int) -> Iterator[None]:
+    """Give a head start to the job that the `with` block launches.
+
+    `workers` is their probable number on this machine, or 0 for one on each GPU.
+    """
     global current
+    if not (present := count_accelerators()):
+        yield
+        return
     try:
         begun = HeadStart()
     except OSError:
@@ -160,7 +179,7 @@ def importing_ahead(find_run_dir: Callable[[], Path | None], gpus: int) -> Itera
         return
 
     def guess() -> None:
-        begun.guess(last_code(find_run_dir), gpus)
+        begun.guess(last_code(find_run_dir), min(workers or present, present))
 
     expiry = threading.Timer(reader.MAX_SECONDS, begun.end)
     current = begun

@@ -21,9 +21,9 @@ def named_save(script: Script) -> str:
     return given_save(script) or save_of_bridge(script)
 
 
-def leave_pointer(script: Script | None, save: str) -> None:
+def leave_pointer(script: Script, save: str) -> None:
     """Note a command's --save in ./runs if possible, unless its command line gives it."""
-    if script and Path(save).is_absolute() and Path(save) != Path(named_save(script)):
+    if Path(save).is_absolute() and Path(save) != Path(named_save(script)):
         with suppress(OSError):
             Path("runs").mkdir(exist_ok=True)
             _pointer(script).write_bytes(os.fsencode(save))

@@ -19,6 +19,7 @@ from everstep.health.error_causes import ErrorCause, cause_in
 from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
+from everstep.trainer.config.earlier_releases import is_of_frozen_loop
 from everstep.trainer.config.facts import facts_for_size, facts_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, job_name
@@ -31,7 +32,10 @@ from everstep.trainer.launch.megatron.first_save import (
 )
 from everstep.trainer.launch.megatron.flags import Flags, check_against_flags, without_hooks
 from everstep.trainer.launch.megatron.hidden_runs import has_similar_run, named_save, pointed_save
-from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
+from everstep.trainer.launch.megatron.source_search import (
+    calls_frozen_train,
+    runs_megatron_lm_itself,
+)
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive
 
@@ -116,7 +120,6 @@ def _earlier_plain_facts(script: Script, run_dir: Path) -> dict[str, Any]:
 def hint_for_file(read: Read, config: RunConfig) -> Flags:
     """Return the facts of the read, or else the job file's own. Raises ModelRefused."""
     script = config.script.called
-    assert script is not None
     flags, error = _try_read(read, script)
     failure = error or _failure_in(flags)
     if not failure:
@@ -136,7 +139,6 @@ def job_code(config: RunConfig) -> Code | None:
     another process of the job has already collected all files.
     """
     script = config.script.called
-    assert script is not None
     open_script(script)
     if (kept := code_archive.current()) is not None and kept.is_complete:
         return final_code((), ())
@@ -152,7 +154,7 @@ def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
         return read(script), ""
     except Inconclusive as error:
         code = code_archive.current()
-        if code is not None and calls_own_loop(code):
+        if code is not None and calls_frozen_train(code):
             raise ModelRefused(str(error)) from None
         last_line = gist(str(error).strip().splitlines()[-1])
         why = (
@@ -169,7 +171,7 @@ def _failure_in(flags: Flags) -> str:
 
 def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
     earlier = read_config(run_dir) if run_dir else {}
-    if run_dir is None or earlier.get("script", {}).get("loop") != "megatron":
+    if run_dir is None or not earlier or is_of_frozen_loop(earlier):
         return _of_command_line(read, script)
     if earlier.get("megatron", {}).get("error_with_hooks"):
         return _of_command_line(read, script)

@@ -21,9 +21,12 @@ from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.megatron.history import History
 from everstep.trainer.launch.megatron.orders import Order, new_options
-from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingSaved, as_flags_say
-from everstep.trainer.launch.resume import (
+from everstep.trainer.launch.megatron.start import (
+    ANEW,
+    MegatronStart,
+    NothingSaved,
     NotResumable,
+    as_flags_say,
 )
 from everstep.trainer.script.training_data import is_other_data, training_data
 from everstep.trainer.script.training_options import attempt_options

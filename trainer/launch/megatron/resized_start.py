@@ -16,8 +16,7 @@ from everstep.health.formatting import counted
 from everstep.trainer.config.megatron import LoadConfig, is_same_folder
 from everstep.trainer.config.parallel_sizes import parallel_sizes, unfollowed_changes
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.megatron.start import ANEW, MegatronStart
-from everstep.trainer.launch.resume import NotResumable
+from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NotResumable
 from everstep.trainer.script import code_archive
 
 

@@ -1,4 +1,4 @@
-"""Finds the iteration and the checkpoint from which a job on Megatron's loop starts.
+"""Finds the iteration and the checkpoint from which a job starts.
 
 Once a run has saved its state, the same command resumes from the latest one. Flags such as --load
 and --ckpt-step apply to the run's first start, and once more whenever they change (`orders`).
@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -39,6 +40,7 @@ from everstep.elastic.config.log_names import renamed_logs, with_log_names
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
+from everstep.elastic.run_files.run_dir import RunDirTaken, check_free
 from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.trainer.config.checkpoint_flags import SAVE, load_flags
 from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
@@ -56,12 +58,13 @@ from everstep.trainer.launch.megatron.resized_start import (
     is_guessed,
     without_snapshot,
 )
-from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingSaved, as_flags_say
-from everstep.trainer.launch.resume import (
+from everstep.trainer.launch.megatron.start import (
+    ANEW,
+    MegatronStart,
+    NothingSaved,
     NotResumable,
     Unreadable,
-    earlier_run,
-    has_everstep_checkpoints,
+    as_flags_say,
 )
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.model.megatron_checkpoints import looks_whole
@@ -98,6 +101,29 @@ def look_at_save(
         ) from None
 
 
+def earlier_run(run_dir: Path, new: bool | None, seconds: float) -> EarlierRun | None:
+    """Return the run in a launcher's directory, if there is one. Raises NotResumable.
+
+    If `new` is true, the directory must not have a run. If it is None, the job may be running.
+    I/O errors are retried for `seconds`.
+    """
+    earlier: EarlierRun | None = None
+    try:
+        earlier = retried(partial(read_earlier, run_dir), f"Reading {run_dir}", seconds)
+        if new or (earlier is None and new is not None):
+            check_free(run_dir)
+    except RunDirTaken as error:
+        if earlier is None:
+            raise NotResumable(str(error)) from None
+        raise NotResumable(f"--new: {error} To resume that run, remove --new.") from None
+    except OSError as error:
+        raise NotResumable(
+            f"--run-dir {run_dir} cannot be read ({error.strerror}). Start the job again when "
+            "the storage works, or choose another directory."
+        ) from None
+    return earlier
+
+
 def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> MegatronStart:
     """Return the job's first iteration and checkpoint, given the `earlier` run. Raises OSError."""
     load = config.megatron.load
@@ -113,7 +139,7 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     may_be_initial = is_same_folder(load.folder, save) and not (history.checkpoints or abandoned)
     # Until a run has trained, whatever is in --save is from another one.
     has_trained = earlier is not None and bool(earlier.committed_steps or history.checkpoints)
-    is_own = bool(save) and is_same_job and has_trained and _other_save(found, run_dir) is None
+    is_own = bool(save) and is_same_job and has_trained and other_save(found, run_dir) is None
     last = read_last_load(save) if is_own else None
     order = _order(last, config, history) if is_own else Order()
     found = replace(found, is_alone_in_save=last is not None and not load.renumbers)
@@ -158,7 +184,7 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
         check_is_requeue(found, last, history, config, run_dir)
     if resumes:
         found = replace(found, notes=(*found.notes, *_unused_flags(config, last)))
-    elif save and _other_save(found, run_dir) is None and not found.is_ordered:
+    elif save and other_save(found, run_dir) is None and not found.is_ordered:
         _check_nothing_is_lost(found, history, run_dir)
     keeps_optimizer = found.source == save and "--no-load-optim" not in _flags_of(config)
     if earlier is not None and history.update is not None:
@@ -398,40 +424,7 @@ def _resumed(
     return replace(found, iteration=iteration, source=source)
 
 
-def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:
-    """Yield the reasons why the job cannot start with this run directory and --save."""
-    earlier = found.earlier
-    load = config.megatron.load.folder
-    if earlier is not None and earlier.job not in (None, config.job):
-        yield (
-            f"{run_dir} has a run of job {earlier.job}, but this is job {config.job}. Choose "
-            f"another --run-dir, or set job to {earlier.job}."
-        )
-    elif (other := _other_save(found, run_dir)) is not None:
-        before, now = (f"--save {path}" if path else "no --save" for path in (other, found.save))
-        yield (
-            f"{run_dir} has a run with {before}, but this job has {now}. Choose another --run-dir. "
-            "To continue from checkpoints that were moved, also give --load."
-        )
-    elif not found.is_own_save and has_everstep_checkpoints(found.save):
-        yield (
-            f"--save {found.save} has checkpoints of everstep's loop, which Megatron cannot load. "
-            "Give --loop everstep to resume from them, or choose another --save."
-        )
-    elif found.snapshot_on_disk is not None and (earlier is None or earlier.job is None):
-        yield (
-            f"{found.source} has the latest snapshot of a run that is not in {run_dir}. Give that "
-            "run's --run-dir, remove the snapshot, or choose another --save."
-        )
-    elif not (found.saved is None or found.is_own_save or is_same_folder(load, found.save)):
-        yield (
-            f"--save {found.save} has a checkpoint of iteration {found.saved}, which this new run "
-            f"would not load and may overwrite. Give --load {found.save} to resume from it, or "
-            "choose another --save."
-        )
-
-
-def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
+def other_save(found: MegatronStart, run_dir: Path) -> str | None:
     """Return the run's previous --save directory if the flag has changed, and otherwise None.
 
     An empty string means that the run had no --save before.

@@ -20,8 +20,7 @@ _MAY_LEAD_THERE: Final = re.compile(
 )
 _IMPORTS_IT: Final = re.compile(rb"""(import |from |["'])(megatron|everstep)\b""")
 _IMPORT: Final = re.compile(rb"(?:^|[;:])[ \t]*(?:from +(\w+)\S* +import|import +([\w., ]+))", re.M)
-_CALLS_A_LOOP: Final = re.compile(rb"\b(pretrain|finetune|everstep(\.| import .*)train)\b")
-_CALLS_OWN_LOOP: Final = re.compile(rb"\beverstep(\.| import .*)train\b")
+_CALLS_FROZEN_TRAIN: Final = re.compile(rb"\beverstep(\.| import .*)train\b")
 _RUNS_MEGATRON_LM: Final = re.compile(rb"megatron\.training|\brunpy\b")
 _EXECS: Final = re.compile(rb"\bexec[lv]p?e?\(")
 _UNRELATED: Final = sys.stdlib_module_names | {"torch", "numpy"}
@@ -40,14 +39,9 @@ def may_use_megatron(code: CodeSnapshot) -> bool:
     return b"from ." in code.files[code.entry] or any(map(_may_import_megatron, sorted(packages)))
 
 
-def names_a_loop(code: CodeSnapshot) -> bool:
-    """Return whether the script's own files mention `pretrain`, `finetune` or `everstep.train`."""
-    return _mentions(code, _CALLS_A_LOOP)
-
-
-def calls_own_loop(code: CodeSnapshot) -> bool:
+def calls_frozen_train(code: CodeSnapshot) -> bool:
     """Return whether the script's own files mention `everstep.train`."""
-    return _mentions(code, _CALLS_OWN_LOOP)
+    return _mentions(code, _CALLS_FROZEN_TRAIN)
 
 
 def runs_megatron_lm_itself(code: CodeSnapshot) -> bool:

@@ -1,4 +1,4 @@
-"""The point from which a job on Megatron's loop starts, and the one that its flags select."""
+"""The point from which a job starts, and the one that its flags select."""
 
 from __future__ import annotations
 
@@ -8,42 +8,51 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import structs
+from msgspec import UNSET
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import (
     latest_iteration,
 )
+from everstep.elastic.config.differences import differing
 from everstep.elastic.config.log_names import train_alike
-from everstep.elastic.launch.code import Code
+from everstep.elastic.launch.code import Code, changed_files
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.bans import Ban
 from everstep.elastic.protocol.data_order import merged
+from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
+from everstep.elastic.run_files.earlier_run import EarlierRun
 from everstep.health.formatting import counted
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
-from everstep.trainer.launch.resume import (
-    Resumable,
-)
 from everstep.trainer.script import code_archive
 
 ANEW: Final = "To start again from the initial weights, choose another --save and --run-dir."
 
 
+class NotResumable(ValueError):
+    """An error for a job that cannot resume from the existing run. The message gives the remedy."""
+
+
+class Unreadable(NotResumable):
+    """An error for a checkpoint location that cannot be read, so that its contents are unknown."""
+
+
 @dataclass(frozen=True, slots=True)
-class MegatronStart(Resumable):
-    """The iteration and the checkpoint from which a job on Megatron's loop starts.
+class MegatronStart:
+    """The iteration and the checkpoint from which a job starts.
 
     `checkpoint` is the checkpoint in --save to resume from. `snapshot_on_disk` is an in-memory
     snapshot of the training state that was written to --save. Both are passed on in
     `MegatronRules`.
     """
 
+    earlier: EarlierRun | None = None
     save: str = ""
     saved: int | None = None
     """The iteration of the latest checkpoint in `save`, if there is one."""
@@ -71,6 +80,8 @@ class MegatronStart(Resumable):
     wrong_layouts: tuple[Ban, ...] = ()
     is_new_run: bool = False
     """Whether the run's files and checkpoints show that it has never trained."""
+    has_hooks: bool = True
+    """Without hooks, only the script knows what it loads."""
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -110,22 +121,40 @@ class MegatronStart(Resumable):
         # Another command may have more to do after the last step, such as a longer evaluation.
         before = self.earlier.config.get("script", {}).get("arguments", config.script.arguments)
         is_requeue = train_alike(before, config.script.arguments)
-        return is_requeue and Resumable.is_done(self, updated(config, self.update))
+        if not (is_requeue and self.earlier.completed):
+            return False
+        return self.earlier.committed_steps >= updated(config, self.update).train.steps
 
     def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
-        """Return the journal's record of this restart, with Megatron's name for the checkpoint."""
-        if (restart := Resumable.restart(self, now, code)) is None:
+        """Return the journal's record of this restart with the settings `now`, unless it is new."""
+        if self.earlier is None:
             return None
         name = f"iter_{self.iteration:07}" if self.checkpoint else None
-        name = self.snapshot_on_disk.folder if self.snapshot_on_disk else name
-        entry = structs.replace(restart.entry, checkpoint=name)
-        if self.update is not None:
-            update = {"id": self.update.id, "settings": json.loads(self.update.settings)}
-            entry = structs.replace(entry, update=update)
-        return replace(restart, entry=entry)
+        update = self.update
+        entry = RestartEntry(
+            committed_steps=self.earlier.committed_steps,
+            checkpoint=self.snapshot_on_disk.folder if self.snapshot_on_disk else name,
+            changed=dict(differing(self.earlier.config, now)),
+            code=UNSET if code is None else code.digests,
+            changed_code=UNSET if code is None else self.changed_code(code),
+            update={"id": update.id, "settings": json.loads(update.settings)} if update else UNSET,
+        )
+        return Restart(self.earlier, entry)
+
+    def changed_code(self, code: Code | None) -> list[str]:
+        """Return the user's files that differ from those that the run last trained with."""
+        before = self.earlier.code if self.earlier is not None else {}
+        now = code.digests if code else {}
+        # A controller may know only some of the files, and a new import changes its importer too.
+        common = before.keys() & now.keys()
+        is_same = common and all(before[name] == now[name] for name in common)
+        return changed_files(before, now) if before and now and not is_same else []
 
     def describe(self, run_dir: Path) -> str | None:
         """Return a message that says where the job starts, or None if it starts from scratch."""
+        if not self.has_hooks:
+            again = "The command starts again, and must load its own checkpoint."
+            return f"{run_dir} has a run. {again}" if self.earlier else None
         how = f"It resumes after iteration {self.iteration}, from {self.source}."
         if not self.iteration:
             weights = f", with the weights in {self.source}" if self.source else ""

@@ -1,4 +1,4 @@
-"""Turns the changes of a job file into an update of a job on Megatron's loop."""
+"""Turns the changes of a job file into an update of the running job."""
 
 from __future__ import annotations
 

@@ -35,50 +35,51 @@ def test_an_alias_is_a_new_name_in_the_section_of_its_setting(name, alias):
 
 
 def test_the_configuration_is_the_same_under_either_name(tmp_path):
-    released = load(DEMO, ["train.shard_optimizer=true"])
-    settings = demo(use_distributed_optimizer=True)
+    released = load(DEMO, ["train.batch_tolerance=0.25"])
+    settings = demo(max_deferred_fraction=0.25)
     assert load(written(tmp_path, settings)) == released
-    # The `config` of everstep.train is loaded like this.
     assert load_settings(settings, "the script") == released
-    assert "use_distributed_optimizer" in settings["train"]
-    assert load(DEMO, ["train.use_distributed_optimizer=true"]) == released
-    assert "use_distributed_optimizer" not in released.model_dump_json()
+    assert "max_deferred_fraction" in settings["train"]
+    assert load(DEMO, ["train.max_deferred_fraction=0.25"]) == released
+    assert "max_deferred_fraction" not in released.model_dump_json()
 
 
 def test_the_value_of_an_alias_is_read_like_that_of_its_setting():
-    config = load(DEMO, ["checkpoint.pretrained_checkpoint=*a: [b", "data={skip_batches: [1e1]}"])
-    assert (config.checkpoint.initial, config.data.leave_out) == ("*a: [b", (10,))
+    config = load(DEMO, ["rerun.on_inconclusive=exit", "data={skip_batches: [1e1]}"])
+    assert (config.rerun.on_undecided, config.data.leave_out) == ("exit", (10,))
 
 
-@pytest.mark.parametrize("in_file", ["valid_samples", "eval_samples"])
-@pytest.mark.parametrize("in_set", ["valid_samples", "eval_samples"])
+@pytest.mark.parametrize("in_file", ["batch_tolerance", "max_deferred_fraction"])
+@pytest.mark.parametrize("in_set", ["batch_tolerance", "max_deferred_fraction"])
 def test_set_overrides_the_file_under_either_name(tmp_path, in_file, in_set):
-    path = written(tmp_path, demo(**{in_file: 3}))
-    assert load(path, [f"train.{in_set}=5"]).train.valid_samples == 5
+    path = written(tmp_path, demo(**{in_file: 0.3}))
+    assert load(path, [f"train.{in_set}=0.5"]).train.batch_tolerance == 0.5
 
 
 def test_both_names_must_have_the_same_value(tmp_path):
-    path = written(tmp_path, demo(valid_samples=10, eval_samples="1e1"))
-    assert load(path).train.valid_samples == 10
-    with pytest.raises(ConfigError, match=r"valid_samples \(3\) .* train.eval_samples \(5\) have"):
-        load(written(tmp_path, demo(valid_samples=3, eval_samples=5)))
+    path = written(tmp_path, demo(batch_tolerance=0.1, max_deferred_fraction="1e-1"))
+    assert load(path).train.batch_tolerance == 0.1
+    with pytest.raises(ConfigError, match=r"tolerance \(0.3\) .*deferred_fraction \(0.5\) have"):
+        load(written(tmp_path, demo(batch_tolerance=0.3, max_deferred_fraction=0.5)))
 
 
 def test_an_error_has_both_names():
-    with pytest.raises(ConfigError, match=r"train.valid_samples: .* \(Alias: train.eval_samples\)"):
-        load(DEMO, ["train.eval_samples=0"])
+    with pytest.raises(
+        ConfigError, match=r"batch_tolerance: .* \(Alias: train.max_deferred_fraction\)"
+    ):
+        load(DEMO, ["train.max_deferred_fraction=2"])
 
 
-@pytest.mark.parametrize("typed", ["use_distributed_optimizer", "train.use_distributed_optimiser"])
+@pytest.mark.parametrize("typed", ["max_deferred_fraction", "train.max_defered_fraction"])
 def test_an_alias_is_suggested(typed):
-    with pytest.raises(ConfigError, match=r"Did you mean train.use_distributed_optimizer\?"):
+    with pytest.raises(ConfigError, match=r"Did you mean train.max_deferred_fraction\?"):
         load(DEMO, [f"{typed}=true"])
 
 
 def test_an_editor_checks_aliases():
     validator = pytest.importorskip("jsonschema").Draft202012Validator(json_schema())
     assert validator.is_valid(demo(batch_size_schedule=[{"samples": 4, "steps": 2}]))
-    assert not validator.is_valid(demo(use_distributed_optimizer=3))
+    assert not validator.is_valid(demo(max_deferred_fraction=3))
 
 
 def test_the_list_of_settings_shows_each_alias_with_its_released_name():

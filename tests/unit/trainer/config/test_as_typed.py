@@ -25,9 +25,9 @@ WHOLE = {"010": 10, "08": 8, "1e5": 10**5, "2.5E3": 2500, "1_000": 1000, "0x10":
 def test_whole_numbers(tmp_path: Path, text: str) -> None:
     path = tmp_path / "file.yaml"
     tree = read_yaml(DEMO)
-    tree["train"]["seed"] = "SEED"
-    path.write_text(yaml.safe_dump(tree).replace("SEED", text))
-    assert load(path).train.seed == load(DEMO, [f"train.seed={text}"]).train.seed == WHOLE[text]
+    tree["train"]["steps"] = "STEPS"
+    path.write_text(yaml.safe_dump(tree).replace("STEPS", text))
+    assert load(path).train.steps == load(DEMO, [f"train.steps={text}"]).train.steps == WHOLE[text]
     path.write_text(FAULT % text)
     (fault,) = load_faults(path)
     assert (fault.at_step, fault.argument("seconds")) == (WHOLE[text], 0.1)
@@ -35,8 +35,8 @@ def test_whole_numbers(tmp_path: Path, text: str) -> None:
 
 @pytest.mark.parametrize("text", ["1:30", "1.5", "1e-1", "10.000", "true"])
 def test_what_is_no_whole_number(tmp_path: Path, text: str) -> None:
-    with pytest.raises(ConfigError, match=r"train\.seed: The value (must be a whole|.* ambig)"):
-        load(DEMO, [f"train.seed={text}"])
+    with pytest.raises(ConfigError, match=r"train\.steps: The value (must be a whole|.* ambig)"):
+        load(DEMO, [f"train.steps={text}"])
     (tmp_path / "faults.yaml").write_text(FAULT % text)
     with pytest.raises(FaultsError, match=r"at_step: The value is .*, but it must"):
         load_faults(tmp_path / "faults.yaml")
@@ -46,15 +46,15 @@ def test_what_is_no_whole_number(tmp_path: Path, text: str) -> None:
     ("name", "text", "value"),
     [
         *(("job", each, each) for each in ("8817234", "010", "08", "1e5", "2026-12-23")),
-        *(("data.valid", each, each) for each in ("*.txt", "[ab].txt", "a #1", "1.10", "~/x")),
-        *(("data.cache", each, None) for each in ("None", "null", "~", "")),
-        ("data.valid", "'a b'", "a b"),
-        ("data.split", "100", "100"),
+        *(("health.policy", each, each) for each in ("*.txt", "[ab].txt", "a #1", "1.10", "~/x")),
+        *(("health.bad_nodes_file", each, None) for each in ("None", "null", "~", "")),
+        ("health.policy", "'a b'", "a b"),
+        ("cluster.network", "100", "100"),
         ("data.leave_out", "[010, 1e2]", (10, 100)),
         ("checkpoint.every_seconds", "None", None),
         ("health.burn_in", "off", "off"),
         ("faults.allowed", "yes", True),
-        ("train.seed", "1.234567890123456789e18", 1234567890123456789),
+        ("megatron.state_bytes", "9.007199254740993e15", 9007199254740993),
     ],
 )
 def test_a_setting_is_what_was_typed_and_is_stored_so(
@@ -79,8 +79,7 @@ def test_paths_at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert StoreConfig(endpoints=["etcd:1"], ca="~/ca.pem").ca == tmp_path / "ca.pem"
     (tmp_path / "rules.yaml").write_text("{}")
     assert load_rules("~/rules.yaml") == load_rules()
-    config, run = CheckpointConfig(location="~/x", local={"directory": "~/y"}), tmp_path / "run"
+    config, run = CheckpointConfig(location="~/x"), tmp_path / "run"
     assert config.under(run).location == f"{tmp_path}/x"
-    assert config.under(run).local.directory.startswith(f"{tmp_path}/y/")
     (run / "~/x").mkdir(parents=True)
     assert config.under(run).location == f"{run}/~/x"

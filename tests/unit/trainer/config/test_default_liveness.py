@@ -51,7 +51,7 @@ def test_silence_is_noticed_at_the_next_look_behind_its_limit() -> None:
 @pytest.mark.parametrize(
     ("changes", "look"),
     [
-        ({}, 0.25),
+        ({}, 1.0),
         ({"stopped_timeout_seconds": 0.2}, 0.1),
         ({"stopped_timeout_seconds": 300.0}, 1.0),
         ({"stopped_timeout_seconds": 300.0, "heartbeat_seconds": 0.5}, 0.5),

@@ -15,6 +15,7 @@ from unittest.mock import patch
 import pytest
 import yaml
 from builders import DEMO
+from everstep.trainer.config.model import ModelConfig
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from typer.testing import CliRunner
@@ -29,7 +30,6 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.data.builder import readers
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import source_of
@@ -100,7 +100,7 @@ def test_yaml_that_expands_is_refused_wherever_it_is_given(tmp_path: Path, name:
     (path := tmp_path / "absurd.yaml").write_text(text)
     assert limit in (line := refusal("plan", path)) and f"{path}, line 1" in line
     assert limit in refusal("run", DEMO, "--faults", path, "--run-dir", tmp_path / "run")
-    assert limit in refusal("plan", DEMO, "--set", f"model.megatron.a={text}")
+    assert limit in refusal("plan", DEMO, "--set", f"data.leave_out={text}")
     with pytest.raises(RulesRefused, match=limit):
         load_rules(str(path))
 
@@ -171,22 +171,8 @@ def test_an_absurd_config_json_is_refused(tmp_path: Path, config: str, said: str
     assert said in refusal("plan", job_of(tmp_path, config))
 
 
-@pytest.mark.parametrize(
-    ("overrides", "said"),
-    [
-        (["model.num_layers=1e10"], "model.num_layers is 10000000000"),
-        ([f"model.hf_config={DEEP}"], "100 levels"),
-        (["model.megatron.mtp_num_layers=1e10"], "the limit is 10,000"),
-        (["model.megatron.hybrid_layer_pattern=" + "M" * 10_001], "limit of 10,000"),
-        (["model.megatron.kv_lora_rank=1e10"], "the limit is 100,000,000"),
-        (["model.num_layers=1000", "model.num_moe_experts=1001"], "limit of 1,000,000 experts"),
-        (["model.megatron" + ".a" * 5000 + "=1"], "limit of 100 parts"),
-    ],
-    ids=range(7),
-)
-def test_absurd_counts_are_refused(tmp_path: Path, overrides: list[str], said: str) -> None:
-    job = job_of(tmp_path, json.dumps(MISTRAL))
-    assert said in refusal("plan", job, *(f"--set={each}" for each in overrides))
+def test_an_override_with_an_absurd_name_is_refused() -> None:
+    assert "limit of 100 parts" in refusal("plan", DEMO, "--set=data" + ".a" * 5000 + "=1")
 
 
 def test_an_absurd_safetensors_index_is_refused(tmp_path: Path) -> None:
@@ -329,7 +315,7 @@ def test_json_is_refused_exactly_if_it_is_beyond_a_limit(
                 parse_json(text, max(parts) + spare_levels)
 
 
-YAML_PIECES = [*"[]{},\n", "&a ", "*a ", "<<: ", "- ", "? ", ": ", "  ", "model: ", "megatron: "]
+YAML_PIECES = [*"[]{},\n", "&a ", "*a ", "<<: ", "- ", "? ", ": ", "  ", "script: ", "megatron: "]
 YAML_PIECES += ["xid: ", "kind: ", "1", "!!set ", "!!omap ", "---\n", "\xa0"]
 
 

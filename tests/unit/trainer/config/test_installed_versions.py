@@ -5,12 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.versions import (
     NEWEST_MEGATRON,
-    check_own_loop_versions,
     hidden_checkout,
     installed_version,
+    outdated_torch,
     untested_megatron,
 )
 
@@ -48,17 +47,13 @@ def test_the_first_megatron_on_the_path_counts(tmp_path, monkeypatch, path, vers
         assert bool(hidden_checkout()) is warns
 
 
-def test_own_loop_accepts_pre_releases_of_the_oldest_versions(tmp_path, monkeypatch):
-    install(tmp_path, torch="2.7.0a0+nv25.3", megatron_core="0.16.0rc0")
-    monkeypatch.syspath_prepend(checkout(tmp_path, 16))
-    check_own_loop_versions()
-
-
-def test_own_loop_names_each_package_that_is_too_old(tmp_path, monkeypatch):
-    install(tmp_path, torch="2.6.0")
-    monkeypatch.syspath_prepend(checkout(tmp_path, 9))
-    with pytest.raises(ModelRefused, match=r"torch 2\.7 .*2\.6\.0.*megatron-core 0\.16 .*0\.9\.0"):
-        check_own_loop_versions()
+@pytest.mark.parametrize(("version", "is_refused"), [("2.7.0a0+nv25.3", False), ("2.6.0", True)])
+def test_the_oldest_torch_is_accepted_from_its_pre_releases_on(
+    tmp_path, monkeypatch, version, is_refused
+):
+    install(tmp_path, torch=version)
+    monkeypatch.syspath_prepend(tmp_path)
+    assert (f"this environment has {version}" in (outdated_torch() or "")) is is_refused
 
 
 def test_the_newest_tested_megatron_is_the_one_that_the_tests_install():

@@ -95,13 +95,13 @@ def test_the_deadline_never_falls_when_more_or_longer_durations_are_observed(
 @pytest.mark.parametrize(
     ("durations", "seconds", "basis"),
     [
-        ((), 120.0, "initial value, no duration measured yet"),
+        ((), 3600.0, "initial value, no duration measured yet"),
         (
             (0.5, 1.5),
-            10.0,
+            30.0,
             "the minimum, as it exceeds 5 x 1.5 s, the longest of the last 2 durations",
         ),
-        ((4.0, 3.0, 1.0), 20.0, "5 x 4 s, the longest of the last 3 durations"),
+        ((8.0, 3.0, 1.0), 40.0, "5 x 8 s, the longest of the last 3 durations"),
     ],
 )
 def test_a_deadline_says_where_it_comes_from(

@@ -23,7 +23,7 @@ def test_in_a_pipe_each_setting_is_one_line() -> None:
     lines = [line for line in output().splitlines() if not line.startswith("# ")]
     names = [line.partition(":")[0] for line in lines]
     assert sorted(names) == sorted(each.name for each in with_entries())
-    assert any(line.startswith("train.stages[].from_step: null  First step") for line in lines)
+    assert any(line.startswith("train.batch_ramp[].steps: required  Number") for line in lines)
     (lease,) = [line for line in lines if line.startswith("health.lease_seconds")]
     assert lease.startswith(
         "health.lease_seconds: 15 s  Seconds after an agent's last lease renewal"
@@ -31,31 +31,18 @@ def test_in_a_pipe_each_setting_is_one_line() -> None:
     assert lease.endswith("Allowed: a number from 0.1 to 10,000,000 s.")
 
 
-def test_the_list_begins_with_the_settings_for_megatron_under_headings() -> None:
+def test_the_list_begins_with_the_settings_for_users_under_headings() -> None:
     first = output().partition("# Filled in by everstep\n")[0].splitlines()
     assert first[0] == "# Nodes, GPUs and spares"
     assert first[first.index("# Prometheus") + 1].startswith("metrics.port: ")
-    settings = [line for line in first if not line.startswith("# ")]
-    assert settings == output("--loop", "megatron").splitlines()
-    assert "\nhealth.lease_seconds: 5 s" in output("--loop", "everstep")
-
-
-def test_a_terminal_is_told_at_the_end_where_the_settings_for_megatron_are() -> None:
-    assert describe(100).endswith("`--loop megatron` lists only those.")
-    assert "\n\n# Checkpoints\n" in describe(100, "megatron")
-
-
-def test_settings_of_the_frozen_loop_come_last_under_their_own_title() -> None:
-    general, frozen = describe(100).split("# Only for everstep's own training loop")
-    assert "\nfaults.allowed:" in general and "\nmodel.num_layers:" in frozen
-    assert "Only on everstep's loop" not in general and "On both loops" not in frozen
+    assert "megatron.snapshots" in "".join(first) and "megatron.state_bytes" not in "".join(first)
+    assert output("--loop", "megatron") == output()
 
 
 def test_a_narrow_terminal_cuts_no_line() -> None:
     lines = describe(60).splitlines()
     assert max(map(len, lines)) <= 60
     assert "train.steps: required" in lines
-    assert "    Learning rate at the end of the schedule. If null, it is" in lines
 
 
 @pytest.mark.parametrize(
@@ -89,7 +76,7 @@ def test_an_editor_accepts_the_demo_and_refuses_what_the_product_refuses() -> No
         ("train", "stepz", 1),
         ("train", "steps", True),
         ("train", "steps", 10**20),
-        ("model", "activation", "relu"),
+        ("spike", "rule", "mine"),
         ("health", "lease_seconds", 1e-9),
     ):
         wrong = {**demo, section: {**demo.get(section, {}), name: value}}

@@ -1,4 +1,4 @@
-"""A job on Megatron's loop that is about to start, and its checkpoints."""
+"""A job that is about to start, and its checkpoints."""
 
 import json
 import shutil
@@ -15,7 +15,7 @@ from everstep.elastic.checkpoint.megatron_tracker import METADATA, TRACKER, fold
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.snapshots.files import shard_name, shards_on_disk
-from everstep.trainer.config.file import load, overridden
+from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.megatron import flags as megatron_flags
@@ -49,8 +49,7 @@ class Job:
         return Flags(self.settings, [], (), ())
 
     def config(self, *overrides, allocation=None):
-        health = overridden(overrides).get("health", {})
-        tree = job_settings(self.script, self.flags(), health) | {"cluster": {"nodes": 2}}
+        tree = job_settings(self.script, self.flags()) | {"cluster": {"nodes": 2}}
         (self.folder / "job.yaml").write_text(yaml.safe_dump(tree))
         return load(self.folder / "job.yaml", overrides, allocation)
 
@@ -70,7 +69,7 @@ class Job:
         self.started_with, run, found = self.prepare(**load_flags)
         self.run_dir.mkdir(parents=True, exist_ok=True)
         recorder = Recorder(self.run_dir, "pretrain", {}, lambda *_: None)
-        restart = RestartEntry(loop="megatron")
+        restart = RestartEntry()
         recorder.add_entry(0.0, StartEntry(job="pretrain") if recorder.is_new else restart)
         shape = replace(shape_of(), megatron=run.shape.megatron)
         on_disk = shards_on_disk(str(self.save))
@@ -101,7 +100,7 @@ class Job:
         stage.shape = replace(stage.shape, megatron=late)
         stage.succeed()
 
-    def has_run(self, steps, *events, loop="megatron", outcome="saved"):
+    def has_run(self, steps, *events, outcome="saved"):
         self.run_dir.mkdir(parents=True, exist_ok=True)
         last = {"step": steps - 1, "generation": 1, "tier": "shared"}
         entries = [{"event": "start", "job": "pretrain"}, *({"event": e} | last for e in events)]
@@ -112,7 +111,9 @@ class Job:
         (self.run_dir / "summary.json").write_text(json.dumps({"outcome": outcome}))
         write_settings(
             self.run_dir / "config.yaml",
-            yaml.safe_dump({"script": {"loop": loop}, "checkpoint": self.settings["checkpoint"]}),
+            yaml.safe_dump(
+                {"script": {"loop": "megatron"}, "checkpoint": self.settings["checkpoint"]}
+            ),
         )
 
     def has_snapshot(self, snapshot_id):

@@ -1,0 +1,94 @@
+"""Files of earlier releases: a Megatron job's still load, and the frozen loop's say what to do."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+from starting_job import job  # noqa: F401
+from typer.testing import CliRunner
+
+import everstep
+from everstep.trainer.cli.main import app
+from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.config.short_job import ShortJob, load_as_written
+from everstep.trainer.launch.prepare import RunRefused
+from everstep.trainer.operations.running_job import config_of_run
+
+RELEASED = Path(__file__).parents[3] / "released"
+FROZEN_RUN = RELEASED / "3005860/megatron/runs/focal"
+EXPORT = "everstep checkpoint export {} OUT --to torch_dist"
+DRY_RUN = """
+job: pretrain-gpt
+script: {path: /pretrain_gpt.py, arguments: [], world_size: 2, loop: megatron, fallback: true}
+parallel: {tensor: 1, pipeline: 1, replicas: 2}
+model: {provider: '__main__:model'}
+data: {kind: script}
+train: {steps: 10, global_batch_size: 4, micro_batch_size: 1, seq_length: 16, dtype: float32}
+checkpoint: {location: /save, every_steps: 5, retry_after_failure: false, grace_seconds: 600.0}
+"""
+"""What `everstep megatron --dry-run` of 0.9.0 wrote."""
+
+
+def written(folder, text):
+    (path := folder / "job.yaml").write_text(text)
+    return path
+
+
+@pytest.mark.parametrize(
+    "run", sorted(RELEASED.glob("*/megatron_*/run")), ids=lambda run: "/".join(run.parts[-3:-1])
+)
+def test_stored_settings_of_a_megatron_run_load(run):
+    config = config_of_run(run)
+    assert config == load(run / "config.yaml")
+    assert config.megatron.guests.model.hidden > 1 and config.rerun.on_correct_result is None
+
+
+def test_job_file_of_an_earlier_dry_run_loads_and_is_still_checked(tmp_path):
+    assert load(written(tmp_path, DRY_RUN)).checkpoint.every_steps == 5
+    with pytest.raises(ConfigError, match=r"Did you mean checkpoint\.grace_seconds"):
+        load(written(tmp_path, DRY_RUN.replace("grace_seconds", "grace_second")))
+
+
+@pytest.mark.parametrize("loop", [{}, {"loop": "megatron"}])
+def test_short_job_file_needs_no_loop(tmp_path, loop):
+    settings = {"script": {"path": "train.py", **loop}, "model": {"peak_flops": 1e15}}
+    assert isinstance(load_as_written(written(tmp_path, yaml.safe_dump(settings))), ShortJob)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["run", RELEASED / "34fa3e2/dense.yaml"],
+        ["run", FROZEN_RUN / "config.yaml"],
+        ["slurm", RELEASED / "1b928f8/overflows.yaml"],
+        ["megatron", "--loop", "everstep", "train.py"],
+    ],
+)
+def test_command_for_the_frozen_loop_is_told_how_to_migrate(words):
+    ended = CliRunner().invoke(app, [str(word) for word in words])
+    assert ended.exit_code == 2 and EXPORT.format("RUN") in ended.stderr
+
+
+def test_everstep_train_says_how_to_migrate():
+    with pytest.raises(SystemExit, match=EXPORT.format("RUN")):
+        everstep.train(data=list, loss=print, config={})
+
+
+def test_frozen_run_is_not_resumed(job):  # noqa: F811
+    shutil.copytree(FROZEN_RUN, job.run_dir)
+    with pytest.raises(RunRefused, match=EXPORT.format(job.run_dir)):
+        job.prepare()
+
+
+def test_frozen_checkpoints_in_save_are_not_trained_over(job):  # noqa: F811
+    shutil.copytree(FROZEN_RUN / "checkpoints", job.save)
+    with pytest.raises(RunRefused, match=EXPORT.format(job.save)):
+        job.prepare()
+
+
+@pytest.mark.parametrize("flag", ["folder", "pretrained"])
+def test_frozen_checkpoints_to_load_do_not_give_random_weights(job, flag):  # noqa: F811
+    job.prepare(**{flag: job.folder / "nothing"})
+    with pytest.raises(RunRefused, match=EXPORT.format(FROZEN_RUN / "checkpoints")):
+        job.prepare(**{flag: FROZEN_RUN / "checkpoints"})

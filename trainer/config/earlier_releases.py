@@ -1,0 +1,62 @@
+"""Reads the job files and the config.yaml that earlier releases wrote.
+
+Up to 0.9, everstep also had a training loop of its own, the frozen loop (docs/migration.md).
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from typing import Any, Final
+
+from everstep.trainer.config.schema import schema_at
+
+NEVER_USED: Final = {
+    "script": ("fallback", "calls_pretrain"),
+    "model": ("provider",),
+    "data": ("kind",),
+    "checkpoint": ("retry_after_failure",),
+}
+"""The settings that were written for a Megatron job, although only the frozen loop read them."""
+
+
+def is_of_frozen_loop(settings: Mapping[str, Any]) -> bool:
+    """Return whether a job file or a run's config.yaml is for the frozen loop."""
+    match settings:
+        case {"script": {"loop": loop}}:
+            return bool(loop == "everstep")
+        case {"model": dict(model)}:
+            return bool(model.keys() - {"peak_flops"})
+    return False
+
+
+def needs_migration(subject: str, run: object = "RUN") -> str:
+    """Return the refusal of what only the frozen loop could train. `subject` is a clause."""
+    return (
+        f"{subject}, but everstep no longer has a training loop of its own. To continue a run in "
+        "Megatron (docs/migration.md):\n"
+        f"  everstep checkpoint export {shlex.quote(str(run))} OUT --to torch_dist\n"
+        "  everstep megatron pretrain_gpt.py $(cat OUT/megatron_flags.txt) --load OUT --save NEW "
+        "YOUR_FLAGS"
+    )
+
+
+def upgraded(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a Megatron job's settings as this release would have written them."""
+    tree = dict(settings)
+    if "sdc" in tree and "adam_beta1" in tree.get("train", ()):
+        # 0.4 and 0.5 stored every setting of the frozen loop.
+        tree = {name: _known(name, value) for name, value in tree.items() if name != "sdc"}
+        if tree.get("rerun", {}).get("on_correct_result") == "continue":
+            # That was the default, and must not count as the user's choice.
+            tree["rerun"]["on_correct_result"] = None
+    for section, names in NEVER_USED.items():
+        if isinstance(values := tree.get(section), dict):
+            tree[section] = {name: value for name, value in values.items() if name not in names}
+    return tree
+
+
+def _known(section: str, values: Any) -> Any:
+    if not isinstance(values, dict):
+        return values
+    return {name: value for name, value in values.items() if schema_at((section, name))}

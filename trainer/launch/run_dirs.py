@@ -1,0 +1,37 @@
+"""Chooses a job's run directory."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.run_dir import STEPS
+from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, TRAINS_NOTHING
+from everstep.trainer.config.run import RunConfig
+
+
+def default_run_dir(config: RunConfig) -> Path | None:
+    """Return the directory `run` next to a script's checkpoints, or None without --save.
+
+    Megatron ignores it, as it looks only at its tracker files and at the directories iter_N and
+    release.
+    """
+    location = Path(config.checkpoint.location)
+    return location / "run" if location.is_absolute() else None
+
+
+def own_run_dir(config: RunConfig, run_dir: Path) -> Path:
+    """Return the directory for a job's files. One that will not train leaves a run's alone."""
+    if config.megatron.why_no_snapshots == TRAINS_NOTHING and has_steps(run_dir):
+        return run_dir / "evaluation"
+    if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY) and has_steps(run_dir):
+        return run_dir / "without_training"
+    return run_dir
+
+
+def has_steps(run_dir: Path) -> bool:
+    """Return whether a directory has a run that has trained."""
+    with suppress(OSError):
+        return bool((run_dir / STEPS).stat().st_size and read_config(run_dir))
+    return False
