@@ -28,17 +28,7 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def step_noun(_loop: str = "") -> str:
-    """Return the word that Megatron's log has for a step."""
-    return "iteration"
-
-
-def step_number(step: int, _loop: str = "") -> int:
-    """Return a step's number in Megatron's log."""
-    return step + 1
-
-
-def step_name(step: int, _loop: str = "") -> str:
+def step_name(step: int) -> str:
     """Name a step as Megatron's log does, which counts from 1."""
     return f"iteration {step + 1}"
 

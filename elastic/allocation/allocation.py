@@ -43,16 +43,12 @@ class Allocation:
         start = self.name.rpartition("(")[2]
         return self.is_slurm and name.startswith(f"{job}.") and not name.endswith(f"({start}")
 
-    def fit(
-        self, cluster: ClusterConfig, parallel: ParallelConfig, *, keeps_replicas: bool = False
-    ) -> dict[str, dict[str, int]]:
+    def fit(self, cluster: ClusterConfig, parallel: ParallelConfig) -> dict[str, dict[str, int]]:
         """Return the `cluster` and `parallel` settings that fit a job onto the allocated nodes.
 
-        Surplus GPUs become spares. On too few nodes, the job gets fewer replicas, in whole
-        expert-parallel groups. Raises ValueError if the job does not fit.
-
-        `keeps_replicas` means that the data order depends on the full number of replicas, as on
-        Megatron's loop. On too few nodes, such a job starts as if it had lost the missing nodes.
+        Surplus GPUs become spares. The data order depends on the full number of replicas, so on too
+        few nodes, the job starts as if it had lost the missing ones. Raises ValueError if the job
+        does not fit.
         """
         given = cluster.model_fields_set | parallel.model_fields_set
         per_node = cluster.devices_per_node if "devices_per_node" in given else self.devices
@@ -65,28 +61,21 @@ class Allocation:
         planned = cluster.nodes if "nodes" in given else self.nodes
         slots = parallel.tensor * parallel.pipeline
         replicas = parallel.replicas
-        ep_group = parallel.ep_group
         if per_node is None:
             per_node = -(-(parallel.devices + cluster.spare_devices) // planned)
         elif "replicas" not in given:
-            replicas = (
-                max(1, (planned * per_node - cluster.spare_devices) // slots // ep_group) * ep_group
-            )
-        fitting = min(replicas, self.nodes * per_node // slots // ep_group * ep_group)
-        may_shrink = (
-            self.is_elastic and not keeps_replicas
-        ) or cluster.start_timeout_seconds is not None
-        is_judged_later = self.may_resume and keeps_replicas
-        if fitting < (1 if may_shrink else replicas) and not is_judged_later:
+            replicas = max(1, (planned * per_node - cluster.spare_devices) // slots)
+        fitting = min(replicas, self.nodes * per_node // slots)
+        may_shrink = cluster.start_timeout_seconds is not None
+        if fitting < (1 if may_shrink else replicas) and not self.may_resume:
             fewer = ", or set cluster.start_timeout_seconds to start with fewer" if fitting else ""
             raise ValueError(
                 f"The job needs {-(-replicas * slots // per_node)} nodes with {per_node} GPUs "
                 f"each, but {self.name} has {self.nodes}. Request more nodes{fewer}."
             )
-        fitting = replicas if keeps_replicas else fitting
-        nodes = max(self.nodes, -(-fitting * slots // per_node))
-        spare = nodes * per_node - fitting * slots
+        nodes = max(self.nodes, -(-replicas * slots // per_node))
+        spare = nodes * per_node - replicas * slots
         return {
             "cluster": {"nodes": nodes, "devices_per_node": per_node, "spare_devices": spare},
-            "parallel": {"replicas": fitting},
+            "parallel": {"replicas": replicas},
         }

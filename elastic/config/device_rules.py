@@ -30,8 +30,6 @@ from everstep.health.events import FaultKind, Scope, Severity
 from everstep.health.rules import Ends, ReadingRule, Rule, Rules, Section
 
 NUMBERED = (Section.XID, Section.RECOVERY_ACTION)
-RETIRED = {(Section.CONDITION, "nic_missing"): "readings.nic_down and readings.nic_partly_down"}
-"""The rules that files for earlier releases may have, and those that apply instead."""
 CHOICES = {
     "severity": Severity,
     "repeated": Severity,
@@ -73,14 +71,6 @@ def load_rules(path: str | None = None) -> Rules:
     return Rules(**sections)
 
 
-def retired_rules(path: str | None) -> Iterator[str]:
-    """Yield a warning for each rule in the file at `path` that has no effect any more."""
-    rules = load_rules(path)
-    for (section, code), successors in RETIRED.items():
-        if code in getattr(rules, section):
-            yield f"health.policy: {section}.{code} in {path} has no effect. Use {successors}."
-
-
 @cache
 def _shipped() -> Rules:
     tree = parse_yaml(files("everstep.health").joinpath("rules.yaml").read_text(encoding="utf-8"))
@@ -106,7 +96,7 @@ def _problems(tree: Mapping[Any, Any], rules: Rules) -> Iterator[tuple[tuple[Any
             where = f"{name}.{code}"
             if name in NUMBERED and (not isinstance(code, int) or isinstance(code, bool)):
                 yield (name, code), f"{where}: The code must be a whole number."
-            elif name not in NUMBERED and code not in known and (name, code) not in RETIRED:
+            elif name not in NUMBERED and code not in known:
                 nearest = closest(str(code), known)
                 hint = f" Did you mean {nearest}?" if nearest else ""
                 codes = f"The codes are {', '.join(known)}."

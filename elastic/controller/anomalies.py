@@ -88,7 +88,7 @@ class Anomalies:
 
 def describe(anomaly: Anomaly, loop: str = "everstep") -> str:
     """Describe a numerical fault in a phrase that can begin a log message."""
-    return f"in {step_name(anomaly.step, loop)} {_DESCRIPTIONS[anomaly.kind]}"
+    return f"in {step_name(anomaly.step)} {_DESCRIPTIONS[anomaly.kind]}"
 
 
 def anomaly_entry(anomaly: Anomaly) -> AnomalyEntry:

@@ -62,5 +62,5 @@ class SlowUserCode:
 def describe_wait(slow: UserCodeSlow, loop: str) -> str:
     """Describe a worker's wait for data or for a callback, for use inside a message."""
     doing = "waiting for the data" if slow.activity is Activity.DATA else "running the callback"
-    step = step_name(slow.step, loop)
+    step = step_name(slow.step)
     return f"{slow.member.device} has been {doing} of {step} for {duration(slow.seconds)}"

@@ -42,9 +42,7 @@ class Kind(NamedTuple):
 
 
 _ENDS = "sigkill sigstop exit raise segfault abort oom lock_gil exception_in_thread nofile stuck"
-PROCESSES = {name: Kind(name) for name in _ENDS.split()} | {
-    "skip_collective": Kind("skip_collective", event=HangEntry, needs=("tensor",), heals=None)
-}
+PROCESSES = {name: Kind(name) for name in _ENDS.split()}
 DEVICES = {
     "xid": Kind("xid", args={"code": 95}),
     "ecc": Kind("ecc"),
@@ -53,7 +51,6 @@ DEVICES = {
     "thermal": Kind("thermal", heals=(30.0, 5)),
     "slow": Kind("slow", event=StragglerEntry, heals=(2.0, 25), args={"factor": 3}),
     "nan_loss": Kind("nan_loss", event=AnomalyEntry, needs=("replicas", "reruns"), heals=None),
-    "bitflip": Kind("bitflip", event=AnomalyEntry, needs=("majority",), heals=None),
 }
 NODES = {
     "node": Kind("sigkill", "node", needs=("nodes",)),
@@ -61,17 +58,7 @@ NODES = {
     "partition": Kind(
         "partition", "node", FailureEntry, ("nodes", "network"), None, {"seconds": 10}
     ),
-    "disk_full": Kind("disk_full", "node", CheckpointGivenUpEntry, ("scratch",), None),
 }
-KINDS = (
-    PROCESSES
-    | DEVICES
-    | NODES
-    | {
-        "controller": Kind("sigkill", "controller", TookOverEntry, ("processes",), None),
-        "store": Kind("sigstop", "store", StoreOutageEntry, ("store",), None, {"seconds": 1.5}),
-    }
-)
 STORAGE = {
     "disk_full": Kind(
         "disk_full", "checkpoints", CheckpointGivenUpEntry, ("saves",), None, {"count": 1}
@@ -81,48 +68,39 @@ STORAGE = {
     ),
     "journal": Kind("disk_slow", "journal", FaultInjectedEntry, (), None, {"seconds": 20}),
 }
-"""The kinds that Megatron's loop adds to `KINDS`, or injects differently."""
+COMPONENTS = {
+    "controller": Kind("sigkill", "controller", TookOverEntry, ("processes",), None),
+    "store": Kind("sigstop", "store", StoreOutageEntry, ("store",), None, {"seconds": 1.5}),
+}
+KINDS = PROCESSES | DEVICES | NODES | STORAGE | COMPONENTS
 LEFT_OUT = {
     "job": "kills every process, so the job can only resume from its latest checkpoint",
-    "torn_file": "cannot be detected until the checkpoint is read",
-    "disk_slow": "does not count as a failure",
+    "bitflip": "blames no GPU, so try it with everstep inject",
     "disk_unreadable": "has no effect until the job resumes, so try it with everstep inject",
-    "journal": "needs Megatron's loop",
     "spike": "goes undetected while the loss history is short, so try it with everstep inject",
 }
-PRESETS = {"processes": [*PROCESSES], "devices": [*DEVICES], "nodes": [*NODES]}
-PRESETS["storage"] = [*STORAGE, "disk_unreadable"]
-PRESETS["everything"] = [*KINDS, *LEFT_OUT]
+"""The reason for each kind that a campaign never injects."""
+PRESETS = {
+    "processes": [*PROCESSES],
+    "devices": [*DEVICES, "bitflip"],
+    "nodes": [*NODES, "disk_full"],
+    "storage": [*STORAGE, "disk_unreadable"],
+    "everything": [*KINDS, *LEFT_OUT],
+}
 LOSES_STATE = "would force a restore from a checkpoint, because "
-RECKLESS_WAIVES = frozenset({"replicas", "nodes", "majority"})
+RECKLESS_WAIVES = frozenset({"replicas", "nodes"})
 """The preconditions of faults that only protect the last copy of the training state, and that
 `--reckless` ignores."""
 LACKS = {
     "replicas": f"{LOSES_STATE}there is no second copy of the state",
     "nodes": f"{LOSES_STATE}every node holds state that no other node has",
-    "majority": f"{LOSES_STATE}a repair needs three copies of the state and sdc.every_steps",
-    "tensor": "needs tensor parallelism",
-    "reruns": "needs one-GPU replicas (on the frozen loop, rerun.mode: validate_results)",
+    "reruns": "needs one-GPU replicas",
     "saves": "needs --save",
-    "scratch": "needs checkpoint.local.directory",
     "processes": "needs a job on one machine with store.kind: etcd",
     "store": "needs a job on one machine with a private etcd",
     "network": "needs a job on one machine with a private etcd and faults.partitions",
 }
 """For each precondition, the reason why a fault kind is skipped in a job that does not meet it."""
-
-
-@dataclass(frozen=True, slots=True)
-class CampaignRules:
-    """What a campaign of random faults can do on a training loop."""
-
-    kinds: Mapping[str, Kind]
-    left_out: Mapping[str, str] = field(default_factory=dict)
-    """The reason for each of `kinds` that the campaign does not inject."""
-    injects_while_degraded: bool = False
-    """Whether a job that lacks GPUs has recovered once it has as many ranks as before the fault."""
-    compares_weights: bool = False
-    """Whether a job that the campaign starts compares its replicas' weights after every step."""
 
 
 def shuffled(names: Sequence[str], rng: Random) -> Iterator[str]:
@@ -169,7 +147,7 @@ class InjectedFault:
                 # The outage outlasted the lease of the leader, which would have reported it.
                 event = StoreOutageEntry
         named = _blamed(entry)
-        is_awaited = event is (STORAGE | KINDS)[self.name].event and self.found_at is None
+        is_awaited = event is KINDS[self.name].event and self.found_at is None
         (self.wrongly_blamed if is_awaited else self.false_alarms).update(named - self.devices)
         if is_awaited and (named & self.devices or event not in _NAMING):
             self.found_at = entry.at

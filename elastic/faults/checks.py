@@ -19,7 +19,6 @@ from everstep.elastic.faults.schema import (
     FaultInjection,
     FaultsError,
     NodeTarget,
-    SampleTarget,
     SlotTarget,
     Target,
 )
@@ -30,20 +29,19 @@ def check_faults(
     parallel: ParallelConfig,
     cluster: ClusterConfig,
     steps: int,
-    samples: int,
     store: StoreConfig,
     unsupported: Callable[[Fault], Iterable[str]],
 ) -> None:
-    """Check that every fault can fire in a run of `steps` steps with `samples` samples each.
+    """Check that every fault can fire in a run of `steps` steps.
 
-    `unsupported` gives the reasons why the training loop cannot inject a fault. Raises FaultsError
-    with one line per problem, such as a target or a step outside the run.
+    `unsupported` gives further reasons why the job cannot have a fault. Raises FaultsError with one
+    line per problem, such as a target or a step outside the run.
     """
     problems = [
         f"fault {fault.id}: {problem}"
         for fault in faults
         for problem in (
-            *_outside_shape(fault.target, parallel, cluster, samples),
+            *_outside_shape(fault.target, parallel, cluster),
             *_outside_run(fault, steps),
             *_without_process(fault, store),
             *unsupported(fault),
@@ -86,8 +84,7 @@ def check_launcher(faults: Collection[Fault], store: StoreConfig) -> None:
 def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
     if store.kind == "etcd" or fault.targets_storage:
         return
-    anywhere = (ComponentTarget(Component.WRITER), ComponentTarget(Component.JOB))
-    if isinstance(fault.target, ComponentTarget) and fault.target not in anywhere:
+    if isinstance(fault.target, ComponentTarget) and fault.target.component is not Component.JOB:
         yield (
             f"target.component: The {fault.target} is not a separate process in a run with the "
             "memory store. Set store.kind: etcd."
@@ -100,7 +97,7 @@ def _without_process(fault: Fault, store: StoreConfig) -> Iterable[str]:
 
 
 def _outside_shape(
-    target: Target, parallel: ParallelConfig, cluster: ClusterConfig, samples: int
+    target: Target, parallel: ParallelConfig, cluster: ClusterConfig
 ) -> Iterable[str]:
     bounds: tuple[tuple[str, int, int], ...]
     match target:
@@ -112,8 +109,6 @@ def _outside_shape(
             )
         case NodeTarget() | ComponentTarget():
             bounds = (("node", target.node or 0, nodes_for(cluster, parallel)),)
-        case SampleTarget():
-            bounds = (("samples", max(target.samples), samples),)
     for name, value, size in bounds:
         if value >= size:
             yield f"target.{name}: The run has no index {value}. Use one from 0 to {size - 1}."

@@ -14,7 +14,6 @@ after its step.
 from __future__ import annotations
 
 import ctypes
-import errno
 import os
 import resource
 import signal
@@ -22,7 +21,6 @@ import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from math import nan
 from random import Random
 from typing import Final
 
@@ -34,7 +32,6 @@ from everstep.elastic.faults.schema import (
     FaultInjection,
     FaultPhase,
     NodeTarget,
-    SampleTarget,
     SaveMoment,
     SlotTarget,
     without_fired,
@@ -77,7 +74,7 @@ class Draws:
 
 
 class FaultHook:
-    """A thread-safe injector of test faults into one worker and its checkpoint writer process.
+    """A thread-safe injector of test faults into one worker.
 
     Before a fault is injected, `announce` is called with the fault, the step and the phase.
     """
@@ -94,26 +91,11 @@ class FaultHook:
         self._started_at = started_at
         self._announce = announce
         self._changing = threading.Lock()
-        # The ids of the sample faults that this worker has announced.
-        self._met: set[int] = set()
-        self._slowed: Fault | None = None
 
     def add(self, fault: Fault) -> None:
         """Add a pending fault."""
         with self._changing:
             self._faults = [*self._faults, fault]
-
-    def heal(self, fault: int) -> None:
-        """End the slowdown that the fault with this id causes, if any."""
-        if self._slowed is not None and self._slowed.id == fault:
-            self._slowed = None
-
-    def slowness(self, step: int) -> float:
-        """Return the factor by which this worker's work in `step` must be slowed down."""
-        fault = self._slowed
-        if fault is None or step >= (fault.heal_at_step or step + 1):
-            return 1.0
-        return fault.argument("factor") or 1.0
 
     @property
     def is_empty(self) -> bool:
@@ -147,11 +129,7 @@ class FaultHook:
             in_run = (fault.argument("run") or 1) == run
             in_moment = in_run and (phase is not FaultPhase.CHECKPOINT or fault.moment is moment)
             is_then = in_step and in_phase and in_moment and self._is_time(fault, now)
-            affects_process = fault.kind not in (
-                *NUMERICAL_FAULTS,
-                FaultInjection.BITFLIP,
-                FaultInjection.DISK_FULL,
-            )
+            affects_process = fault.kind not in (*NUMERICAL_FAULTS, FaultInjection.BITFLIP)
             if is_then and affects_process and self._is_target(fault, coordinate):
                 return fault
         return None
@@ -172,8 +150,6 @@ class FaultHook:
                 return None
             self._faults.remove(fault)
         self._announce(fault, step, phase)
-        if fault.argument("factor"):
-            self._slowed = fault
         carry_out(fault)
         return fault
 
@@ -192,21 +168,6 @@ class FaultHook:
                     self._announce(fault, due, fault.phase or FaultPhase.FORWARD)
                     carry_out(fault)
 
-    def take_for_local_disk(self, step: int, now: float) -> Fault | None:
-        """Return the injected disk-full fault, if any, for the node-local save of `step`.
-
-        The fault is reported as fired.
-        """
-        here = NodeTarget(self._node)
-        return self._take(
-            step,
-            FaultPhase.CHECKPOINT,
-            now,
-            lambda fault: (
-                fault.fills_local_disk and fault.target == here and _has_come(fault, step)
-            ),
-        )
-
     def take(
         self,
         kinds: Collection[FaultInjection],
@@ -219,56 +180,22 @@ class FaultHook:
 
         The fault is reported as fired.
         """
-        return self._take(
-            step,
-            FaultPhase.FORWARD,
-            now,
-            lambda fault: (
-                fault.kind in kinds
+        with self._changing:
+            due = (
+                fault
+                for fault in self._faults
+                if fault.kind in kinds
                 and fault.at_step in (None, step)
+                and self._is_time(fault, now)
                 and self._is_target(fault, coordinate)
                 and fits(fault)
-            ),
-        )
-
-    def factors(self, step: int, samples: Collection[int]) -> dict[int, float]:
-        """Return the factor by which injected faults multiply the loss of each targeted sample.
-
-        `samples` are this worker's samples in `step`. Such a fault affects its samples on whichever
-        worker computes them. This worker reports each of these faults once.
-        """
-        factors: dict[int, float] = {}
-        for fault in self._faults:
-            if isinstance(fault.target, SampleTarget) and fault.at_step == step:
-                bad = set(fault.target.samples).intersection(samples)
-                factors |= dict.fromkeys(bad, fault.argument("factor") or nan)
-                if bad and fault.id not in self._met:
-                    self._met.add(fault.id)
-                    self._announce(fault, step, FaultPhase.FORWARD)
-        return factors
-
-    def take_for_writer(
-        self,
-        step: int,
-        moment: SaveMoment,
-        now: float,
-        fits: Callable[[Fault], bool] = lambda _: True,
-    ) -> Fault | None:
-        """Return the fault, if any, to inject into the checkpoint writer at this `moment`.
-
-        The fault is reported as fired, and the caller must inject it.
-        """
-        return self._take(
-            step,
-            FaultPhase.CHECKPOINT,
-            now,
-            lambda fault: (
-                fault.targets_writer
-                and fault.moment is moment
-                and _has_come(fault, step)
-                and fits(fault)
-            ),
-        )
+            )
+            fault = next(due, None)
+            if fault is None:
+                return None
+            self._faults.remove(fault)
+        self._announce(fault, step, FaultPhase.FORWARD)
+        return fault
 
     def take_for_storage(self, step: int, phase: FaultPhase, now: float) -> list[Fault]:
         """Return the storage faults that are due, for the caller to inject and report."""
@@ -284,22 +211,6 @@ class FaultHook:
             self._faults = [fault for fault in self._faults if fault not in due]
         return due
 
-    def _take(
-        self, step: int, phase: FaultPhase, now: float, is_due: Callable[[Fault], bool]
-    ) -> Fault | None:
-        with self._changing:
-            due = (
-                pending
-                for pending in self._faults
-                if self._is_time(pending, now) and is_due(pending)
-            )
-            fault = next(due, None)
-            if fault is None:
-                return None
-            self._faults.remove(fault)
-        self._announce(fault, step, phase)
-        return fault
-
     def _is_time(self, fault: Fault, now: float) -> bool:
         return fault.at_seconds is None or now - self._started_at >= fault.at_seconds
 
@@ -310,8 +221,7 @@ class FaultHook:
             case NodeTarget(node):
                 # The launcher injects partitions, because a worker cannot cut itself off.
                 return node == self._node and fault.kind is not FaultInjection.PARTITION
-            case ComponentTarget() | SampleTarget():
-                # The launcher, the writer or the worker that has the samples injects these.
+            case ComponentTarget():
                 return False
 
 
@@ -319,15 +229,10 @@ def _has_come(fault: Fault, step: int) -> bool:
     return fault.at_step is None or fault.at_step <= step
 
 
-def carry_out(fault: Fault, file: str = "") -> None:
-    """Inject `fault` into this process. A checkpoint writer passes the `file` that it writes.
-
-    Raises InjectedFault for the kind ``raise``, and OSError for a full disk.
-    """
+def carry_out(fault: Fault) -> None:
+    """Inject `fault` into this process. Raises InjectedFault for the kind ``raise``."""
     match fault.kind:
-        case FaultInjection.DISK_FULL:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), file)
-        case FaultInjection.SLOW | FaultInjection.DISK_SLOW:
+        case FaultInjection.SLOW:
             time.sleep(fault.argument("seconds") or 0.0)
         case FaultInjection.STUCK:
             time.sleep(1e9)
@@ -346,9 +251,6 @@ def carry_out(fault: Fault, file: str = "") -> None:
             threading.Thread(target=carry_out, args=(raising,)).start()
         case FaultInjection.NOFILE:
             resource.setrlimit(resource.RLIMIT_NOFILE, (os.dup(1),) * 2)
-        case FaultInjection.SKIP_COLLECTIVE:
-            # The training step skips the collective.
-            return
         case FaultInjection.SIGSTOP:
             os.kill(os.getpid(), signal.SIGSTOP)
         case FaultInjection.EXIT:

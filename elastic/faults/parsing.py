@@ -17,14 +17,10 @@ from pydantic import (
     ValidationError,
 )
 
-from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.config.yaml_file import closest, shown, shown_key
 from everstep.elastic.faults.schema import (
     COMPONENT_KINDS,
-    DAMAGES,
-    MICROBATCH_ARGUMENTS,
     NAMES,
-    NUMERICAL_FAULTS,
     PRODUCT,
     RECOVERY_PHASES,
     SECONDS,
@@ -37,7 +33,6 @@ from everstep.elastic.faults.schema import (
     FaultsError,
     NodeTarget,
     Number,
-    SampleTarget,
     SaveMoment,
     SlotTarget,
     Whole,
@@ -46,7 +41,9 @@ from everstep.elastic.faults.schema import (
 
 Value = TypeVar("Value")
 FAULT: Final = TypeAdapter(Fault)
-IN_MEMORY: Final = (*StateKind, "gradient", PRODUCT)
+STATES: Final = ("master", PRODUCT)
+NUMERICAL_ARGUMENTS: Final = ("persistent", "probability", "seed", "gradients_only")
+STORAGE_ARGUMENTS: Final = ("seconds", "count", "pattern")
 CODES: Final = "must be a whole number from 1 to 255"
 UNKNOWN: Final = ("unexpected_keyword_argument", "invalid_key")
 ENTRY_FIELDS: Final = tuple(field.name for field in fields(Fault) if field.name != "id")
@@ -100,19 +97,9 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
     ),
     "seed": TypeAdapter(Whole),
     "gradients_only": TypeAdapter(Annotated[bool, or_explain("must be true or false")]),
-    "state": _text("|".join(IN_MEMORY), f"must be one of {', '.join(IN_MEMORY)}"),
+    "state": _text("|".join(STATES), f"must be one of {', '.join(STATES)}"),
     "bit": TypeAdapter(
         Annotated[int, Strict(), Field(ge=0, le=31), or_explain("must be a bit index from 0 to 31")]
-    ),
-    "file": _text(
-        r"manifest\.json|\.metadata|s\d+-r\d+-t\d+\.(distcp|json)",
-        "must be a checkpoint file, such as manifest.json, .metadata, s0-r0-t0.distcp or "
-        "s0-r0-t0.json",
-    ),
-    "tensor": _text(
-        rf"({'|'.join(StateKind)})\..+",
-        f"must be a checkpoint tensor: one of {', '.join(StateKind)}, followed by a dot and a "
-        "parameter name",
     ),
 }
 
@@ -138,13 +125,11 @@ def fault_of(number: int, entry: object) -> Fault:
     row = KINDS[fault.kind]
     if fault.targets_storage:
         _check_storage_fault(fault)
-    elif fault.targets_writer:
-        _check_writer_fault(fault)
     else:
         row.check(fault)
     if row.if_missing and fault.argument(row.arguments[0]) is None:
         raise FaultsError(f"args: {row.if_missing}")
-    return replace(fault, phase=FaultPhase.CHECKPOINT) if fault.targets_writer else fault
+    return fault
 
 
 def _validated(adapter: TypeAdapter[Value], value: object, where: str = "") -> Value:
@@ -181,11 +166,6 @@ def _unknown(name: object, where: str, allowed: Sequence[str]) -> str:
 
 
 def _check_process(fault: Fault) -> None:
-    if isinstance(fault.target, SampleTarget):
-        raise FaultsError(
-            f"target: The kind {fault.kind} cannot target samples. Use "
-            f"{' or '.join(NUMERICAL_FAULTS)}."
-        )
     if isinstance(fault.target, ComponentTarget):
         _check_component_fault(fault, fault.target)
 
@@ -227,23 +207,9 @@ def _check_partition(fault: Fault) -> None:
         )
 
 
-_FILE_FAULTS: Final = (
-    FaultInjection.DISK_FULL,
-    FaultInjection.DISK_SLOW,
-    FaultInjection.TORN_FILE,
-    FaultInjection.BITFLIP,
-)
-
-
-def _check_bytes(fault: Fault) -> None:
-    if fault.fills_local_disk:
-        return
-    if fault.kind is not FaultInjection.BITFLIP or not isinstance(fault.target, SlotTarget):
-        other = "" if fault.kind in DAMAGES else ", or {component: checkpoints} on Megatron's loop"
-        raise FaultsError(
-            f"target: The kind {fault.kind} affects checkpoint files. Use {{component: writer}}"
-            f"{other}."
-        )
+def _check_bitflip(fault: Fault) -> None:
+    if not isinstance(fault.target, SlotTarget):
+        raise FaultsError("target: The kind bitflip targets a GPU. Use {replica, slot}.")
     if fault.phase is not None or fault.heal_at_step is not None:
         raise FaultsError("phase, heal_at_step: A bit flips between two steps. Omit both fields.")
 
@@ -279,27 +245,9 @@ def _check_storage_fault(fault: Fault) -> None:
         )
 
 
-def _check_writer_fault(fault: Fault) -> None:
-    allowed = (*COMPONENT_KINDS, *_FILE_FAULTS)
-    if fault.kind not in allowed:
-        raise FaultsError(
-            f"kind: The kind {fault.kind} cannot target the writer. Use one of "
-            f"{', '.join(allowed)}."
-        )
-    if fault.phase not in (None, FaultPhase.CHECKPOINT):
-        raise FaultsError("phase: The writer does not take part in a step. Omit the phase.")
-    if fault.heal_at_step is not None:
-        raise FaultsError("heal_at_step: A failed writer is replaced immediately. Omit the field.")
-    if fault.moment is SaveMoment.STAGING:
-        raise FaultsError("args.during: The writer does not stage state. Use writing or sealing.")
-
-
 def _check_numerical_faults(fault: Fault) -> None:
-    if not isinstance(fault.target, SlotTarget | SampleTarget):
-        raise FaultsError(
-            f"target: The kind {fault.kind} targets a GPU or samples. Use {{replica, slot}} or "
-            "{samples: [3]}."
-        )
+    if not isinstance(fault.target, SlotTarget):
+        raise FaultsError(f"target: The kind {fault.kind} targets a GPU. Use {{replica, slot}}.")
     if fault.phase not in (None, FaultPhase.FORWARD):
         raise FaultsError(
             f"phase: The kind {fault.kind} fires in the forward pass. Omit the phase."
@@ -307,7 +255,7 @@ def _check_numerical_faults(fault: Fault) -> None:
     if fault.heal_at_step is not None and not fault.fails_worker:
         raise FaultsError(
             "heal_at_step: This fault removes no GPU, so there is nothing to heal. Omit the field, "
-            "or target a GPU with args: {persistent: true}."
+            "or add args: {persistent: true}."
         )
     if fault.argument("probability") and fault.argument("persistent") is False:
         raise FaultsError(
@@ -376,14 +324,8 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
     """Return the names of the arguments that the fault's kind, target and phase allow."""
     row = KINDS[fault.kind]
     match fault.kind, fault.target:
-        case _ if fault.targets_storage or fault.kind is FaultInjection.DISK_UNREADABLE:
-            return "seconds", "count", "pattern"
-        case FaultInjection.BITFLIP, SlotTarget():
-            return "state", "bit"
-        case kind, SampleTarget() if kind in NUMERICAL_FAULTS:
-            return tuple(name for name in row.arguments if name == "factor")
-        case _ if fault.targets_writer and fault.kind not in (*_FILE_FAULTS, *NUMERICAL_FAULTS):
-            return ("during",)
+        case _ if fault.targets_storage:
+            return STORAGE_ARGUMENTS
         case (FaultInjection.SIGSTOP, ComponentTarget()) | (
             FaultInjection.SIGKILL,
             ComponentTarget(Component.STORE),
@@ -403,7 +345,7 @@ class Kind:
 
     check: Callable[[Fault], None]
     """A function that raises FaultsError if the target, phase or `heal_at_step` does not fit the
-    fault kind. The checkpoint writer and the storage each have one check for all kinds instead."""
+    fault kind. The storage has one check for all kinds instead."""
     arguments: tuple[str, ...] = ()
     """The names of the fault kind's arguments. `_arguments_of` has the exceptions for some targets.
     """
@@ -421,17 +363,18 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.RAISE: Kind(_check_training, is_timed=True),
     FaultInjection.SLOW: Kind(_check_slow, ("seconds", "factor"), is_timed=True),
     FaultInjection.PARTITION: Kind(_check_partition, ("seconds",), is_timed=True),
-    FaultInjection.DISK_FULL: Kind(_check_bytes),
+    FaultInjection.DISK_FULL: Kind(_check_storage_fault, STORAGE_ARGUMENTS),
     FaultInjection.DISK_SLOW: Kind(
-        _check_bytes, ("seconds",), "The kind disk_slow needs a duration. Add args: {seconds: 2}."
+        _check_storage_fault,
+        STORAGE_ARGUMENTS,
+        "The kind disk_slow needs a duration. Add args: {seconds: 2}.",
     ),
-    FaultInjection.DISK_UNREADABLE: Kind(_check_storage_fault),
-    FaultInjection.TORN_FILE: Kind(_check_bytes, ("file", "tensor")),
-    FaultInjection.BITFLIP: Kind(_check_bytes, ("file", "tensor")),
-    FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, ("persistent", *MICROBATCH_ARGUMENTS)),
+    FaultInjection.DISK_UNREADABLE: Kind(_check_storage_fault, STORAGE_ARGUMENTS),
+    FaultInjection.BITFLIP: Kind(_check_bitflip, ("state", "bit")),
+    FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, NUMERICAL_ARGUMENTS),
     FaultInjection.SPIKE: Kind(
         _check_numerical_faults,
-        ("factor", "persistent", *MICROBATCH_ARGUMENTS),
+        ("factor", *NUMERICAL_ARGUMENTS),
         "The kind spike needs a factor for the loss and the gradients. Add args: {factor: 100000}.",
     ),
     FaultInjection.XID: Kind(
@@ -448,5 +391,4 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.EXCEPTION_IN_THREAD: Kind(_check_training, is_timed=True),
     FaultInjection.NOFILE: Kind(_check_training, is_timed=True),
     FaultInjection.STUCK: Kind(_check_training, is_timed=True),
-    FaultInjection.SKIP_COLLECTIVE: Kind(_check_training, is_timed=True),
 }

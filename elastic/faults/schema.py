@@ -38,66 +38,40 @@ class FaultPhase(StrEnum):
     """The part of a step or of a recovery in which a fault fires."""
 
     FORWARD = "forward"
-    """Before the first microbatch.
-
-    On the frozen loop, it fires in the forward pass."""
+    """Before the first microbatch."""
     BACKWARD = "backward"
     """Halfway through the last backward pass, while gradient buckets are being reduced."""
     GRAD_SYNC = "grad_sync"
-    """Before the optimizer step, or before a guest sends its gradients.
-
-    On the frozen loop, it fires in the gradient all-reduce."""
+    """Before the optimizer step, or before a guest sends its gradients."""
     VOTE = "vote"
     """Between two iterations, while the snapshot is being copied, or when a guest starts to wait
-    for the next one.
-
-    On the frozen loop, it fires in the final all-reduce that commits a step."""
+    for the next one."""
     OPTIMIZER = "optimizer"
-    """After the optimizer step, or after a guest has sent its gradients.
-
-    On the frozen loop, it fires in the optimizer step."""
-    GATHER = "gather"
-    """On the frozen loop, it fires at the start of a step, in the parameter all-gather of the
-    distributed optimizer."""
+    """After the optimizer step, or after a guest has sent its gradients."""
     CHECKPOINT = "checkpoint"
     """In the first save at or after `at_step`. The argument `during` chooses the moment: `staging`
     (the default) before the save, `writing` before the tracker file is written, or `sealed` after
-    that. In a guest, the fault waits until the replica is back at full TP.
-
-    On the frozen loop, `staging` is when the worker starts to copy its state, `writing` while its
-    shard is being written, and `sealing` when the shard is written but the manifest is not."""
+    that. In a guest, the fault waits until the replica is back at full TP."""
     REBUILD = "rebuild"
     """In the first recovery at or after `at_step`, before the model is built. `at_step: 0` includes
-    the job's first start.
-
-    On the frozen loop, it fires in a recovery, while process groups are rebuilt."""
+    the job's first start."""
     RESHARD = "reshard"
     """In the first recovery at or after `at_step`, before the snapshot is loaded or a guest
-    connects to the full replicas. `at_step: 0` includes the job's first start.
-
-    On the frozen loop, it fires in a recovery, while the training state is resharded."""
-    DISPATCH = "dispatch"
-    """On the frozen loop, it fires in the all-to-all that sends tokens to the experts of an
-    expert-parallel group."""
-    KEYS = "keys"
-    """On the frozen loop, it fires while context parallelism gathers the keys and values of a
-    sequence."""
+    connects to the full replicas. `at_step: 0` includes the job's first start."""
     EVALUATION = "evaluation"
     """In the first evaluation at or after `at_step`. In a guest, the fault waits until the replica
-    is back at full TP.
-
-    On the frozen loop, this phase is rejected."""
+    is back at full TP."""
 
 
 class SaveMoment(StrEnum):
     """The part of a save in which a fault of the phase `checkpoint` fires."""
 
     STAGING = "staging"
-    """The worker starts to copy its state for a checkpoint."""
+    """The save has not begun."""
     WRITING = "writing"
-    """The worker's checkpoint shard is being written."""
+    """The tracker file is about to be written."""
     FINALIZING = "sealing"
-    """The worker's checkpoint shard is written, but the manifest is not."""
+    """Another name for the moment `writing`."""
     FINALIZED = "sealed"
     """The checkpoint is complete."""
 
@@ -107,76 +81,45 @@ class FaultInjection(StrEnum):
 
     SIGKILL = "sigkill"
     """The target process is killed with SIGKILL. A killed key-value store restarts after 2 s, or
-    after the argument `seconds`.
-
-    On the frozen loop, the target can be the checkpoint writer, and the argument `during` then
-    chooses the moment: `writing` (the default) or `sealing` (before the manifest is written)."""
+    after the argument `seconds`."""
     SIGSTOP = "sigstop"
     """The target process is stopped with SIGSTOP. A stopped controller, agent or store continues
-    after 2 s, or after the argument `seconds`.
-
-    On the frozen loop, a checkpoint writer stays stopped until `checkpoint.timeout_seconds` have
-    passed, and takes `during` as for `sigkill`."""
+    after 2 s, or after the argument `seconds`."""
     EXIT = "exit"
     """The worker process exits with the status in the argument `code`, which is 1 by default."""
     RAISE = "raise"
     """The worker's training thread raises an exception."""
     SLOW = "slow"
     """The worker becomes a straggler. With `seconds: 1`, it pauses once. With `factor: 1.3`, its
-    forward passes take that many times as long until the fault is healed.
-
-    On the frozen loop, `factor` slows all of its work."""
+    forward passes take that many times as long until the fault is healed."""
     PARTITION = "partition"
     """The target node is cut off from the other nodes and the store. The partition ends at
     `heal_at_step` or after the argument `seconds`. Without either, it lasts for the rest of the
     run."""
     DISK_FULL = "disk_full"
     """The disk is full. The target is the component `checkpoints` or `journal`, whose files cannot
-    be written for `seconds`, or `count` times.
-
-    On the frozen loop, the disk fills up while the checkpoint writer is halfway through a shard. If
-    the target is a node, that happens in the next save to its local disk."""
+    be written for `seconds`, or `count` times."""
     DISK_SLOW = "disk_slow"
     """The disk stalls for the required argument `seconds`. The target is the component
-    `checkpoints` or `journal`, and with `count`, that many files each take so long to open.
-
-    On the frozen loop, the checkpoint writer pauses halfway through a shard."""
+    `checkpoints` or `journal`, and with `count`, that many files each take so long to open."""
     DISK_UNREADABLE = "disk_unreadable"
     """Reads of the component `checkpoints` fail with an I/O error for `seconds`, or `count` times.
-    The files stay intact.
-
-    On the frozen loop, this kind is rejected."""
-    TORN_FILE = "torn_file"
-    """On the frozen loop, a file of a complete checkpoint is truncated. The target is the
-    checkpoint writer. Choose the file with `file: manifest.json` or with
-    `tensor: master.embedding.word_embeddings.weight`. `everstep checkpoint ls` and
-    `everstep checkpoint verify` show these names."""
+    The files stay intact."""
     BITFLIP = "bitflip"
     """One bit of a master weight flips between two iterations, which simulates silent data
     corruption. The argument `bit` is from 0 to 31. A guest has no master weights.
 
     With `state: product`, the GPU fails its burn-in matmul test regardless of `at_step`, and `heal`
-    does not return it to the job.
-
-    On the frozen loop, `state` can also be `first_moment`, `second_moment` or `gradient`, and CPU
-    workers run the burn-in only with `health.burn_in=quick`. If the target is the checkpoint
-    writer, one bit of a checkpoint flips, in a `file` or `tensor` that you choose as for
-    `torn_file`."""
+    does not return it to the job."""
     NAN_LOSS = "nan_loss"
     """One forward pass of the target GPU returns NaN, before the script's loss function. With
     `persistent: true`, every forward pass does so until the GPU is removed, and with
     `probability: 0.01`, one microbatch in a hundred does. `seed` chooses other draws. With
-    `gradients_only: true`, the loss stays right, and the backward pass goes wrong instead.
-
-    On the frozen loop, the target can be `samples`, which then cause a NaN on any GPU.
-    `probability`, `seed` and `gradients_only` are rejected, also for `spike`."""
+    `gradients_only: true`, the loss stays right, and the backward pass goes wrong instead."""
     SPIKE = "spike"
     """The output of the target GPU's forward pass is multiplied by the required argument `factor`,
     such as 1e5, before the script's loss function. The other arguments are those of `nan_loss`, so
-    `factor: 1e12` with `gradients_only: true` gives a huge gradient norm and a normal loss.
-
-    On the frozen loop, the gradients and the reported loss of the target GPU or samples are
-    multiplied."""
+    `factor: 1e12` with `gradients_only: true` gives a huge gradient norm and a normal loss."""
     XID = "xid"
     """The GPU reports the XID error in the required argument `code`, such as 95. If the target is a
     node, an NVSwitch reports a fatal error, which removes the node. An injected XID 79 removes only
@@ -205,20 +148,13 @@ class FaultInjection(StrEnum):
     """The worker reaches its limit of open files, and cannot open any more."""
     STUCK = "stuck"
     """The worker's training thread hangs, but does not hold Python's global interpreter lock."""
-    SKIP_COLLECTIVE = "skip_collective"
-    """On the frozen loop, the worker skips its next all-reduce within its replica, which causes a
-    hang."""
 
 
 RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)
 """The fault phases that occur only in a recovery, which another fault has to cause."""
 COMPONENT_KINDS: Final = (FaultInjection.SIGKILL, FaultInjection.SIGSTOP)
-DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
-"""The fault kinds that corrupt the stored bytes of a checkpoint."""
 NUMERICAL_FAULTS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
-"""The fault kinds that corrupt the loss and the gradients of a GPU or of some samples."""
-MICROBATCH_ARGUMENTS: Final = ("probability", "seed", "gradients_only")
-"""The arguments of these kinds that only Megatron's loop has."""
+"""The fault kinds that corrupt the loss and the gradients of a GPU."""
 HARDWARE_FAULTS: Final = (
     FaultInjection.XID,
     FaultInjection.ECC,
@@ -226,7 +162,7 @@ HARDWARE_FAULTS: Final = (
     FaultInjection.THERMAL,
     FaultInjection.NIC_DOWN,
 )
-HARMLESS: Final = (FaultInjection.SLOW, FaultInjection.SKIP_COLLECTIVE, FaultInjection.DISK_FULL)
+HARMLESS: Final = (FaultInjection.SLOW, FaultInjection.DISK_FULL)
 PRODUCT: Final = "product"
 PHASES = ", ".join(FaultPhase)
 NAMES = ", ".join(FaultInjection)
@@ -276,29 +212,17 @@ class NodeTarget:
     node: Whole
 
 
-@validated(frozen=True, slots=True, config=NO_OTHERS)
-class SampleTarget:
-    """The samples of a global batch that an injected fault corrupts, on whichever GPU they run."""
-
-    samples: Annotated[
-        tuple[Whole, ...],
-        Field(min_length=1),
-        or_explain("must be a list of sample indexes, such as [3]"),
-    ]
-
-
 class Component(StrEnum):
     """A part of the runtime that a fault can target.
 
-    CONTROLLER, AGENT and STORE are separate processes only in a run with etcd. WRITER is the first
-    worker's checkpoint writer, which also writes the manifests. JOB means all processes at once.
-    CHECKPOINTS are the files under Megatron's --save, and JOURNAL includes steps.jsonl.
+    CONTROLLER, AGENT and STORE are separate processes only in a run with etcd. JOB means all
+    processes at once. CHECKPOINTS are the files under Megatron's --save, and JOURNAL includes
+    steps.jsonl.
     """
 
     CONTROLLER = "controller"
     AGENT = "agent"
     STORE = "store"
-    WRITER = "writer"
     JOB = "job"
     CHECKPOINTS = "checkpoints"
     JOURNAL = "journal"
@@ -319,7 +243,6 @@ TARGETS: Final = {
     "slot": SlotTarget,
     "node": NodeTarget,
     "component": ComponentTarget,
-    "samples": SampleTarget,
 }
 """The classes of fault targets, by the field that identifies each in a faults file. If several
 match, the last one wins."""
@@ -335,13 +258,12 @@ def _target_kind(value: object) -> str | None:
 Target: TypeAlias = Annotated[
     Annotated[SlotTarget, Tag("slot")]
     | Annotated[NodeTarget, Tag("node")]
-    | Annotated[ComponentTarget, Tag("component")]
-    | Annotated[SampleTarget, Tag("samples")],
+    | Annotated[ComponentTarget, Tag("component")],
     Discriminator(
         _target_kind,
         custom_error_type="no_target",
         custom_error_message=(
-            "must be {replica, slot}, {replica, stage, slot}, {node}, {component} or {samples}"
+            "must be {replica, slot}, {replica, stage, slot}, {node} or {component}"
         ),
     ),
 ]
@@ -382,20 +304,10 @@ class Fault:
         return found if isinstance(found, str) else None
 
     @property
-    def targets_writer(self) -> bool:
-        """Whether the fault targets the checkpoint writer, so that no worker fails."""
-        return self.target == ComponentTarget(Component.WRITER)
-
-    @property
     def targets_storage(self) -> bool:
         """Whether the fault targets files, in whichever process opens them."""
         storage = Component.CHECKPOINTS, Component.JOURNAL
         return isinstance(self.target, ComponentTarget) and self.target.component in storage
-
-    @property
-    def fills_local_disk(self) -> bool:
-        """Whether the fault fills a node's local disk in the next save to it."""
-        return self.kind is FaultInjection.DISK_FULL and isinstance(self.target, NodeTarget)
 
     @property
     def fails_burn_in(self) -> bool:
@@ -416,10 +328,9 @@ class Fault:
     @property
     def fails_worker(self) -> bool:
         """Whether the fault makes the targeted worker fail."""
-        harmless = self.kind in HARMLESS or isinstance(self.target, SampleTarget)
+        harmless = self.kind in HARMLESS
         once = self.kind in (*NUMERICAL_FAULTS, FaultInjection.BITFLIP) and not self.is_persistent
-        of_files = self.targets_writer or self.targets_storage
-        return not (harmless or once or of_files or self.is_of_hardware)
+        return not (harmless or once or self.targets_storage or self.is_of_hardware)
 
     @property
     def may_hold_device(self) -> bool:
@@ -441,15 +352,12 @@ class Fault:
     @property
     def moment(self) -> SaveMoment:
         """The stage of a checkpoint save at which the fault is injected, if it targets a save."""
-        if self.kind in DAMAGES:
-            return SaveMoment.FINALIZED
-        by_default = SaveMoment.WRITING if self.targets_writer else SaveMoment.STAGING
-        return SaveMoment(self.text("during") or by_default)
+        return SaveMoment(self.text("during") or SaveMoment.STAGING)
 
 
 def fires_once(fault: Fault) -> bool:
-    """Return whether the injected fault targets one worker, the writer or the storage."""
-    return isinstance(fault.target, SlotTarget) or fault.targets_writer or fault.targets_storage
+    """Return whether the injected fault targets one worker or the storage."""
+    return isinstance(fault.target, SlotTarget) or fault.targets_storage
 
 
 def without_fired(faults: Iterable[Fault], fired: Collection[int]) -> list[Fault]:

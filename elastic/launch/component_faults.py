@@ -65,10 +65,7 @@ def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
     return tuple(
         fault
         for fault in faults
-        if (
-            isinstance(fault.target, ComponentTarget)
-            and not (fault.targets_writer or fault.targets_storage)
-        )
+        if (isinstance(fault.target, ComponentTarget) and not fault.targets_storage)
         or fault.kind is FaultInjection.PARTITION
     )
 

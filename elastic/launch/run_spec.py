@@ -75,21 +75,17 @@ class RunSpec:
     """The files that the leader keeps in the run's directory, by name."""
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     rerun: RerunConfig = field(default_factory=RerunConfig)
-    settings: Mapping[str, Any] = field(default_factory=dict)
     restart: Restart | None = None
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
     kubernetes: KubernetesConfig = field(default_factory=KubernetesConfig)
-    scalar_logs: tuple[str, ...] = ()
     is_launched: bool = False
     """Whether everstep's launcher started this process."""
     may_be_cut: bool = False
     """Whether network partitions may be injected later."""
     code: Code | None = None
     """The user's script with its modules."""
-    has_snapshots: bool = True
     save: str = ""
     """The directory in which the script saves its own checkpoints (Megatron's --save), if any."""
-    loop: str = "megatron"
     obstacles: Obstacles | None = None
     """What limits the level of protection, for the journal."""
     absent_gpus: int = 0

@@ -39,7 +39,6 @@ from everstep.elastic.run_files.ownership import is_ours
 from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, STEPS
 from everstep.ntp.layout.ranges import Range
 
-STAGES = "stages"
 _MEMBER = re.compile(r"node(\d+)/\d+#(\d+)")
 
 

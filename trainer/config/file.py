@@ -111,7 +111,7 @@ def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
     try:
         cluster = ClusterConfig.model_validate(tree.get("cluster", {}))
         parallel = ParallelConfig.model_validate(tree.get("parallel", {}))
-        fitted = allocation.fit(cluster, parallel, keeps_replicas=True)
+        fitted = allocation.fit(cluster, parallel)
     except ValidationError:
         # Validating the whole configuration reports this error along with all others.
         return tree

@@ -17,6 +17,7 @@ from typing import Any
 import psutil
 
 from everstep.elastic.faults.campaign import (
+    KINDS,
     LACKS,
     LEFT_OUT,
     RECKLESS_WAIVES,
@@ -31,7 +32,6 @@ from everstep.elastic.run_files.output import open_log
 from everstep.elastic.run_files.run_dir import STEPS, check_free
 from everstep.health.stragglers import LEARNED
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.launch.megatron.faults import CAMPAIGN
 from everstep.trainer.operations.running_job import LOOK_SECONDS, RunningJob
 
 FORGIVING = (
@@ -122,16 +122,14 @@ class Campaign:
 
     def _possible(self, job: RunningJob) -> list[str]:
         has = job.has() | (RECKLESS_WAIVES if self.is_reckless else frozenset())
-        kinds = CAMPAIGN.kinds
         for name in self.names:
             lacks = (
-                [LACKS[need] for need in kinds[name].needs if need not in has]
-                if name in kinds
+                [LACKS[need] for need in KINDS[name].needs if need not in has]
+                if name in KINDS
                 else [LEFT_OUT[name]]
             )
-            of_loop = CAMPAIGN.left_out.get(name)
-            if why := of_loop or next(iter(lacks), None):
-                self.left_out[name] = why
+            if lacks:
+                self.left_out[name] = lacks[0]
         if possible := [name for name in self.names if name not in self.left_out]:
             return possible
         reasons = "; ".join(dict.fromkeys(self.left_out.values()))
@@ -232,7 +230,7 @@ def _patience(job: RunningJob) -> float:
 
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
     """Draw a random fault. Return it as an entry of a faults file, with the devices it targets."""
-    kind = CAMPAIGN.kinds[name]
+    kind = KINDS[name]
     parallel = job.config.parallel
     sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
     position = Coordinate(*map(rng.randrange, sizes))

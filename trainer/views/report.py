@@ -46,7 +46,7 @@ from everstep.health.formatting import (
     step_name,
     with_period,
 )
-from everstep.trainer.config.scopes import used_by_megatron
+from everstep.trainer.config.earlier_releases import is_of_frozen_loop, upgraded
 from everstep.trainer.views.charts import Band, Mark, Series, slot_chart, step_chart
 from everstep.trainer.views.progress_text import (
     guest_of,
@@ -461,7 +461,7 @@ def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:
     config = read_config(run_dir)
     if not config:
         return ""
-    content = shown(used_by_megatron(config) if stats.loop == "megatron" else config)
+    content = shown(config if is_of_frozen_loop(config) else upgraded(config))
     text = f"<details><summary>config.yaml</summary><pre>{content}</pre></details>"
     if stats.updated:
         updated = shown(stats.updated)

@@ -60,7 +60,6 @@ from everstep.trainer.megatron_loop.adapter.tripwires import (
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import code_archive
-from everstep.trainer.script.recipe import RUNNING, Called
 from everstep.trainer.script.tracebacks import users_frames, users_traceback
 
 NEWER_MEGATRON: Final = "restore that in your fork, or use megatron-core 0.13 or newer"
@@ -101,7 +100,7 @@ restarted, ModelRefused if it cannot run at all, and Inconclusive if the read ha
 
 def read(script: Script, stand_ins: StandIns, found: Findings, end: End) -> NoReturn:
     """Run a script until its flags are known, fill in `found`, and call `end` on the spot."""
-    os.environ.update({RUNNING: "1", "WANDB_MODE": "disabled"})
+    os.environ["WANDB_MODE"] = "disabled"
     around(ArgumentParser, "error", _reject_arguments)
     _Reader(script, stand_ins, found, end).run()
 
@@ -121,8 +120,6 @@ def _outcome_after(
 
     Only a mistake that the read cannot have caused refuses the job.
     """
-    if isinstance(error, Called):
-        return ModelRefused(f"{script.path} calls everstep.train, which needs --loop everstep.")
     if isinstance(error, ModelRefused | NoHooks) or bug_in(error):
         return error
     asks_for_help = bool({"-h", "--help"} & {*script.arguments})
