@@ -1,7 +1,7 @@
 """The workers' reports of numerical faults, and the controller's response. This module is pure.
 
-The workers agree among themselves on the diagnosis of an anomaly (`trainer.own_loop.rerun`). If a
-GPU is at fault, its process is killed, which is then handled as an ordinary failure.
+The workers agree among themselves on the diagnosis of an anomaly. If a GPU is at fault, its
+process is killed, which is then handled as an ordinary failure.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.journal.training import AnomalyEntry, RunsComparedEntry
-from everstep.elastic.protocol.messages import Anomaly, Fence, StepDone
+from everstep.elastic.protocol.journal.training import AnomalyEntry
+from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.health.events import FaultKind
 from everstep.health.formatting import step_name
 
@@ -22,9 +22,7 @@ _DESCRIPTIONS = {
     AnomalyKind.INF: "the loss or a gradient was inf",
     AnomalyKind.SPIKE: "the loss was too large",
     AnomalyKind.GRAD_NORM: "the gradient norm was too large",
-    AnomalyKind.GRAD_SUM: "the replicas had different gradients after the all-reduce",
     AnomalyKind.WEIGHTS: "the replicas' states differed",
-    AnomalyKind.USER_CODE: "user code failed",
 }
 
 
@@ -34,7 +32,6 @@ class Anomalies:
     def __init__(self, settings: RerunConfig) -> None:
         self.settings = settings
         self._rollbacks: list[int] = []
-        self._newest_difference = -1
         self._known: set[str] = set()
 
     def recall(self, journaled: Journaled, generation: int) -> None:
@@ -55,24 +52,9 @@ class Anomalies:
         self._known.add(anomaly.id)
         effects: list[Effect] = [anomaly_entry(anomaly)]
         if anomaly.remedy is Remedy.FENCE:
-            kind = FaultKind.SDC
             evidence = f"computed a wrong result: {anomaly.reason}"
-            if anomaly.kind is AnomalyKind.USER_CODE:
-                # The GPU is healthy, and a new process reopens its files and connections.
-                kind = FaultKind.PROCESS_EXIT
-                evidence = anomaly.reason
-            effects += (Send(Fence(member, kind, evidence)) for member in anomaly.suspects)
+            effects += (Send(Fence(it, FaultKind.SDC, evidence)) for it in anomaly.suspects)
         return effects
-
-    def record_difference(self, done: StepDone) -> list[Effect]:
-        """Record how the two runs of a step differ, if every step runs twice.
-
-        Ranks report the difference in any order.
-        """
-        if done.difference is None or done.step <= self._newest_difference:
-            return []
-        self._newest_difference = done.step
-        return [RunsComparedEntry(step=done.step, difference=done.difference)]
 
     def may_roll_back(self, step: int) -> bool:
         """Return whether the rollback limit allows a rollback for a numerical fault at `step`.
@@ -86,7 +68,7 @@ class Anomalies:
         return True
 
 
-def describe(anomaly: Anomaly, loop: str = "everstep") -> str:
+def describe(anomaly: Anomaly) -> str:
     """Describe a numerical fault in a phrase that can begin a log message."""
     return f"in {step_name(anomaly.step)} {_DESCRIPTIONS[anomaly.kind]}"
 

@@ -7,7 +7,6 @@ workers that have failed until they get the verdict, which is given once and las
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
@@ -19,7 +18,7 @@ from everstep.health.events import FaultKind
 class BurnInJudge:
     """Compares the burn-ins of a job's GPUs, unless an earlier leader has left its `verdict`."""
 
-    def __init__(self, job: Job[Any], verdict: BurnInVerdict | None) -> None:
+    def __init__(self, job: Job, verdict: BurnInVerdict | None) -> None:
         self._job = job
         self._verdict = verdict
         self._is_asked = False

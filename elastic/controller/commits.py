@@ -1,13 +1,6 @@
-"""The last committed step of each worker in the current plan. This module is pure.
-
-For every worker report, the controller needs the latest step and whether all have reached it. A job
-may have a hundred thousand workers, so both values are updated incrementally.
-"""
+"""The last committed step of each worker in the current plan. This module is pure."""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
-from operator import countOf
 
 from everstep.elastic.protocol.topology import Member
 
@@ -27,16 +20,6 @@ class Commits:
         self.trained = -1
         """The last step that the workers have reported between two snapshots, before its commit."""
         self._placed = placed
-        self._at_newest = countOf(steps.values(), self.newest)
-
-    @property
-    def are_level(self) -> bool:
-        """Whether all training workers have committed the `newest` step."""
-        return 0 < len(self._placed) == self._at_newest
-
-    def behind(self, step: int) -> Iterator[Member]:
-        """Iterate lazily over the training workers that have not committed `step`."""
-        return (m for m in self._placed if self.steps.get(m, -1) < step)
 
     def record_trained(self, step: int) -> None:
         """Record that the workers have finished `step`, which a failure may still undo."""
@@ -48,7 +31,4 @@ class Commits:
         if step <= known or member not in self._placed:
             return
         self.steps[member] = step
-        if step > self.newest:
-            self.newest = step
-            self._at_newest = 0
-        self._at_newest += step == self.newest
+        self.newest = max(self.newest, step)

@@ -12,21 +12,17 @@ store, whichever phase the previous leader was lost in (`Controller.begin`).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from typing import Any, get_args
 
-from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller import journal_entries
 from everstep.elastic.controller.burn_in import BurnInJudge
-from everstep.elastic.controller.checkpointing import record_save, refuse_checkpoint, save_if_due
 from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import (
     AgentGone,
-    CheckpointsFound,
     DomainLabels,
     Effect,
     Event,
@@ -40,8 +36,8 @@ from everstep.elastic.controller.events import (
     Tick,
 )
 from everstep.elastic.controller.failures import Incident
-from everstep.elastic.controller.job import Check, JobInputs, LoopReport
-from everstep.elastic.controller.loops import JobFactory, megatron_job
+from everstep.elastic.controller.job import Check, JobInputs, JobReport
+from everstep.elastic.controller.job_kinds import create_job
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
 from everstep.elastic.controller.saves import NO_SAVES
@@ -58,7 +54,6 @@ from everstep.elastic.protocol.journal.failures import (
 from everstep.elastic.protocol.journal.job import StoreOutageEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import DrainRequestedEntry
-from everstep.elastic.protocol.journal.training import CallbackOutputEntry
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
@@ -82,9 +77,7 @@ from everstep.elastic.protocol.messages import (
     ProbeChanged,
     RollbackRequested,
     SaveFailed,
-    SaveSkipped,
     ScaleRequested,
-    ShardWritten,
     SignsDropped,
     StepDone,
     StopRequested,
@@ -124,7 +117,6 @@ class Controller:
         recorded: JobSnapshot = EMPTY_SNAPSHOT,
         checkpoints: CheckpointConfig = NO_SAVES,
         reruns: RerunConfig = DEFAULT_RERUNS,
-        create_job: JobFactory = megatron_job,
     ) -> None:
         self._recorded = recorded
         progress = recorded.generation, recorded.plans, recorded.committed, recorded.record
@@ -201,7 +193,6 @@ class Controller:
     def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
         """Register a node's ready workers. Start a recovery if an agent restart killed ranks."""
         job = self._job
-        saved = job.tiers[Tier.LOCAL].record_local_checkpoints(event.parts)
         if event.life > (job.members.life(event.node) or 0):
             job.quiescence.forget_memory(event.node)
         ended = job.members.add_record(event)
@@ -210,9 +201,9 @@ class Controller:
             job.quarantine.record_return(device, now)
         # The previous agent was lost at an unknown time.
         evidence = "its agent was lost, and a new agent has started"
-        result: list[Effect] = [*saved, *job.record_losses(ended, evidence, now)]
+        result = job.record_losses(ended, evidence, now)
         result += job.locate([event.node])
-        if ended & job.involved():
+        if ended & job.placed:
             names = ", ".join(str(member.device) for member in sorted(ended))
             result += job.stop_ranks(f"the agent of {names} restarted", now, urgent=True)
         return result
@@ -243,7 +234,7 @@ class Controller:
         member = event.member
         if not job.failures.record_incident(event):
             return []
-        involved = member in job.involved()
+        involved = member in job.placed
         is_new = not job.members.is_gone(member)
         job.members.remove(member)
         job.quiescence.record_lost(member)
@@ -267,7 +258,7 @@ class Controller:
         """Record the loss of a node's workers, and start a recovery if the job needs them."""
         job = self._job
         lost = job.members.remove_node(event.node)
-        needed = lost & job.involved() if job.plans else set()
+        needed = lost & job.placed if job.plans else set()
         result = job.record_losses(lost, event.evidence, now, is_host_silent=event.is_host_silent)
         if needed:
             result += job.stop_ranks(f"node{event.node} is lost", now, urgent=True)
@@ -293,7 +284,7 @@ class Controller:
         return []
 
     def _node_report(self, event: NodeReport, now: float) -> list[Effect]:
-        """Record how far a node's workers got before they stopped for a reconfiguration.
+        """Record that a node's workers have stopped for a reconfiguration.
 
         The next plan is made once all of the job's workers have stopped.
         """
@@ -334,8 +325,7 @@ class Controller:
     def _node_progress_running(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record a node's training progress. End the job or switch to a better plan if due.
 
-        The progress includes committed steps, saves and stalls. The job ends if it has finished or
-        diverged.
+        The progress includes committed steps, saves and stalls. The job ends if it has finished.
         """
         result = self._node_progress(event, now)
         if self._job.phases.is_interrupted:
@@ -345,21 +335,13 @@ class Controller:
     def _end_or_improve(self, now: float) -> list[Effect]:
         return self._job.complete_if_done(now) or self._draining.improve(now)
 
-    def _checkpoints_found(self, event: CheckpointsFound, now: float) -> list[Effect]:
-        """Record which checkpoints exist."""
-        return self._job.saves.record_found(event)
-
-    def _checkpoints_found_quiescing(self, event: CheckpointsFound, now: float) -> list[Effect]:
-        """Record the existing checkpoints, and make the next plan if all workers have stopped."""
-        return self._checkpoints_found(event, now) + self._job.plan_if_quiesced(now)
-
     def _snapshots_found(self, event: SnapshotsFound, now: float) -> list[Effect]:
         """Record the snapshots on disk, and make the next plan if it was waiting for them."""
         result = self._job.record_report(event, now)
         return result + self._job.plan_if_quiesced(now) if self.phase is Phase.QUIESCING else result
 
     def _location_failed(self, event: LocationFailed, now: float) -> list[Effect]:
-        """Record why checkpoints cannot be listed or removed."""
+        """Record why checkpoints cannot be listed."""
         return self._job.saves.record_problem(event.problem)
 
     def _tick_quiescing(self, event: Tick, now: float) -> list[Effect]:
@@ -421,7 +403,7 @@ class Controller:
             self._draining.mitigate_stragglers,
             *job.running_checks(),
             job.advance_update,
-            partial(save_if_due, job),
+            job.save_if_due,
         )
         for check in checks:
             result = result if self._job.phases.is_interrupted else result + check(now)
@@ -442,8 +424,6 @@ class Controller:
         self._job.adoption.postpone(event.seconds)
         self._job.stalls.postpone(event.seconds)
         self._job.storage.postpone(event.seconds)
-        for saves in self._job.tiers.values():
-            saves.postpone(event.seconds)
         return [StoreOutageEntry(seconds=event.seconds)]
 
     def _pod_trouble(self, event: PodTrouble, now: float) -> list[Effect]:
@@ -487,7 +467,7 @@ class Controller:
         job = self._job
         job.phases.record_request(event)
         # Even with nothing to save, the first SIGTERM must reach the script's handler.
-        if event.save or (event.is_urgent and job.passes_on_sigterm and job.ending is None):
+        if event.save or (event.is_urgent and job.ending is None):
             return job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
         return end(job.phases, event.outcome, event.reason + job.discard_note())
 
@@ -504,13 +484,9 @@ class Controller:
         if done.is_of_guest(job.plans.get(done.generation)):
             return result
         job.record_step(done, is_timed)
-        result += job.anomalies.record_difference(done)
-        for saves in job.tiers.values():
-            saves.record_step(done, now)
-        result += job.slow_user_code.record_commit(done)
-        if done.printed:
-            result.append(CallbackOutputEntry(step=done.step, text=done.printed))
-        return result
+        job.rates.record_step(done)
+        job.saves.record_step(done)
+        return result + job.slow_user_code.record_commit(done)
 
     def _record_diagnostic(self, note: _Diagnostic) -> list[Effect]:
         """Journal a finding about a node's health."""
@@ -550,10 +526,12 @@ class Controller:
             case ProfileProgress():
                 self._profiles.record(note, now)
                 return [journal_entries.profile_entry(note)]
-            case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped():
-                return record_save(job, note, now)
+            case Finalized():
+                return job.saves.record_complete(note)
+            case SaveFailed():
+                return job.saves.record_failed(note, now)
             case CheckpointRefused():
-                return refuse_checkpoint(job, note, now)
+                return job.refuse_checkpoint(note, now)
             case UpdateChecked():
                 return job.updates.record_check(note)
             case Anomaly():
@@ -564,7 +542,7 @@ class Controller:
                 job.record_lost_connection(note.member, now, note.detail)
                 job.errors.record_lost_connection(note, now)
                 return [ConnectionLostEntry(member=str(note.member), detail=note.detail)]
-            case _ if isinstance(note, LoopReport):
+            case _ if isinstance(note, JobReport):
                 return job.record_report(note, now)
             case _:
                 # A late report of an earlier generation.
@@ -579,7 +557,6 @@ _WHILE_LIVE: _Handlers = {
     NodeLost: Controller._node_lost,
     AgentGone: Controller._agent_gone,
     ComponentFault: Controller._component_fault,
-    CheckpointsFound: Controller._checkpoints_found,
     SnapshotsFound: Controller._snapshots_found,
     LocationFailed: Controller._location_failed,
     PodTrouble: Controller._pod_trouble,
@@ -611,7 +588,6 @@ TABLE: Mapping[Phase, _Handlers] = {
         NodeAlive: Controller._node_alive,
         NodeReport: Controller._node_report,
         NodeProgress: Controller._node_progress,
-        CheckpointsFound: Controller._checkpoints_found_quiescing,
         Tick: Controller._tick_quiescing,
     },
     Phase.REBUILDING: _ADOPTING,

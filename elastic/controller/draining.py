@@ -8,17 +8,17 @@ spare it, the job saves at once (`Job.save_before_drain`).
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
 
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import drained_entry
 from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.megatron.predictions import can_replace, newcomers, without_leaving
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.planning.straggler_mitigation import best_to_exclude, gain_of_rebalancing
+from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
 from everstep.elastic.protocol.messages import AgentRecord, Leave
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
 
 _Available = tuple[int, frozenset[DeviceId]]
@@ -32,7 +32,7 @@ class Draining:
     It remembers which changes it has already considered.
     """
 
-    def __init__(self, job: Job[Any]) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
         self._considered: tuple[int, _Available, bool] = (0, (0, frozenset()), True)
         self._drain_considered = self._considered[1]
@@ -61,10 +61,10 @@ class Draining:
         if not job.may_pause:
             return waits
         impaired = sorted(m.device for m in job.placed if m.device in situation.degraded)
-        if impaired and job.planner.can_replace(situation, plan):
+        if impaired and can_replace(job.shape, situation, plan):
             names = ", ".join(map(str, impaired))
             return [*waits, *job.stop_ranks(f"other GPUs can replace {names}", now, urgent=False)]
-        wanted = job.planner.newcomers(situation, plan)
+        wanted = newcomers(job.shape, situation, plan)
         if not wanted:
             return waits
         if postponed := job.postpone_growth(wanted, now):
@@ -81,7 +81,7 @@ class Draining:
         size = self._job.shape.replicas
         effects: list[Effect] = []
         if job.may_resize and job.may_pause:
-            target = scaling.target(job.planner, now)
+            target = scaling.target(job.shape, now)
             if target > size and not scaling.is_requested and not job.pays(size, target, now):
                 effects = job.postpone_scaling(target, now)
             elif target > size and job.awaits_warm_up(job.members.alive(), now):
@@ -96,12 +96,12 @@ class Draining:
         return effects
 
     def mitigate_stragglers(self, now: float) -> list[Effect]:
-        """Reconfigure the job if it is faster without slow GPUs or with a rebalanced batch."""
+        """Reconfigure the job if it is faster without slow GPUs."""
         job = self._job
         plan = self._job.plan
         slow = self._job.slow
         if (
-            not slow.sets_batch_split
+            not (slow.slowness or slow.left_out)
             or not plan
             or not job.may_pause
             or job.ending
@@ -114,23 +114,16 @@ class Draining:
         overdue = slow.overdue()
         # Tried once for each situation, so that a plan that gains too little is not repeated.
         if self._mitigated == (known := (slow.changes, job.members.changes, overdue)):
-            slow.settle()
             return []
         self._mitigated = known
         least = job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]
-        devices, gain = best_to_exclude(
-            job.planner, job.situation(now), plan, slow.slowness, placed
-        )
+        devices, gain = best_to_exclude(job.shape, job.situation(now), plan, slow.slowness, placed)
         if gain > least:
             slow.leave_out(devices, now)
             names = ", ".join(few(map(str, devices)))
             return job.stop_ranks(
                 f"the job is {gain:.0%} faster without {names}", now, urgent=False
-            )
-        if (gain := gain_of_rebalancing(job.planner, plan, slow.slowness)) > least:
-            return job.stop_ranks(
-                f"the job is {gain:.0%} faster with a rebalanced batch", now, urgent=False
             )
         return []
 
@@ -142,11 +135,11 @@ class Draining:
         """
         waits: list[Effect] = []
         while nodes := placed_nodes(self._job, situation.leaving):
-            needed = self._job.planner.still_needed(situation, plan)
-            if needed is None:
+            choice = without_leaving(self._job.shape, situation, plan)
+            if not isinstance(choice, NoPlan):
                 names = ", ".join(f"node{node} drains" for node in nodes)
                 return [*waits, *self._job.stop_ranks(names, now, urgent=False)]
-            waits.append(DrainWaitsEntry(nodes=nodes, reason=needed))
+            waits.append(DrainWaitsEntry(nodes=nodes, reason=choice.reason))
             if not situation.asked:
                 return waits + self._job.save_before_drain(now)
             situation = situation.with_asked()
@@ -170,12 +163,12 @@ class Draining:
         return effects
 
 
-def let_go(job: Job[Any], agent: AgentRecord) -> list[Effect]:
+def let_go(job: Job, agent: AgentRecord) -> list[Effect]:
     """Tell a draining agent that it may exit."""
     job.members.dismiss(agent.node, agent.life)
     return [Send(Leave(agent.node, agent.life)), drained_entry(agent.node, agent.life)]
 
 
-def placed_nodes(job: Job[Any], devices: Collection[DeviceId]) -> list[int]:
+def placed_nodes(job: Job, devices: Collection[DeviceId]) -> list[int]:
     """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
     return sorted({m.device.node for m in job.placed if m.device in devices})

@@ -20,7 +20,6 @@ class Ending:
     Times are in seconds on the job's clock.
     """
 
-    phases: Phases
     outcome: str
     reason: str
     after: int
@@ -32,8 +31,6 @@ class Ending:
     `asked_at`.
     """
     asked_at: float = math.inf
-    is_noted: bool = False
-    """Whether the journal says that the job is waiting for its final checkpoint."""
     is_urgent: bool = False
     """Whether the job may be killed before its deadline."""
 

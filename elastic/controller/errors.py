@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
-from typing import Protocol
 
 from everstep.elastic.protocol.attempts import ErrorKind
-from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.messages import ConnectionLost, Failed
+from everstep.elastic.protocol.messages import Failed
 from everstep.health.error_causes import OF_PEER_MEMORY, ErrorCause, cause_of_crash
 from everstep.health.events import FaultKind, Severity
 
@@ -33,28 +30,6 @@ REMEDIES: dict[str, str] = {
     ErrorKind.CONNECTION: "check the network, and run with NCCL_DEBUG=WARN",
     ErrorKind.STORAGE: "start the job again when the storage works",
 }
-
-
-class PlanErrors(Protocol):
-    """Where a loop collects what went wrong under its latest plan."""
-
-    def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
-        """Restore what earlier leaders knew, given all of the job's `failures`."""
-
-    def record_failure(self, failed: Failed, step: int) -> None:
-        """Record the failure of a worker that the plan needs."""
-
-    def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
-        """Record an error of NCCL or gloo."""
-
-    def record_other_cause(self, step: int) -> None:
-        """Record an event that explains the plan's crashes, hangs and lost connections."""
-
-    def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
-        """Return whether a failure says nothing new about its GPU, and so causes no quarantine."""
-
-    def may_be_garbage(self, report: object) -> bool:
-        """Return whether a rank may have made this report only because another rank aborted."""
 
 
 def kind_of(failed: Failed) -> ErrorKind | None:

@@ -7,9 +7,8 @@ the leader to write to the store, write to the journal, or end the job.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Order, Reported, Requested, Stop
 from everstep.elastic.protocol.messages.requests import Relaunch, StoppedBy
@@ -52,20 +51,6 @@ class Outage:
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointsFound:
-    """The event that the leader has listed the checkpoints in checkpoint.location."""
-
-    complete: Mapping[CheckpointId, int]
-    """The size in bytes of each complete checkpoint."""
-    other: frozenset[CheckpointId]
-    """The directories of saves that were abandoned or are in progress."""
-    damaged: Mapping[CheckpointId, str] = field(default_factory=dict)
-    """The checkpoints whose manifest has become unusable, each with the reason."""
-    next_samples: Mapping[CheckpointId, int] = field(default_factory=dict)
-    """The index of the first sample after each checkpoint whose manifest records one."""
-
-
-@dataclass(frozen=True, slots=True)
 class SnapshotsFound:
     """The event that the leader has listed the shards of the snapshots in --save."""
 
@@ -76,7 +61,7 @@ class SnapshotsFound:
 
 @dataclass(frozen=True, slots=True)
 class LocationFailed:
-    """The event that the leader could not list or remove checkpoints in checkpoint.location."""
+    """The event that the leader could not list the checkpoints and snapshots in --save."""
 
     problem: str
 
@@ -101,7 +86,6 @@ Event = (
     | NodeLost
     | AgentGone
     | Outage
-    | CheckpointsFound
     | SnapshotsFound
     | LocationFailed
     | PodTrouble
@@ -133,19 +117,6 @@ class ForgetPlan:
 
 
 @dataclass(frozen=True, slots=True)
-class CleanCheckpoints:
-    """An order to the leader to delete the `surplus` checkpoints and old incomplete saves.
-
-    An incomplete save is deleted if it is older than the checkpoint `before`. `kept` has all other
-    checkpoints that the controller knows to be complete.
-    """
-
-    kept: frozenset[CheckpointId]
-    surplus: frozenset[CheckpointId]
-    before: CheckpointId
-
-
-@dataclass(frozen=True, slots=True)
 class FindSnapshots:
     """An order to the leader to list the snapshots in --save, and to deliver `SnapshotsFound`."""
 
@@ -165,6 +136,6 @@ class Finish:
         return cls(stop.outcome, stop.reason, stop.stopped_by, stop.relaunch)
 
 
-Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | FindSnapshots | Finish
+Effect = JournalEntry | Send | ForgetNode | ForgetPlan | FindSnapshots | Finish
 """An action that the controller's state machine asks its event loop to perform. A `JournalEntry` is
 written to the journal."""

@@ -50,4 +50,6 @@ class Fabrics:
         if self._listed is None:
             named = ((node, entry.domain) for node, entry in self._entries.items() if entry.domain)
             self._listed = tuple(sorted(named))
-        return shape.with_fabrics(self._listed) if self._entries else shape
+        if not self._entries or shape.megatron.fabrics is self._listed:
+            return shape
+        return shape.with_megatron(fabrics=self._listed)

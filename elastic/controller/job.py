@@ -5,7 +5,8 @@ announces a new generation, the workers stop (quiesce), the controller makes a p
 switch to that plan. Each method returns actions for the leader (effects) and advances the job's
 phase. The table in `elastic.controller.controller` has the handler of each event.
 
-`megatron.job` and `trainer.own_loop.controller.job` add what depends on the training loop.
+There are two kinds of job. In `megatron.job`, everstep's hooks run inside the script and report its
+steps. In `megatron.restarts`, the command runs untouched and can only be restarted.
 """
 
 from __future__ import annotations
@@ -13,8 +14,6 @@ from __future__ import annotations
 import dataclasses
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from operator import itemgetter
-from typing import Generic, cast
 
 from msgspec import structs
 
@@ -26,7 +25,6 @@ from everstep.elastic.controller.anomalies import Anomalies
 from everstep.elastic.controller.commits import Commits
 from everstep.elastic.controller.device_quarantine import DeviceQuarantine
 from everstep.elastic.controller.ending import Ending
-from everstep.elastic.controller.errors import PlanErrors
 from everstep.elastic.controller.events import Effect, ForgetPlan, Send, SnapshotsFound
 from everstep.elastic.controller.fabrics import Fabrics
 from everstep.elastic.controller.failures import Failures
@@ -34,24 +32,24 @@ from everstep.elastic.controller.journal_entries import (
     failure_entry,
     hang_entry,
     quiesce_entry,
+    restored_entry,
     with_quiesce_entry,
 )
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
 from everstep.elastic.controller.phases import Phase, Phases, Transition
 from everstep.elastic.controller.quiescence import Quiescence
-from everstep.elastic.controller.saves import SaveTracker
+from everstep.elastic.controller.save_interval import Rates
+from everstep.elastic.controller.saves import MegatronSaves
 from everstep.elastic.controller.scaling import Scaling, planned_size
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.slow_user_code import SlowUserCode
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.start import Start
 from everstep.elastic.controller.storage_waits import StorageWaits
-from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.planning.planner import Planner
-from everstep.elastic.planning.situation import Answers, PlannerInput
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.sizes import range_of, size_problem
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -77,8 +75,8 @@ from everstep.elastic.protocol.messages import (
     WholePlan,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import NoPlan, Plan, PlanT
-from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, of_a_loop, publication
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.classify import NodeGone, classify
@@ -87,7 +85,7 @@ from everstep.health.events import DeviceId
 Check = Callable[[float], list[Effect]]
 """A function of the time that acts if something is due."""
 
-LoopReport = ScriptReport | SnapshotDamaged | SnapshotWritten | SnapshotsFound
+JobReport = ScriptReport | SnapshotDamaged | SnapshotWritten | SnapshotsFound
 """A report that the controller passes to the job without interpreting it."""
 
 
@@ -106,22 +104,14 @@ class JobInputs:
     record: FailureRecord
 
 
-class Job(ABC, Generic[PlanT]):
-    """The controller's state of a job, whichever loop it trains with.
+class Job(ABC):
+    """The controller's state of a job, with or without hooks.
 
     `plans` has the most recent plans, by generation number.
 
-    A loop's constructor sets `updates` and `errors`, and calls `_track_saves`. The loop implements
-    the abstract methods and the hooks that it needs. It may add to other methods, but never
-    replaces one. Other modules read a job and call its methods, but assign nothing in it.
+    A subclass may add to the methods that do something here, but never replaces one. Other modules
+    read a job and call its methods, but assign nothing in it.
     """
-
-    updates: Updates[PlanT]
-    errors: PlanErrors
-    passes_on_sigterm = False
-    """Whether the ranks run a script that may have its own handler."""
-    loop = "everstep"
-    """The training loop, as whose log the job's messages count steps."""
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
         shape = inputs.shape
@@ -132,17 +122,16 @@ class Job(ABC, Generic[PlanT]):
         self.limits = limits
         self.checkpoint_settings = inputs.checkpoints
         self.generation = max(1, inputs.generation)
-        # A job never changes its loop, so the store has no other type of plans.
-        self.plans = cast(dict[int, PlanT], dict(inputs.plans))
+        self.plans = dict(inputs.plans)
         plan = self.plan
 
         # The workers.
         self.members = Membership(devices, preferred_devices(shape, devices))
-        self.placed, self._participants = _members(plan)
-        """The workers that the latest plan places, and the same workers with the plan's donors."""
+        self.placed = plan.members if plan else frozenset[Member]()
+        """The workers that have a rank in the latest plan."""
         self.quarantine = DeviceQuarantine(limits)
-        self.slow = SlowDevices(self.planner, limits.straggler_seconds)
-        scalable = dataclasses.replace(shape, scaling=range_of(self.planner, len(devices)))
+        self.slow = SlowDevices(shape, limits.straggler_seconds)
+        scalable = dataclasses.replace(shape, scaling=range_of(shape, len(devices)))
         self.shape = dataclasses.replace(scalable, replicas=planned_size(scalable, self.plans))
         self.scaling = Scaling(self.shape, devices, self.plans, self.members, self.quarantine)
 
@@ -150,13 +139,14 @@ class Job(ABC, Generic[PlanT]):
         self.phases = Phases()
         start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
         self.pending_reruns = PendingReruns(shape, plan)
-        self.start = Start(self.members, self.pending_reruns, start_seconds)
+        self.start = Start(self.members, start_seconds)
         self.quiescence = Quiescence((), now, start_seconds)
         self.adoption = Adoption(())
         self._announced: Quiesce | None = None
         """The newest announcement, until its plan is made."""
         self._short_since: float | None = None
         """The time at which the next plan began to wait for missing workers or nodes."""
+        self.updates = Updates(self.plans, self.shape)
         self._update_generation = 0
         """The generation that was announced to try an update."""
         self.ran = 0
@@ -172,73 +162,38 @@ class Job(ABC, Generic[PlanT]):
         self.failures = Failures()
         self.stalls = Stalls()
         self.storage = StorageWaits(self._needed_nodes, limits)
-        self.slow_user_code = SlowUserCode(limits, self.loop)
+        self.slow_user_code = SlowUserCode(limits)
         self.anomalies = Anomalies(inputs.reruns)
+        self.rates = Rates(self.shape.workers, now)
+        self.saves = MegatronSaves(inputs.checkpoints, shape.megatron)
+        for earlier in self.plans.values():
+            self.saves.record_plan(earlier)
 
-    def _track_saves(self, saves: SaveTracker, inputs: JobInputs, now: float) -> None:
-        """Set up the checkpoint tiers, with `saves` for the shared location."""
-        self.saves = saves
-        self.tiers = Tiers(saves, inputs.checkpoints, inputs.shape.workers, self.members, now)
-        self.tiers.follow(self.plans, self.placed)
-
-    # What each loop implements: making a plan.
-
-    @property
-    @abstractmethod
-    def planner(self) -> Planner[PlanT]:
-        """The planner for the job's present shape."""
-
-    @abstractmethod
-    def _awaits_nodes(self, now: float) -> bool:
-        """Return whether the next plan should wait although all workers have stopped."""
+    # What both kinds of job implement.
 
     @abstractmethod
     def plan_now(self, now: float) -> list[Effect]:
         """Make the next plan and `_publish` it. If that is impossible, wait or halt."""
 
     @abstractmethod
-    def _reported(self, plan: PlanT) -> int:
-        """Return the last step committed before the new `plan`, in order to count lost steps."""
-
-    @abstractmethod
-    def plan_entry(self, plan: PlanT, before: PlanT | None, lost_steps: int) -> PlanEntry:
+    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
         """Return the journal entry for `plan`."""
 
     @abstractmethod
-    def _restored_entry(self, plan: PlanT) -> JournalEntry:
-        """Return the journal entry that says which state `plan` has rolled back to."""
-
-    # What each loop implements: training.
-
-    @abstractmethod
-    def unfinished(self) -> Iterable[Member]:
-        """Return the workers that still have work to do, and so could be in a deadlock."""
-
-    @abstractmethod
-    def record_step(self, done: StepDone, is_timed: bool) -> None:
-        """Learn from a rank's committed step. Its times are reliable only if `is_timed`."""
-
-    @abstractmethod
-    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """Handle a NaN, a loss spike, corrupted state or an error in user code."""
-
-    @abstractmethod
-    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Load an older checkpoint if the plan's is damaged, or the same if it was unreadable."""
+    def record_report(self, note: JobReport, now: float) -> list[Effect]:
+        """Record a report about the user's script or a snapshot."""
 
     @abstractmethod
     def running_checks(self) -> Sequence[Check]:
         """Return what to check on each tick of a running job, until a check interrupts it."""
 
     @abstractmethod
-    def _update_problem(self, update: Update, now: float) -> str:
-        """Return why the job cannot try this `everstep update` now, or "" if it can."""
+    def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
+        """Do what is due in every phase."""
 
     @abstractmethod
-    def _with_update(self, plan: PlanT, cause: str) -> tuple[PlanT, list[Effect]]:
-        """Add the applied update and `_next_trial` to `plan`. `cause` ended the last plan."""
-
-    # What each loop implements: ending.
+    def _update_problem(self, update: Update, now: float) -> str:
+        """Return why the job cannot try this `everstep update` now, or "" if it can."""
 
     @abstractmethod
     def save_before_drain(self, now: float) -> list[Effect]:
@@ -256,40 +211,53 @@ class Job(ABC, Generic[PlanT]):
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue."""
 
-    # What each loop implements: a change of leader. `takeover` calls these in this order.
-
-    @abstractmethod
-    def recall_updates(self, journaled: Journaled) -> list[Effect]:
-        """Restore the state of `everstep update`."""
-
-    @abstractmethod
-    def resume_ending(self, request: SaveRequested | None) -> None:
-        """Continue ending the job, if the previous leader had begun to."""
-
     @abstractmethod
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Restore the rest of the loop's own state."""
+        """Restore what the workers have reported so far, after a change of leader."""
 
-    # Hooks, which do nothing unless a loop needs them.
+    @abstractmethod
+    def _record_error(self, failed: Failed) -> None:
+        """Give the failure policy the failure of a worker that the plan needs."""
 
-    def record_report(self, note: LoopReport, now: float) -> list[Effect]:
-        """Record a report about the user's script or a snapshot."""
+    # What only a job with hooks has to do.
+
+    @property
+    def committed(self) -> int:
+        """The last step that a rank reported and that was not rolled back."""
+        return -1
+
+    def unfinished(self) -> Iterable[Member]:
+        """Return the workers that still have work to do, and so could be in a deadlock."""
+        return ()
+
+    def record_step(self, done: StepDone, is_timed: bool) -> None:  # noqa: B027
+        """Learn from a rank's committed step. Its times are reliable only if `is_timed`."""
+
+    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        """Handle a NaN, a loss spike or corrupted state."""
         return []
+
+    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Load an older checkpoint if the plan's is damaged, or the same if it was unreadable."""
+        return []
+
+    def _awaits_nodes(self, now: float) -> bool:
+        """Return whether the next plan should wait although all workers have stopped."""
+        return False
+
+    def resume_ending(self, request: SaveRequested | None) -> None:  # noqa: B027
+        """Continue ending the job, if the previous leader had begun to."""
 
     def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
         """Accept or refuse a request from `everstep rollback`."""
-        reason = "a rollback on request needs Megatron's loop with everstep's hooks"
+        reason = "a rollback on request needs everstep's hooks"
         return [RollbackRefusedEntry(request=request.id, reason=reason)]
 
     def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:
         """Add to the `effects` of the reports that a node has just sent."""
         return effects
-
-    def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
-        """Do what is due in every phase."""
-        return []
 
     def pays(self, before: float, after: float, now: float) -> bool:
         """Return whether raising the throughput from `before` to `after` is worth a pause."""
@@ -307,21 +275,18 @@ class Job(ABC, Generic[PlanT]):
         """Return whether these workers should join only later, when they can start faster."""
         return False
 
-    def _steps_held(
-        self, plan: PlanT, answers: Answers, took_part: frozenset[Member]
-    ) -> dict[Member, int]:
-        """Return the last committed step of each worker that carries its own state into `plan`."""
-        return {}
-
-    def _plan_notes(
-        self, plan: PlanT, before: PlanT | None, answers: Answers
-    ) -> list[JournalEntry]:
-        """Return the journal entries that follow that of `plan`."""
-        return []
-
     def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
         """Add to an order to stop what becomes of the ranks' processes."""
         return quiesce
+
+    @property
+    def may_pause(self) -> bool:
+        """Whether now is a good time for a reconfiguration that could also wait."""
+        return True
+
+    def discard_note(self) -> str:
+        """Return the clause that says what ending now would discard, or "" if nothing is known."""
+        return ""
 
     # The present plan and its workers.
 
@@ -343,7 +308,7 @@ class Job(ABC, Generic[PlanT]):
         return entries
 
     @property
-    def plan(self) -> PlanT | None:
+    def plan(self) -> Plan | None:
         """The newest plan."""
         return self.plans[max(self.plans)] if self.plans else None
 
@@ -362,17 +327,9 @@ class Job(ABC, Generic[PlanT]):
         """Whether the workers were told to stop without finishing their step."""
         return self._announced is not None and self._announced.urgent
 
-    def involved(self) -> frozenset[Member]:
-        """Return the workers that the latest plan needs.
-
-        Until training resumes, they include the workers that only hand over their shards (donors).
-        """
-        plan = self.plan
-        return self.placed if plan and plan.generation == self.ran else self._participants
-
     def nodes_in_use(self) -> frozenset[int]:
         """Return the nodes that the latest plan needs, which may not leave the job."""
-        return frozenset(member.device.node for member in self.involved())
+        return frozenset(member.device.node for member in self.placed)
 
     def step_in_flight(self) -> int:
         """Return the step after the last one that is known to be finished."""
@@ -387,7 +344,8 @@ class Job(ABC, Generic[PlanT]):
 
     def start_without_late_workers(self, now: float) -> list[Effect]:
         """Start or halt a job whose workers were not all ready in time."""
-        verdict = self.start.without_late_workers(self.shape, self.saves, self.tiers)
+        has_checkpoint = self.saves.is_on and self.saves.newest is not None
+        verdict = self.start.without_late_workers(self.shape, has_checkpoint=has_checkpoint)
         if isinstance(verdict, NoPlan):
             return self.halt(verdict.reason, now)
         return [verdict, *self.plan_now(now)]
@@ -423,11 +381,11 @@ class Job(ABC, Generic[PlanT]):
 
     def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
         """Record a new failure of a worker or a GPU, and return its journal entry."""
-        placed = failed.member in self.involved() or not self.plans
+        placed = failed.member in self.placed or not self.plans
         if isinstance(failed, DeviceNotice):
             placed = False
         elif placed:
-            self.errors.record_failure(failed, self.step_in_flight())
+            self._record_error(failed)
         if placed:
             self.failures.record_interruption(failed.failure)
         return failure_entry(
@@ -437,6 +395,13 @@ class Job(ABC, Generic[PlanT]):
             placed=placed,
             generation=max(self.plans, default=0),
         )
+
+    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Record that a worker cannot load a checkpoint, which is no failure of its GPU."""
+        result = self.saves.exclude(refused)
+        if refused.generation != max(self.plans, default=0):
+            return result
+        return result + self.retry_load(refused, now)
 
     def record_lost_connection(self, member: Member, now: float, detail: str = "") -> None:
         """Record that a worker of the latest plan lost its connection to another worker."""
@@ -497,7 +462,7 @@ class Job(ABC, Generic[PlanT]):
             ask_agents |= self._announced.ask_agents
             abort_all |= self._announced.abort_all
         reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
-        lost = tuple(sorted(self.involved() - self.members.alive()))
+        lost = tuple(sorted(self.placed - self.members.alive()))
         quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all, cause)
         quiesce = self._with_processes(quiesce, now)
         entry = self.quiesce(quiesce, now)
@@ -508,12 +473,10 @@ class Job(ABC, Generic[PlanT]):
         """Begin waiting for the job's live workers to stop training and report their progress."""
         self._announced = quiesce
         alive = self.members.alive()
-        involved = self.involved()
         limits = self.limits
         # Unless it is urgent, workers finish the step in flight.
         timeout = limits.quiesce_timeout_seconds if quiesce.urgent else limits.pause_timeout_seconds
-        self.quiescence = Quiescence(involved & alive, now, timeout, involved - alive)
-        self.members.set_active(involved)
+        self.quiescence = Quiescence(self.placed & alive, now, timeout, self.placed - alive)
         if quiesce.ask_agents:
             nodes = {member.device.node for member in self.quiescence.awaited}
             self.quiescence.expect_agents(nodes, now + limits.agent_timeout_seconds)
@@ -522,7 +485,7 @@ class Job(ABC, Generic[PlanT]):
     def plan_if_quiesced(self, now: float) -> list[Effect]:
         """Make the next plan if all workers have stopped and reported."""
         if not self.plans:
-            is_due = self.start.is_due(self.planner, self.saves, self.quiescence.waited(now))
+            is_due = self.start.is_due(self.shape, self.quiescence.waited(now))
         else:
             is_due = not self.quiescence.awaited and not self._awaits_nodes(now)
         return self.plan_now(now) if is_due else []
@@ -559,51 +522,36 @@ class Job(ABC, Generic[PlanT]):
             waits = self.return_seconds
         return now < self._short_since + waits
 
-    def _publish(self, plan: PlanT, now: float) -> list[Effect]:
+    def _publish(self, plan: Plan, now: float) -> list[Effect]:
         """Make `plan` the latest plan, and send it to the workers."""
-        answers = self.quiescence.answers
         self._short_since = None
         self.planned_at = now
-        # The announcement of a leader with an older version has only a reason.
-        cause = (self._announced.cause or self._announced.reason) if self._announced else ""
-        plan, updated = self._with_update(plan, self.failures.with_first_failure(cause))
         plan = self.pending_reruns.annotate_plan(plan, self.members.workers())
         plan = self.scaling.annotate_plan(plan, self.shape)
         published = publication(self.plans, plan)
+        lost_steps = max(0, self.committed + 1 - plan.resume_step)
         before = self.plan
-        lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
         self.plans[self.generation] = plan
-        took_part = self._participants
-        self.placed, self._participants = _members(plan)
+        self.placed = plan.members
         self._announced = None
-        self.await_adoption(self.involved())
-        held = self._steps_held(plan, answers, took_part)
-        self.commits = Commits(self.placed, held, plan.resume_step - 1)
+        self.await_adoption()
+        self.commits = Commits(self.placed, {}, plan.resume_step - 1)
         if plan.rolls_back:
             self.history_since = plan.generation
-            self.tiers.discard_steps(plan.generation, plan.resume_step)
             self.ending = self.ending and self.ending.after_rollback(plan.resume_step - 1)
-        self.tiers.follow(self.plans, self.placed)
-        entries = self.plan_entries(plan, before, lost_steps, answers)
+        self.saves.record_plan(plan)
+        entry = self.plan_entry(plan, before, lost_steps)
         self.phases.move(Transition.PLAN)
-        return [Send(published), *entries, *updated]
-
-    def plan_entries(
-        self, plan: PlanT, before: PlanT | None, lost_steps: int, answers: Answers
-    ) -> list[JournalEntry]:
-        """Return the journal entries that record `plan`, for which the workers gave `answers`."""
-        entries = with_quiesce_entry(self.plan_entry(plan, before, lost_steps), answers)
-        return entries + self._plan_notes(plan, before, answers)
+        return [Send(published), *with_quiesce_entry(entry, self.quiescence.answers.values())]
 
     def situation(self, now: float) -> PlannerInput:
-        """Return the planner's input: the workers, their reports, and the GPUs to avoid."""
+        """Return the planner's input: the workers, and the GPUs to avoid."""
         degraded = self.members.degraded() | self.scaling.vacated | self._without_storage()
         asked = self.members.asked_to_leave().union(self.slow.left_out)
         leaving = self.members.leaving() | self.pending_reruns.devices
         return PlannerInput(
             generation=self.generation,
             workers=self.members.workers(),
-            answers=self.quiescence.answers,
             history=self.plans,
             rendezvous=self.members.rendezvous,
             preferred=self.members.preferred,
@@ -612,8 +560,6 @@ class Job(ABC, Generic[PlanT]):
             degraded=degraded - asked - leaving,
             asked=asked - leaving,
             left_out=self.pending_reruns.left_out,
-            silent=self.quiescence.lost,
-            idle=self.members.idle,
             is_resized=self.scaling.is_resized(self.shape),
             bad_nodes=self.members.nodes_on(self.shape.bad_hosts),
             damaged_nodes=self.members.damaged_nodes(),
@@ -639,11 +585,11 @@ class Job(ABC, Generic[PlanT]):
         if not held or not self.plans:
             return frozenset()
         alive = self.members.alive()
-        return held - {member.device for member in self.involved() if member in alive}
+        return held - {member.device for member in self.placed if member in alive}
 
-    def await_adoption(self, involved: Iterable[Member]) -> None:
-        """Begin waiting for the `involved` workers to switch to the latest plan."""
-        self.adoption = Adoption(involved)
+    def await_adoption(self) -> None:
+        """Begin waiting for the workers to switch to the latest plan."""
+        self.adoption = Adoption(self.placed)
         # Not every worker has begun to create its process groups, so a wait is no deadlock yet.
         self.stalls.watch(0)
 
@@ -664,7 +610,7 @@ class Job(ABC, Generic[PlanT]):
                 result += self._resume(plan, done_at)
         return result
 
-    def _resume(self, plan: PlanT, at: float) -> list[Effect]:
+    def _resume(self, plan: Plan, at: float) -> list[Effect]:
         """Record that all workers train under `plan`."""
         self.ran = plan.generation
         self.running_since = at
@@ -673,9 +619,8 @@ class Job(ABC, Generic[PlanT]):
         self.quiescence = Quiescence((), 0.0, 0.0)
         result: list[Effect] = [RunningEntry(generation=plan.generation)]
         if plan.rolls_back:
-            result.append(self._restored_entry(plan))
-        for saves in self.tiers.values():
-            result += saves.run()
+            result.append(restored_entry(plan))
+        self.saves.repeat_request()
         return result
 
     def forget_plans(self) -> list[Effect]:
@@ -694,11 +639,15 @@ class Job(ABC, Generic[PlanT]):
             return []
         old = list(self.plans)[:-KEPT_PLANS]
         oldest, *_ = list(self.plans)[-KEPT_PLANS:]
-        effects: list[Effect] = [Send(WholePlan(of_a_loop(self.plans[oldest])))]
+        effects: list[Effect] = [Send(WholePlan(self.plans[oldest]))]
         for generation in old:
             del self.plans[generation]
             effects.append(ForgetPlan(generation))
         return effects
+
+    def save_if_due(self, now: float) -> list[Effect]:
+        """Request a save that is due. An ending job requests its last one separately."""
+        return [] if self.ending else self.saves.check(self.commits.newest, now)
 
     # Scaling and updates.
 
@@ -707,7 +656,7 @@ class Job(ABC, Generic[PlanT]):
         return self.scaling.record_request(request, self._size_problem(request.replicas))
 
     def _size_problem(self, replicas: int) -> str:
-        return size_problem(self.planner, replicas) if replicas else ""
+        return size_problem(self.shape, replicas) if replicas else ""
 
     @property
     def may_resize(self) -> bool:
@@ -723,15 +672,14 @@ class Job(ABC, Generic[PlanT]):
 
     def resize(self, now: float) -> None:
         """Set the number of replicas for the next plan."""
-        size = self.scaling.target(self.planner, now) if self.may_resize else self.shape.replicas
+        size = self.scaling.target(self.shape, now) if self.may_resize else self.shape.replicas
         if size != self.shape.replicas or self.scaling.is_resized(self.shape):
             self.shape = dataclasses.replace(self.shape, replicas=size)
             self.scaling.record_resize(self.shape, now)
 
-    @property
-    def may_pause(self) -> bool:
-        """Whether now is a good time for a reconfiguration that could also wait."""
-        return True
+    def recall_updates(self, journaled: Journaled) -> list[Effect]:
+        """Restore the state of `everstep update`, after a change of leader."""
+        return self.updates.recall(journaled)
 
     def advance_update(self, now: float) -> list[Effect]:
         """Have a worker check a requested `everstep update`, and then pause the ranks to try it."""
@@ -741,9 +689,7 @@ class Job(ABC, Generic[PlanT]):
         if self.ending is not None:
             return updates.refuse("the job is ending")
         if updates.checked is None:
-            step = self.step_in_flight() + 1
-            left_out = self.pending_reruns.left_out
-            return updates.begin_check(self.members.alive(), self.placed, step, left_out)
+            return updates.begin_check(self.members.alive(), self.placed)
         if problem := self._update_problem(updates.checked, now):
             return updates.refuse(problem)
         if not self.may_pause:
@@ -766,12 +712,8 @@ class Job(ABC, Generic[PlanT]):
         self, outcome: str, reason: str, after: int, deadline: float, *, is_urgent: bool = False
     ) -> Ending:
         """Have the job end once a later step than `after` is saved, or else at `deadline`."""
-        self.ending = Ending(self.phases, outcome, reason, after, deadline, is_urgent=is_urgent)
+        self.ending = Ending(outcome, reason, after, deadline, is_urgent=is_urgent)
         return self.ending
-
-    def discard_note(self) -> str:
-        """Return the clause that says what ending now would discard, or "" if nothing is known."""
-        return ""
 
     def stop_saved(
         self, outcome: str, reason: str, now: float, *, is_urgent: bool = False
@@ -786,20 +728,7 @@ class Job(ABC, Generic[PlanT]):
         if self.ending is None:
             # No step follows the last one.
             after = min(self.commits.newest, self.shape.steps - 2)
-            self.ending = Ending(self.phases, outcome, reason, after, deadline)
+            self.ending = Ending(outcome, reason, after, deadline)
         self.ending.deadline = min(self.ending.deadline, deadline)
         self.ending.is_urgent |= is_urgent
         return self.end_if_saved(now)
-
-
-def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:
-    """Return two sets: the workers that train under `plan`, and the workers that reshard for it.
-
-    The second set also has the workers that send their shards to others and then stop training.
-    """
-    if plan is None:
-        return frozenset(), frozenset()
-    donors = plan.participants[len(plan.placement) :]
-    if not donors:
-        return plan.members, plan.members
-    return plan.members.difference(map(itemgetter(1), donors)), plan.members

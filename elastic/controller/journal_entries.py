@@ -5,10 +5,15 @@ This module is pure. The entries are defined in `elastic.protocol.journal`.
 
 from __future__ import annotations
 
-from msgspec import UNSET
+from collections.abc import Iterable
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.planning.situation import Answers
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.memory import allocations
 from everstep.elastic.protocol.journal.checkpoints import CheckpointUnreadableEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
@@ -40,6 +45,7 @@ from everstep.elastic.protocol.messages import (
     NodeProgress,
     ProbeChanged,
     Quiesce,
+    Quiesced,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.profiles import ProfileProgress
@@ -208,34 +214,29 @@ def drained_entry(node: int, life: int) -> JournalEntry:
     return DrainedEntry(node=node, life=life)
 
 
-def with_quiesce_entry(entry: PlanEntry, answers: Answers) -> list[JournalEntry]:
+def with_quiesce_entry(entry: PlanEntry, answers: Iterable[Quiesced]) -> list[JournalEntry]:
     """Return a plan's `entry`, after one that says when all workers had stopped, if they had to."""
-    if not answers.last_at:
+    last_at = max((answer.at for answer in answers), default=0.0)
+    if not last_at:
         return [entry]
     return [
-        PhaseDoneEntry(generation=entry.generation, phase="quiesce", done_at=answers.last_at),
+        PhaseDoneEntry(generation=entry.generation, phase="quiesce", done_at=last_at),
         entry,
     ]
 
 
-def plan_entry(plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
-    """Return the journal entry for a plan that keeps no gradients and moves no shards."""
+def bare_plan_entry(plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+    """Return the journal entry for a plan, without what only a job with hooks has."""
     return PlanEntry(
         generation=plan.generation,
         action=plan.action,
         reason=plan.reason,
         resume_step=plan.resume_step,
-        applies_vote=False,
         redone=plan.redone,
-        kept_samples=0,
         redone_samples=sum(plan.batch_split) if plan.redone else 0,
         lost_steps=lost_steps,
         degrees=plan.degrees(),
         batch_split=plan.batch_split,
-        first_sample=None,
-        kept_replicas=(),
-        moves=0,
-        moved_elements=0,
         slots=_changed_slots(plan, before),
         throughput=round(plan.throughput, 4),
         alternatives=[
@@ -248,6 +249,41 @@ def plan_entry(plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
         ],
         digest=plan.digest,
         full_replicas=plan.full_replicas or UNSET,
+    )
+
+
+def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int) -> PlanEntry:
+    """Return the entry for a plan, with its guests and the state that its ranks load."""
+    megatron_part = plan.megatron
+    if before is not None:
+        lost_steps -= sum(map(before.skips, range(plan.resume_step, plan.resume_step + lost_steps)))
+    entry = bare_plan_entry(plan, before, lost_steps)
+    if megatron_part.memory is not None:
+        allocatable, of_whole, of_guest = allocations(
+            shape.with_megatron(memory=megatron_part.memory), plan
+        )
+        entry = replace(
+            entry,
+            allocatable_bytes=allocatable,
+            expected_peak_bytes=of_whole,
+            expected_guest_peak_bytes=of_guest or UNSET,
+        )
+    of_guests = (guest.recomputed for guest in plan.guests)
+    recomputed = max(megatron_part.recomputed, megatron_part.catch_up_recomputed, *of_guests)
+    return replace(
+        entry,
+        state_source=plan.state_source,
+        snapshot=megatron_part.restore.step if megatron_part.restore else None,
+        snapshot_folder=megatron_part.folder or None,
+        snapshot_copies=2 if megatron_part.buddies else 1,
+        saves_first=megatron_part.saves_first,
+        guests=guests_of(plan),
+        why_no_guests=megatron_part.why_no_guests or None,
+        deferred_samples=megatron_part.deferred * shape.micro_batch_size,
+        caught_up_samples=megatron_part.caught_up * shape.micro_batch_size or UNSET,
+        recomputed_layers=recomputed.layers or UNSET,
+        recomputes_swiglu=recomputed.swiglu or UNSET,
+        watch_until=megatron_part.watch_until or UNSET,
     )
 
 
@@ -267,10 +303,15 @@ def guests_of(plan: Plan) -> list[PlannedGuest]:
 
 
 def restored_entry(plan: Plan) -> RestoredEntry:
-    """Return the journal entry saying that all workers resumed from a checkpoint or the start."""
-    checkpoint = plan.checkpoint
-    name = checkpoint.folder if checkpoint is not None else None
-    tier: str = plan.tier if checkpoint is not None else "initial"
+    """Return the entry for a rollback to a snapshot, to a checkpoint or to the start."""
+    name: str | None = None
+    tier = "initial"
+    if (snapshot := plan.megatron.restore) is not None:
+        name = snapshot.folder
+        tier = Tier.SHARED if plan.megatron.folder else "memory"
+    elif plan.checkpoint is not None:
+        name = f"iter_{plan.resume_step:07}"
+        tier = Tier.SHARED
     return RestoredEntry(
         generation=plan.generation, step=plan.resume_step, checkpoint=name, tier=tier
     )

@@ -6,10 +6,9 @@ its agent lists it as ready.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -21,8 +20,7 @@ class Membership:
 
     `preferred` has the preferred GPU of each position (replica, pipeline stage, TP rank), and all
     other GPUs are spares. `changes` is a counter that increases whenever a worker becomes ready or
-    is lost, or a node begins to drain or is asked to. `idle` has the ready workers that have no
-    work, as of the last `set_active`.
+    is lost, or a node begins to drain or is asked to.
 
     Once the job needs none of a draining node's workers, that node's agent is told to exit. Its
     workers then count as gone, and its later status records are ignored.
@@ -32,7 +30,6 @@ class Membership:
         self, devices: Iterable[DeviceId], preferred: Mapping[Coordinate, DeviceId]
     ) -> None:
         self.changes = 0
-        self.idle: set[Member] = set()
         self.silent: set[int] = set()
         """The nodes that were dropped for not answering, although their leases lived."""
         self.devices = frozenset(devices)
@@ -75,9 +72,7 @@ class Membership:
         for member in record.ready:
             is_new = member not in self._gone and self._ready.get(member.device) != member
             if is_new and member.device in self.devices:
-                self.idle.discard(self._ready.get(member.device, member))
                 self._ready[member.device] = member
-                self.idle.add(member)
                 self._missing.discard(member.device)
                 self.changes += 1
         return ended
@@ -87,14 +82,9 @@ class Membership:
         self._gone.add(member)
         if self._ready.get(member.device) == member:
             del self._ready[member.device]
-            self.idle.discard(member)
             if member.device in self._needed:
                 self._missing.add(member.device)
             self.changes += 1
-
-    def set_active(self, members: Set[Member]) -> None:
-        """Record that the job uses the workers in `members`, and that the others are idle."""
-        self.idle = self.alive() - members
 
     def remove_node(self, node: int) -> set[Member]:
         """Remove a node's agent and its workers, and return the workers that were ready."""
@@ -219,11 +209,6 @@ class Membership:
     def missing(self) -> list[DeviceId]:
         """Return the job's preferred (non-spare) GPUs that have no ready worker or are draining."""
         return sorted(self._missing | (self._needed & self.leaving()))
-
-    @property
-    def parts(self) -> Mapping[str, tuple[LocalCheckpoint, ...]]:
-        """The checkpoints on each node's local disk, keyed by the node's file server address."""
-        return {agent.files: agent.parts for agent in self._agents.values() if agent.parts}
 
     @property
     def rendezvous(self) -> str:

@@ -14,12 +14,12 @@ from everstep.elastic.protocol.messages.requests import StoppedBy
 class Phase(StrEnum):
     """The phases of a job.
 
-    QUIESCING: A generation is announced. The workers stop and report their state.
-    REBUILDING: The generation's plan is published. The workers create their process groups.
-    RESHARDING: All workers have their process groups, and exchange shards.
-    RESUMING: All workers have their shards, and run the first step.
+    QUIESCING: A generation is announced. The workers stop, and their agents list their snapshots.
+    REBUILDING: The generation's plan is published. The ranks build their groups and model.
+    RESHARDING: All ranks have their model, and load the training state.
+    RESUMING: All ranks have their state, and prepare the first step.
     RUNNING: All workers are training in this generation.
-    COMPLETED: Every worker has committed the last step.
+    COMPLETED: The script has finished.
     HALTED: The job was stopped or cannot continue. The journal gives the reason.
     """
 

@@ -1,6 +1,6 @@
 """The wait for the workers to stop (quiesce) before a new plan is made. This module is pure.
 
-Every live worker of the current plan reports where it stopped. A worker that does not report in
+Every live worker of the current plan reports that it has stopped. A worker that does not report in
 time is killed (fenced), and its failure is awaited instead.
 
 If no failure explains why the workers must stop, an agent may have vanished unnoticed. Every agent
@@ -12,13 +12,12 @@ system, so they all get much more time.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Set
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.journal.job import AgentsSilentEntry
-from everstep.elastic.protocol.messages import NodeReport, Origin
+from everstep.elastic.protocol.messages import NodeReport, Origin, Quiesced
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
 
@@ -40,16 +39,14 @@ class Quiescence:
         timeout_seconds: float,
         lost: Iterable[Member] = (),
     ) -> None:
-        # Answers are keyed by the plan's own member objects, not by equal ones from a report. That
-        # makes it cheaper to compare tens of thousands of them with the plan, and to free them.
-        self._awaited = {member: member for member in awaited}
+        self.awaited = set(awaited)
+        """The workers that have not yet reported that they stopped."""
         self.lost = set(lost)
-        self._unsound: tuple[Member, ...] = ()
-        self.answers = Answers()
+        self.answers: dict[Member, Quiesced] = {}
         self.snapshots: dict[int, tuple[HeldSnapshot, ...]] = {}
-        """On Megatron's loop, the snapshots in the memory of each node that has reported."""
+        """The snapshots in the memory of each node that has reported."""
         self.resting: dict[Member, Origin] = {}
-        """On Megatron's loop, the workers, even idle ones, whose process has run the script."""
+        """The workers, even idle ones, whose process has run the script."""
         self._began_at = now
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
@@ -65,30 +62,14 @@ class Quiescence:
         self._agent_deadline = deadline
         self.agents_asked = len(self._silent_nodes)
 
-    def distrust(self, unsound: tuple[Member, ...]) -> None:
-        """Ignore the training state that the `unsound` workers report, which is corrupt.
-
-        They may be unaware of that, because stopping may abort the collective that would tell them.
-        """
-        self._unsound = unsound
-
-    @property
-    def awaited(self) -> Set[Member]:
-        """The workers that have not yet reported that they stopped."""
-        return self._awaited.keys()
-
     def add_report(self, report: NodeReport) -> None:
-        """Add a node's report of where its workers stopped. Ignore workers that are not awaited."""
+        """Add a node's report that its workers have stopped. Ignore those that are not awaited."""
         for answer in report.workers:
             if answer.origin is not Origin.NEW:
                 self.resting[answer.member] = answer.origin
-            if (member := self._awaited.pop(answer.member, None)) is not None:
-                counted = (
-                    replace(answer, step_progress=None, replica_groups_intact=False)
-                    if member in self._unsound
-                    else answer
-                )
-                self.answers.add_answer(counted, member)
+            if answer.member in self.awaited:
+                self.awaited.remove(answer.member)
+                self.answers.setdefault(answer.member, answer)
         self.snapshots[report.node] = report.snapshots
         self.record_agent_alive(report.node)
 
@@ -112,15 +93,16 @@ class Quiescence:
 
     def await_failure(self, member: Member) -> None:
         """Wait again for a worker that has answered, because it is being killed."""
-        self._awaited[member] = member
+        self.awaited.add(member)
 
     def excuse(self, member: Member) -> None:
         """Stop waiting for a worker that lives, but may never be able to answer."""
-        self._awaited.pop(member, None)
+        self.awaited.discard(member)
 
     def record_lost(self, member: Member) -> None:
         """Stop waiting for the worker `member`, which has failed."""
-        if self._awaited.pop(member, None) is not None:
+        if member in self.awaited:
+            self.awaited.remove(member)
             self.lost.add(member)
 
     def postpone(self, seconds: float) -> None:

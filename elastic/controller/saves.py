@@ -1,143 +1,111 @@
-"""The checkpoint saves of a job to one storage tier: who has written, and when a save is due.
+"""A job's checkpoints, and the requests for more. This module is pure.
 
-This module is pure. Each training worker writes its checkpoint shard and reports that. After the
-last report, the first rank is told to finalize the checkpoint by writing its manifest. Training
-waits for none of this.
-
-A save is abandoned if a worker cannot write it or if it takes too long, and the next save is due as
-if it had succeeded. A worker drops its write when it switches to a new plan. So once all workers
-run that plan, the saves begun under earlier plans are abandoned, and another save is due at once.
-
-A checkpoint's directory is never removed while a worker may write to it. Incomplete saves from
-before the latest complete checkpoint are removed, because all workers have since written a later
-shard. An abandoned save is removed once every worker has written its shard or failed to, so that
-failing saves do not fill the disk.
-
-The leader lists the existing checkpoints in the background, because the location may be slow. Only
-a job that cannot continue without them waits for the list. The agents' status records list the
-node-local checkpoints, of which only those in the journal belong to the job.
+Megatron writes the checkpoints, and the first rank reports each complete one. The checkpoints
+belong to the user, so the controller never removes any of them. Checkpoints are ordered by
+step alone, because their directory names contain only the iteration, and because a user may have
+trained under plain torchrun between two launches of the job.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
 from operator import attrgetter
 
 from msgspec import UNSET
 
-from everstep.elastic.checkpoint.manifest import (
-    INITIAL,
-    CheckpointId,
-    PendingRerunRecord,
-    Tier,
-    checkpoint_id,
-    newest_first,
-    surplus,
-)
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint
+from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.events import (
-    CheckpointsFound,
-    CleanCheckpoints,
-    Effect,
-    Send,
-)
-from everstep.elastic.controller.save_interval import SaveInterval
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.own_files import OwnFilesReports
+from everstep.elastic.controller.save_interval import LONGEST_SECONDS
+from everstep.elastic.planning.job_shape import MegatronRules
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointAlarmEntry,
     CheckpointEntry,
     CheckpointGivenUpEntry,
-    CheckpointIntervalEntry,
     CheckpointLocationFailsEntry,
     CheckpointRefusedEntry,
-    CheckpointSkippedEntry,
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import StepsCorruptEntry
 from everstep.elastic.protocol.messages import (
-    Finalize,
+    CheckpointRefused,
     Finalized,
-    RemoveOld,
     SaveFailed,
     SaveRequested,
-    SaveSkipped,
-    ShardWritten,
     StepDone,
     TimeLimitNear,
 )
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.formatting import duration
-from everstep.ntp.layout.ranges import Range
 
 NO_SAVES = CheckpointConfig(every_steps=None, every_seconds=None)
 """The checkpoint settings of a job that saves no checkpoints."""
+FIRST_RETRY_FRACTION = 1 / 60
+"""The time until a failed save is retried, as a fraction of checkpoint.timeout_seconds. It doubles
+with each failure, up to that timeout."""
+FRESH_STEPS = 3
+"""The steps after a new checkpoint in which ranks that cannot save may be asked to pause."""
 
 
-@dataclass(slots=True)
-class _Save:
-    """A checkpoint save in progress."""
-
-    began_at: float
-    awaited: set[Member]
-    """The workers that have not yet written their checkpoint shards."""
-    weights_digest: int = 0
-    stall_seconds: float = 0.0
-    seconds: float = 0.0
-    finalized: set[str] = field(default_factory=set)
-    """The shards of a node-local checkpoint that a manifest on some node's disk already lists."""
-    sizes: dict[str, int] = field(default_factory=dict)
-    """The number of bytes in each node's directory."""
+def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
+    """Return the checkpoints in the journal, ordered by step and then by recovery generation."""
+    saves = (entry for entry in journaled.of(CheckpointEntry) if entry.tier == Tier.SHARED)
+    return sorted(CheckpointId(entry.step, entry.generation) for entry in saves)
 
 
-class SaveTracker:
-    """A job's checkpoint saves to one storage `tier`. `now` is in seconds on the job's clock."""
+class CorruptSteps:
+    """The steps that a rollback has abandoned after they had been committed."""
 
-    def __init__(
-        self,
-        settings: CheckpointConfig,
-        workers: int,
-        now: float,
-        tier: Tier = Tier.SHARED,
-    ) -> None:
-        self.is_listed = not settings.is_on or tier is Tier.LOCAL
-        """Whether the existing checkpoints are known."""
-        self.problem: str | None = None
-        """The reason why the location could not be listed or cleaned, if any."""
-        self.newest_generation = 0
-        """The highest generation of any directory at the location."""
-        self.pending_rerun: PendingRerunRecord | None = None
-        """The pending rerun for which the job ends with its next checkpoint, if any."""
-        self.next_samples: dict[CheckpointId, int] = {}
-        """The first sample after each checkpoint, if steps have deferred samples."""
-        self._plans: Mapping[int, Plan] = {}
+    def __init__(self, journaled: Journaled) -> None:
+        self._entries = journaled.of(StepsCorruptEntry)
+
+    def include(self, generation: int, step: int) -> bool:
+        """Return whether the checkpoint of `step` from plan `generation` was abandoned."""
+        return any(
+            generation <= entry.generation and entry.step <= step <= entry.last_step
+            for entry in self._entries
+        )
+
+
+class MegatronSaves:
+    """The checkpoints that Megatron has saved for a job. `now` is a time on the job's clock."""
+
+    def __init__(self, settings: CheckpointConfig, rules: MegatronRules) -> None:
         self._settings = settings
-        self._tier = tier
+        self._rules = rules
+        self.own_files = OwnFilesReports()
+        self._generation = 0
+        """The number of the newest plan."""
+
+        # What is on disk.
         self._complete: set[CheckpointId] = set()
         self._excluded: set[CheckpointId] = set()
-        self._ignored = frozenset(filter(None, map(checkpoint_id, settings.ignore)))
-        # The generations that rolled back, each with the first step that it repeated.
+        self._refused_snapshots: set[CheckpointId] = set()
         self._discarded_steps: set[tuple[int, int]] = set()
-        # The workers of the newest plan, which save.
-        self._placed: frozenset[Member] = frozenset()
-        self._generation = 0
-        self._left_out: tuple[Range, ...] = ()
-        # The latest generation that rolled back to a checkpoint.
-        self._history_since = 0
-        self._under_way: dict[CheckpointId, _Save] = {}
-        # The latest save that was due by checkpoint.every_steps, and the latest that has ended.
-        self._newest_due = self._newest_over = INITIAL
-        # The latest save that a worker reported on, and the workers that have not reported.
-        self._reported: tuple[CheckpointId, set[Member]] = (INITIAL, set())
-        self._last_failure: tuple[CheckpointId, str] = (INITIAL, "")
-        self._failures = 0
+        """The generation of each plan, with the first step that it repeats."""
+        self._saved_in = -1
+        """The latest generation that is known to have saved."""
+        self._started_in = 0
+        """The latest generation that rolled back to step 0."""
+        self._problem: str | None = None
+        self._newest_since: tuple[CheckpointId | None, int] = None, -1
+        """The newest checkpoint, and the step that was committed when it was complete."""
+
+        # The saves.
         self._request: SaveRequested | None = None
-        self._retry: str | None = None
+        self._asked_at: float | None = None
+        self._why_due: str | None = None
+        """The reason for a save that is due regardless of checkpoint.every_seconds."""
         self._time_limit: TimeLimitNear | None = None
-        self._skip_is_noted = self._request_is_left_out = False
-        self._last_at: float | None = None
-        self._interval = SaveInterval(workers, now)
+        self._unfinalized: Finalized | None = None
+        self._failures = 0
+        """The number of saves in a row that have failed."""
+        self._last_failure: tuple[CheckpointId, str] = INITIAL, ""
+        self._failed: tuple[CheckpointId, float] | None = None
+        """The latest failed save and its time, until another save is requested."""
 
     @property
     def is_on(self) -> bool:
@@ -145,63 +113,28 @@ class SaveTracker:
         return self._settings.is_on
 
     @property
-    def step_seconds(self) -> float:
-        """The median time of the recent steps, or 0 before the first step."""
-        return self._interval.step_seconds
-
-    def between_failures(self, now: float) -> float:
-        """Return the expected seconds between two failures."""
-        return self._interval.between_failures(now)
+    def are_scripts_only(self) -> bool:
+        """Whether the ranks decline to save, because only the script's checkpoints are whole."""
+        return self.own_files.latest.lacks_in_extra_saves
 
     # Checkpoints.
 
     @property
     def newest(self) -> CheckpointId | None:
-        """The latest checkpoint that the job can roll back to, if any."""
-        return next(iter(newest_first(self._usable)), None)
-
-    def newest_among(self, available: Collection[CheckpointId]) -> CheckpointId | None:
-        """Return the latest usable checkpoint among those in `available`."""
-        return next(iter(newest_first(self._usable.intersection(available))), None)
-
-    def newest_before(self, step: int) -> CheckpointId | None:
-        """Return the latest usable checkpoint that has at most `step` steps."""
-        known = (saved for saved in self._usable if saved.step < step)
-        return next(iter(newest_first(known)), None)
-
-    def record_known(self, checkpoint: CheckpointId) -> None:
-        """Record a checkpoint that the journal names as complete."""
-        self._complete.add(checkpoint)
+        """The checkpoint with the most steps."""
+        return max(self._usable, default=None)
 
     @property
-    def location_fails(self) -> str:
-        """A phrase for messages that says why the existing checkpoints could not be listed."""
-        why = self.problem or "the location does not answer"
-        return f"checkpoint.location ({self._settings.location}) cannot be read: {why}"
-
-    def exclude(self, checkpoint: CheckpointId) -> bool:
-        """Mark a checkpoint as impossible to load, and return whether that is new."""
-        is_new = checkpoint not in self._excluded
-        self._excluded.add(checkpoint)
-        return is_new
-
-    def is_excluded(self, checkpoint: CheckpointId) -> bool:
-        """Return whether a worker has failed to load `checkpoint`."""
-        return checkpoint in self._excluded
-
-    def discard_steps(self, generation: int, step: int) -> None:
-        """Invalidate the checkpoints of `step` and later steps, after a rollback.
-
-        `generation` is the plan that rolled back. Checkpoints saved from that plan on stay valid.
-        """
-        self._discarded_steps.add((generation, step))
+    def usable(self) -> list[CheckpointId]:
+        """The checkpoints that the job may load, newest first."""
+        return sorted(self._usable, reverse=True)
 
     @property
     def _usable(self) -> set[CheckpointId]:
         """The checkpoints that the job may roll back to."""
         # Every launch adds a rollback, so comparing each with each checkpoint would get slow.
         rollbacks = sorted(self._discarded_steps)
-        known = self._complete - self._excluded - self._ignored
+        known = self._complete - self._excluded
         first_discarded = math.inf
         usable = set()
         for saved in sorted(known, key=attrgetter("generation"), reverse=True):
@@ -211,168 +144,233 @@ class SaveTracker:
                 usable.add(saved)
         return usable
 
-    def record_found(self, found: CheckpointsFound) -> list[Effect]:
-        """Record the checkpoints that the leader found in the checkpoint location."""
-        self.is_listed = True
-        self.problem = None
-        self.next_samples |= found.next_samples
-        for found_id in (*found.complete, *found.other):
-            self.newest_generation = max(self.newest_generation, found_id.generation)
-        refused: list[Effect] = [
-            CheckpointRefusedEntry(
-                step=checkpoint.step,
-                generation=checkpoint.generation,
-                tier=self._tier,
-                reason=damage,
-            )
-            for checkpoint, damage in sorted(found.damaged.items())
-            if self.exclude(checkpoint)
-        ]
-        effects: list[Effect] = []
-        for checkpoint in sorted(self._under_way.keys() & found.complete.keys()):
-            # The job had no leader when a worker reported this checkpoint.
-            effects += self._complete_save(checkpoint, found.complete[checkpoint])
-        self._complete |= found.complete.keys()
-        if not self._generation:
-            # No worker writes before the first plan, so every incomplete save is a leftover.
-            return refused + self._clean(CheckpointId(-1, self.newest_generation + 1))
-        return refused + (effects or self._clean())
+    def holds(self, after: int) -> bool:
+        """Return whether a checkpoint of a later step than `after` exists."""
+        return any(saved.step > after for saved in self._usable)
+
+    def is_fresh(self, committed: int) -> bool:
+        """Return whether a checkpoint has just been completed, so that a restart loses least."""
+        return committed <= self._newest_since[1] + FRESH_STEPS
+
+    @property
+    def has_saved(self) -> bool:
+        """Whether the run has saved a checkpoint, even one that is damaged or gone by now."""
+        return self._saved_in >= self._started_in or self.newest is not None
+
+    def record_saved(self, checkpoint: CheckpointId) -> None:
+        """Record that a checkpoint once existed."""
+        self._saved_in = max(self._saved_in, checkpoint.generation)
+
+    def record_known(self, checkpoint: CheckpointId) -> None:
+        """Record a checkpoint that the journal names as complete."""
+        self._complete.add(checkpoint)
+
+    def forget_deleted(self, found: Collection[int]) -> None:
+        """Forget the checkpoints that Megatron's retention has deleted, given the steps on disk."""
+        newest = max(found, default=-1)
+        self._complete -= {it for it in self._complete if it.step < newest and it.step not in found}
+
+    def exclude(self, refused: CheckpointRefused) -> list[Effect]:
+        """Never load a checkpoint, or a snapshot on disk, that a rank has found damaged."""
+        excluded = self._refused_snapshots if refused.is_snapshot else self._excluded
+        if not refused.is_damaged or refused.checkpoint in excluded:
+            return []
+        excluded.add(refused.checkpoint)
+        self.record_saved(refused.checkpoint)
+        entry = CheckpointRefusedEntry(
+            step=refused.checkpoint.step,
+            generation=refused.checkpoint.generation,
+            tier=Tier.LOCAL if refused.is_snapshot else Tier.SHARED,
+            member=str(refused.member),
+            reason=refused.reason,
+        )
+        return [entry]
+
+    def recall_excluded(self, journaled: Journaled) -> None:
+        """Restore what the ranks have found damaged under earlier leaders."""
+        for entry in journaled.of(CheckpointRefusedEntry):
+            excluded = self._refused_snapshots if entry.tier == Tier.LOCAL else self._excluded
+            excluded.add(CheckpointId(entry.step, entry.generation))
+
+    def is_excluded(self, checkpoint: CheckpointId) -> bool:
+        """Return whether a worker has failed to load `checkpoint`."""
+        return checkpoint in self._excluded
+
+    def is_refused(self, snapshot: SnapshotId) -> bool:
+        """Return whether a worker has failed to load `snapshot` from disk."""
+        return CheckpointId(snapshot.step, snapshot.generation) in self._refused_snapshots
+
+    def record_plan(self, plan: Plan) -> None:
+        """Record a new plan, which invalidates the checkpoints of the steps that it repeats."""
+        self._generation = plan.generation
+        self._discarded_steps.add((plan.generation, plan.resume_step))
+        if plan.rolls_back:
+            self.record_rollback(plan.generation, plan.resume_step)
+
+    def record_rollback(self, generation: int, step: int) -> None:
+        """Invalidate the checkpoints of `step` and later steps from before plan `generation`."""
+        self._discarded_steps.add((generation, step))
+        if step == 0:
+            self._started_in = max(self._started_in, generation)
+
+    def is_discarded(self, generation: int, step: int) -> bool:
+        """Return whether `step`, trained under plan `generation`, was later rolled back."""
+        return any(generation < later and step >= first for later, first in self._discarded_steps)
+
+    @property
+    def location_fails(self) -> str:
+        """A phrase for messages that says why the existing checkpoints could not be listed."""
+        why = self._problem or "the location does not answer"
+        return f"checkpoint.location ({self._settings.location}) cannot be read: {why}"
 
     def record_problem(self, problem: str) -> list[Effect]:
-        """Record that the leader cannot list or remove checkpoints in the checkpoint location."""
-        self.problem = problem
+        """Record that the leader cannot list the checkpoints."""
+        self._problem = problem
         return [CheckpointLocationFailsEntry(problem=problem)]
 
-    def _clean(self, before: CheckpointId | None = None) -> list[Effect]:
-        """Remove surplus checkpoints, and the remains of saves older than `before`.
+    def recall(self, journaled: Journaled, plans: Mapping[int, Plan]) -> None:
+        """Rebuild the list of known checkpoints when a controller becomes the leader.
 
-        `before` defaults to the latest checkpoint.
+        The sources are the journal, the stored plans and the checkpoint found in --save at launch.
+        A checkpoint from an earlier launch is included only if this launch resumes from --save, and
+        only if it is no newer than the state that this launch loads.
         """
-        before = before or self.newest
-        if before is None or not self.is_listed:
-            # A checkpoint that is not known yet must not be mistaken for a surplus one.
-            return []
-        settings = self._settings
-        usable = self._usable
-        gone = set(surplus(usable, settings.keep, settings.keep_every))
-        newest = newest_first(usable - gone)[: settings.keep]
-        if len(newest) == settings.keep:
-            useless = self._complete - usable - self._ignored
-            # A skipped checkpoint is the user's to delete, except on a node's small disk.
-            if self._tier is not Tier.LOCAL:
-                useless -= self._excluded
-            gone |= {saved for saved in useless if saved.precedes(newest[-1])}
-        self._complete -= gone
-        self.next_samples = {id: n for id, n in self.next_samples.items() if id not in gone}
-        if self._tier is Tier.LOCAL:
-            return [Send(RemoveOld(tuple(sorted(self._complete)), before))]
-        return [CleanCheckpoints(self._ignored | self._complete, frozenset(gone), before)]
+        rules = self._rules
+        is_running = bool(plans)
+        continues = rules.saved is not None or rules.snapshot_on_disk is not None
+        # The first plan of this start has discarded any newer checkpoint of an earlier start.
+        known = [
+            saved
+            for saved in journaled_checkpoints(journaled)
+            if (continues if saved.step < rules.first_step else is_running)
+        ]
+        known += filter(None, (plan.checkpoint for plan in plans.values()))
+        # A step has one directory, which its latest save has overwritten.
+        by_step = {saved.step: saved for saved in sorted(known)}
+        # A running job may have discarded the checkpoint that this controller found in --save.
+        if rules.saved is not None and not (is_running and rules.saved.step in by_step):
+            by_step[rules.saved.step] = rules.saved
+        corrupt = CorruptSteps(journaled)
+        for saved in by_step.values():
+            if not corrupt.include(saved.generation, saved.step):
+                self.record_known(saved)
+        for entry in journaled.of(CheckpointGivenUpEntry):
+            if (
+                entry.generation in plans
+                and entry.step is not None
+                and not self.holds(entry.step - 1)
+            ):
+                self._failures = entry.failures
+                self._failed = CheckpointId(entry.step, entry.generation), entry.at
 
-    def clean_after(self, checkpoint: CheckpointId, member: Member) -> list[Effect]:
-        """Note that `member` has stopped writing an abandoned checkpoint. Delete it once all have.
+    # Requests for saves.
 
-        The caller must be sure that no worker saves that step again.
-        """
-        newest, awaited = self._reported
-        if newest.precedes(checkpoint):
-            newest = checkpoint
-            awaited = set(self._placed)
-            self._reported = newest, awaited
-        if checkpoint != newest or member not in awaited:
-            return []
-        awaited.remove(member)
-        if awaited or self._under_way or not self._failures or checkpoint in self._complete:
-            return []
-        return self._clean(CheckpointId(checkpoint.step + 1, checkpoint.generation))
-
-    # Saves.
-
-    def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
-        """Record the latest of `plans`, and the workers (`placed`) that now write checkpoints."""
-        self._generation = max(plans, default=0)
-        self._placed = placed
-        self._plans = plans
-        self._left_out = plans[self._generation].left_out if plans else ()
-        self._history_since = max((n for n, plan in plans.items() if plan.rolls_back), default=0)
-
-    def run(self) -> list[Effect]:
-        """Abandon the checkpoint saves that a recovery interrupted, once training has resumed."""
-        if self._request is not None:
-            self._retry = self._request.reason
-            self._request = None
-        effects: list[Effect] = []
-        for checkpoint in sorted(self._under_way):
-            if checkpoint.generation < self._generation:
-                reason = "a recovery began before it was complete"
-                effects += self._give_up(checkpoint, reason)
-                if self._settings.retry_after_failure:
-                    self._retry = f"the save of step {checkpoint.step} was interrupted"
-        return effects
-
-    def record_step(self, report: StepDone, now: float) -> None:
-        """Record a committed step, and track its save if checkpoint.every_steps calls for one."""
-        self._interval.record_step(report)
-        every = self._settings.every_steps
-        if every is None or (report.step + 1) % every:
-            return
-        saved = CheckpointId(report.step, report.generation)
-        if self._newest_due.precedes(saved):
-            self._newest_due = saved
-            self._begin(saved, now)
-
-    def record_local_checkpoints(self, parts: Iterable[LocalCheckpoint]) -> list[Effect]:
-        """Record the checkpoint shards on local disks. A save is complete once all exist."""
-        effects: list[Effect] = []
-        for part in parts:
-            save = self._under_way.get(part.checkpoint)
-            if save is not None:
-                save.finalized.update(part.shares)
-                save.sizes[part.folder] = part.size
-                if len(save.finalized) == part.total:
-                    effects += self._complete_save(part.checkpoint, sum(save.sizes.values()))
-        return effects
+    def recall_request(self, request: SaveRequested | None) -> None:
+        """Restore the previous leader's latest request."""
+        if request is not None:
+            self._asked_at = request.at
+            if request.generation == self._generation:
+                self._request = request
 
     def record_time_limit(self, limit: TimeLimitNear) -> None:
         """Make a save due, once for each time limit."""
         if limit != self._time_limit:
             self._time_limit = limit
-            self._retry = "the allocation is close to its time limit"
+            self._why_due = "the allocation is close to its time limit"
 
-    def record_failure(self) -> None:
-        """Count a failure that interrupted the job."""
-        self._interval.record_failure()
+    def repeat_request(self) -> None:
+        """Make a requested save due again, because a recovery has interrupted it."""
+        if self._request is not None:
+            self._why_due = self._request.reason
+            self._request = None
 
-    @property
-    def is_under_way(self) -> bool:
-        """Whether a save is in progress, or has been requested and not yet reported."""
-        is_asked = self._request is not None and not self._request_is_left_out
-        return is_asked or bool(self._under_way)
+    def check(self, committed: int, now: float) -> list[Effect]:
+        """Give up a request that has timed out, and request a save if one is due.
 
-    def record(
-        self,
-        report: ShardWritten | Finalized | SaveFailed | SaveSkipped,
-        now: float,
-        *,
-        other_tier_is_busy: bool = False,
-    ) -> list[Effect]:
-        """Record a worker's report about a save."""
-        match report:
-            case ShardWritten():
-                return self._add_shard(report, now)
-            case Finalized(checkpoint, _, size):
-                return self._complete_save(
-                    checkpoint, size, report.blocked_seconds, report.replaces
-                )
-            case SaveFailed():
-                return self._record_failed(report, now)
-            case SaveSkipped(checkpoint, _, writing):
-                return self._record_skip(checkpoint, writing, other_tier_is_busy)
+        Call this only while the ranks train. `committed` is the latest committed step.
+        """
+        if self.are_scripts_only:
+            if self.newest != self._newest_since[0]:
+                self._newest_since = self.newest, committed
+            return []
+        effects = self._give_up_late_request(committed, now)
+        if self._request is None and (why := self._due(now) or self._retry(committed, now)):
+            self._request = SaveRequested(self._generation, committed, why, at=now)
+            self._asked_at = now
+            self._why_due = None
+            effects.append(Send(self._request))
+        return effects
 
-    def holds(self, after: int) -> bool:
-        """Return whether there is a valid checkpoint of a step later than `after`."""
-        return any(
-            saved.step > after and saved.generation >= self._history_since for saved in self._usable
+    def _give_up_late_request(self, committed: int, now: float) -> list[Effect]:
+        timeout = self._settings.timeout_seconds
+        request = self._request
+        is_late = request and committed > request.after + 1 and now - request.at >= timeout
+        if not self.is_on or not is_late:
+            return []
+        self._request = None
+        reason = f"no worker has written a shard after {duration(timeout)}"
+        return self._count_failure(None, self._generation, reason)
+
+    def _due(self, now: float) -> str | None:
+        """Return why a save is due now, or None if none is."""
+        if not self.is_on:
+            return None
+        every = self._settings.every_seconds
+        if self._why_due is not None or every is None:
+            return self._why_due
+        # The cost of Megatron's saves is not measured, and snapshots cover most failures.
+        seconds = LONGEST_SECONDS if every == "auto" else every
+        if self._asked_at is None:
+            self._asked_at = now
+        if now - self._asked_at < seconds:
+            return None
+        return f"the last save was {duration(seconds)} ago"
+
+    def _retry(self, committed: int, now: float) -> str | None:
+        """Return, once, why it is time to make up for a failed save."""
+        if self._failed is None or not self._failures:
+            return None
+        failed, failed_at = self._failed
+        fraction = min(1, FIRST_RETRY_FRACTION * 2 ** min(self._failures - 1, 16))
+        # The ranks would take their failed save as the answer to a request for an earlier step.
+        is_behind = failed.generation == self._generation and committed < failed.step
+        if is_behind or now < failed_at + fraction * self._settings.timeout_seconds:
+            return None
+        self._failed = None
+        return f"the save of iteration {failed.step + 1} failed"
+
+    # The ranks' reports.
+
+    def record_complete(self, report: Finalized) -> list[Effect]:
+        """Record a checkpoint that Megatron has completed."""
+        checkpoint = report.checkpoint
+        if checkpoint in self._complete or checkpoint in self._excluded:
+            return []
+        self._settle_request(checkpoint)
+        if self.newest is not None and checkpoint.precedes(self.newest):
+            return []
+        self._complete.add(checkpoint)
+        self._failures = 0
+        entry = CheckpointEntry(
+            step=checkpoint.step,
+            generation=checkpoint.generation,
+            bytes=report.size,
+            blocked_seconds=report.blocked_seconds or UNSET,
+            replaces=report.replaces or UNSET,
         )
+        return [entry]
+
+    def record_failed(self, report: SaveFailed, now: float) -> list[Effect]:
+        """Count a failed attempt. Only one rank reports it, and a last save may have many."""
+        checkpoint = report.checkpoint
+        # Another node may already have reported that a later attempt succeeded.
+        if self.holds(checkpoint.step - 1):
+            return []
+        reason = f"{report.member}: {report.reason}"
+        self._settle_request(checkpoint)
+        self._failed = checkpoint, now
+        self._last_failure = checkpoint, reason
+        return self._count_failure(checkpoint.step, checkpoint.generation, reason)
 
     def failure(self, after: int) -> str | None:
         """Return the error of the last failed save, if it was for a step later than `after`.
@@ -383,96 +381,22 @@ class SaveTracker:
         is_that = checkpoint.generation == self._generation and checkpoint.step > after
         return reason if is_that else None
 
-    @property
-    def fails_often(self) -> bool:
-        """Whether checkpoint.alarm_after saves in a row have failed."""
-        return self._failures >= self._settings.alarm_after
+    def record_step(self, report: StepDone) -> None:
+        """Record a committed step, which may say that its checkpoint is complete."""
+        self._unfinalized = report.finalized or self._unfinalized
 
-    def check(self, committed: int, now: float) -> list[Effect]:
-        """Abandon the saves that have timed out, and request a new save if one is due.
+    def finalize_last(self) -> list[Effect]:
+        """Record a checkpoint that rank 0 completed just before the ranks were stopped.
 
-        Call this only while all workers are training. `committed` is the latest committed step.
+        Rank 0 reports a finished step and that step's checkpoint separately, and may be stopped
+        between the two reports. The checkpoint may be all that is left of the step's training
+        state. Call this once all ranks have stopped.
         """
-        if not self.is_on:
+        finalized = self._unfinalized
+        self._unfinalized = None
+        if finalized is None or self.is_discarded(*reversed(finalized.checkpoint)):
             return []
-        effects = self._give_up_late(committed, now)
-        if self._settings.every_seconds == "auto" and (explained := self._interval.explain(now)):
-            seconds, reason = explained
-            effects.append(CheckpointIntervalEntry(seconds=round(seconds, 3), reason=reason))
-        due = self._due(now)
-        if due is None or self._request is not None:
-            return effects
-        if self._under_way:
-            self._last_at = now
-            return [*effects, *self._skip(max(self._under_way), "it is still being written")]
-        return [*effects, self.ask(committed, due, now)]
-
-    def ask(self, after: int, reason: str, now: float, *, last: bool = False) -> Effect:
-        """Request a checkpoint of a step later than `after`. `last` marks the final save."""
-        self._request = SaveRequested(self._generation, after, reason, last, now, self._tier)
-        self._retry = None
-        self._last_at = now
-        self._request_is_left_out = False
-        return Send(self._request)
-
-    def ask_again(self, reason: str, now: float) -> Effect:
-        """Request another attempt to save the job's last step."""
-        checkpoint, _ = self._last_failure
-        self._last_failure = INITIAL, ""
-        self._newest_over = CheckpointId(checkpoint.step - 1, checkpoint.generation)
-        return self.ask(checkpoint.step, reason, now, last=True)
-
-    def take_over(
-        self,
-        written: Iterable[ShardWritten],
-        requested: SaveRequested | None,
-        finalized: Finalize | None,
-        journaled: Journaled,
-        failed_at: Collection[float],
-        now: float,
-    ) -> list[Effect]:
-        """Restore from the store the save that was in progress when the last leader was lost."""
-        self._interval.take_over(failed_at)
-        shards = [report for report in written if report.checkpoint.generation == self._generation]
-        newest = max((shard.checkpoint for shard in shards), default=INITIAL)
-        effects: list[Effect] = []
-        this_save = newest.step, newest.generation, self._tier
-        complete = journaled.of(CheckpointEntry)
-        given_up = journaled.of(CheckpointGivenUpEntry)
-        if any((entry.step, entry.generation, entry.tier) == this_save for entry in complete):
-            self._newest_over = newest
-        elif any((entry.step, entry.generation, entry.tier) == this_save for entry in given_up):
-            self._newest_over = newest
-            self._last_failure = newest, "the previous leader abandoned the save"
-        else:
-            for shard in shards:
-                # Any other worker has only written or abandoned the previous save.
-                if shard.checkpoint == newest:
-                    effects += self._add_shard(shard, now)
-        if finalized is not None and finalized.checkpoint == newest:
-            effects = []
-        if requested is not None:
-            self._last_at = requested.at
-            if requested.generation == self._generation and requested.after >= newest.step:
-                self._request = requested
-        return effects
-
-    def postpone(self, seconds: float) -> None:
-        """Extend the saves' deadlines by the length of a store outage."""
-        for save in self._under_way.values():
-            save.began_at += seconds
-
-    def _begin(self, checkpoint: CheckpointId, now: float) -> bool:
-        """Mark a checkpoint save as in progress. Return False if that save is already over."""
-        if checkpoint in self._under_way:
-            return True
-        if checkpoint.generation != self._generation or not self._newest_over.precedes(checkpoint):
-            return False
-        self._under_way[checkpoint] = _Save(now, set(self._placed))
-        self._last_at = now
-        self._retry = None
-        self._skip_is_noted = False
-        return True
+        return self.record_complete(finalized)
 
     def _settle_request(self, checkpoint: CheckpointId) -> None:
         """Clear the pending request for a checkpoint, once its save has succeeded or failed."""
@@ -480,158 +404,18 @@ class SaveTracker:
         if request is not None and (request.after < checkpoint.step or request.last):
             self._request = None
 
-    def _add_shard(self, shard: ShardWritten, now: float) -> list[Effect]:
-        checkpoint = shard.checkpoint
-        if not self._begin(checkpoint, now):
-            return []
-        self._settle_request(checkpoint)
-        save = self._under_way[checkpoint]
-        if shard.member not in save.awaited:
-            return []
-        save.awaited.remove(shard.member)
-        save.weights_digest += shard.weights_digest
-        save.stall_seconds = max(save.stall_seconds, shard.stall_seconds)
-        save.seconds = max(save.seconds, shard.seconds)
-        # Once there is another plan, the first rank does not finalize this checkpoint.
-        if save.awaited or checkpoint.generation != self._generation:
-            return []
-        digest = save.weights_digest % 2**64
-        sample = self._next_sample(checkpoint)
-        return [
-            Send(
-                Finalize(checkpoint, digest, self._tier, self._left_out, self.pending_rerun, sample)
-            )
-        ]
-
-    def _next_sample(self, checkpoint: CheckpointId) -> int | None:
-        plan = self._plans.get(checkpoint.generation)
-        return plan.first_of(checkpoint.step + 1) if plan else None
-
-    def _complete_save(
-        self,
-        checkpoint: CheckpointId,
-        size: int,
-        blocked_seconds: float = 0.0,
-        replaces: tuple[int, ...] = (),
-    ) -> list[Effect]:
-        if checkpoint in self._complete or checkpoint in self._excluded:
-            return []
-        save = self._end(checkpoint)
-        if self.newest is not None and checkpoint.precedes(self.newest):
-            # This save was abandoned, and may have been removed.
-            return self._clean()
-        self._complete.add(checkpoint)
-        if (sample := self._next_sample(checkpoint)) is not None:
-            self.next_samples[checkpoint] = sample
-        self._failures = 0
-        if save is not None:
-            self._interval.record_save(checkpoint.step, save.stall_seconds)
-        entry = CheckpointEntry(
-            step=checkpoint.step,
-            generation=checkpoint.generation,
-            tier=self._tier,
-            bytes=size,
-            seconds=UNSET if save is None else save.seconds,
-            stall_seconds=UNSET if save is None else save.stall_seconds,
-            blocked_seconds=blocked_seconds or UNSET,
-            replaces=replaces or UNSET,
-        )
-        return [entry, *self._clean()]
-
-    def _end(self, checkpoint: CheckpointId) -> _Save | None:
-        self._settle_request(checkpoint)
-        if self._newest_over.precedes(checkpoint):
-            self._newest_over = checkpoint
-        return self._under_way.pop(checkpoint, None)
-
-    def _record_failed(self, report: SaveFailed, now: float) -> list[Effect]:
-        if not self._begin(report.checkpoint, now):
-            return []
-        return self._give_up(report.checkpoint, f"{report.member}: {report.reason}")
-
-    def _give_up(self, checkpoint: CheckpointId, reason: str) -> list[Effect]:
-        self._end(checkpoint)
-        self._last_failure = checkpoint, reason
-        return self._count_failure(checkpoint.step, checkpoint.generation, reason)
-
-    def _give_up_late(self, committed: int, now: float) -> list[Effect]:
-        """Abandon the saves and the save request that exceeded checkpoint.timeout_seconds."""
-        timeout = self._settings.timeout_seconds
-        effects = list[Effect]()
-        for checkpoint, save in list(self._under_way.items()):
-            if now - save.began_at >= timeout:
-                late = (
-                    f"{min(save.awaited)} has not written its shard"
-                    if save.awaited
-                    else "it is not finalized"
-                )
-                effects += self._give_up(checkpoint, f"{late} after {duration(timeout)}")
-        request = self._request
-        if request and committed > request.after + 1 and now - request.at >= timeout:
-            self._request = None
-            reason = f"no worker has written a shard after {duration(timeout)}"
-            effects += self._count_failure(None, self._generation, reason)
-        return effects
-
     def _count_failure(self, step: int | None, generation: int, reason: str) -> list[Effect]:
-        """Count an abandoned save, and return its journal entries."""
+        """Count a failed save, and return its journal entries."""
         self._failures += 1
         entry = CheckpointGivenUpEntry(
             step=step,
             generation=generation,
-            tier=self._tier,
             failures=self._failures,
             reason=reason,
         )
-        return [entry, *self._alarm(reason)]
-
-    def _alarm(self, reason: str) -> list[Effect]:
         if self._failures != self._settings.alarm_after:
-            return []
-        return [CheckpointAlarmEntry(tier=self._tier, failures=self._failures, reason=reason)]
-
-    def _record_skip(
-        self, checkpoint: CheckpointId, writing: int, other_tier_is_busy: bool
-    ) -> list[Effect]:
-        """Record that workers skipped a save because they were still writing the previous one.
-
-        An explicitly requested save stays pending, and only its first skip is logged.
-        """
-        if self._under_way.pop(checkpoint, None) is None:
-            # The save was requested, and not due by checkpoint.every_steps.
-            self._request_is_left_out = True
-        if other_tier_is_busy and not self.is_under_way:
-            # The other tier's save does not replace this one, which follows when that is written.
-            if self._request is None:
-                self._retry = "the last due save had to wait for the other tier"
-            return []
-        if self._request is not None and self._skip_is_noted:
-            return []
-        self._skip_is_noted = True
-        reason = f"{writing} of the workers are still writing the previous checkpoint"
-        skipped = self._skip(checkpoint, reason)
-        if self.is_under_way:
-            return skipped
-        # An abandoned save still occupies its writers, so each skipped save counts as a failure.
-        self._failures += 1
-        return [*skipped, *self._alarm(reason)]
-
-    def _skip(self, checkpoint: CheckpointId, reason: str) -> list[Effect]:
-        step, generation = checkpoint
+            return [entry]
         return [
-            CheckpointSkippedEntry(step=step, generation=generation, tier=self._tier, reason=reason)
+            entry,
+            CheckpointAlarmEntry(failures=self._failures, reason=reason),
         ]
-
-    def _due(self, now: float) -> str | None:
-        """Return why a save is due now (a retry, or the time interval), or None if none is."""
-        if self._retry is not None:
-            return self._retry
-        every = self._settings.every_seconds
-        if every is None:
-            return None
-        seconds = self._interval.seconds(now) if every == "auto" else every
-        if self._last_at is None:
-            self._last_at = now
-        if now - self._last_at < seconds:
-            return None
-        return f"the last save was {duration(seconds)} ago"

@@ -12,8 +12,7 @@ rerun, while an `everstep update` is being tried, or once the job is ending.
 - **If the job commits no step at a new size**, for example for lack of memory, it returns to the
   previous size.
 
-When the job shrinks, the planner keeps the replicas that have the most GPUs left, and the workers
-of the other replicas hand over their state.
+When the job shrinks, the planner keeps the replicas that have the most GPUs left.
 
 After a request, the job moves onto the fewest nodes. During the move, the GPUs of the other nodes
 count as degraded, so the planner moves work off them unless a rank would be left without a GPU.
@@ -27,7 +26,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -35,7 +33,6 @@ from everstep.elastic.controller.device_quarantine import DeviceQuarantine
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.membership import Membership
 from everstep.elastic.planning.job_shape import JobShape, ReplicaRange, preferred_devices
-from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.sizes import (
     nodes_to_keep,
     size_for,
@@ -49,7 +46,7 @@ from everstep.elastic.protocol.journal.requests import (
     ScaleRevertedEntry,
 )
 from everstep.elastic.protocol.messages import ScaleRequested, ScaleState
-from everstep.elastic.protocol.plan import Action, Plan, PlanT
+from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 
@@ -166,7 +163,7 @@ class Scaling:
         reached = replace(self._state, refused="", replicas=size, generation=generation, free=free)
         return self._store(reached)
 
-    def annotate_plan(self, plan: PlanT, shape: JobShape) -> PlanT:
+    def annotate_plan(self, plan: Plan, shape: JobShape) -> Plan:
         """Return `plan` with the job's target number of replicas filled in.
 
         If that number has changed, the plan's `action` and `reason` fields report the resize.
@@ -181,10 +178,9 @@ class Scaling:
         action = plan.action if plan.rolls_back else Action.RESIZE
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
-    def target(self, planner: Planner[Any], now: float) -> int:
+    def target(self, shape: JobShape, now: float) -> int:
         """Return the number of replicas that the job should have now."""
-        shape = planner.shape
-        limits = _range(planner.shape)
+        limits = _range(shape)
         wanted = self._state.wanted
         size = shape.replicas
         members = self._members
@@ -198,16 +194,16 @@ class Scaling:
         if not wanted:
             leaving = {device.node for device in members.leaving() | members.asked_to_leave()}
             staying = sum(count for node, count in devices.items() if node not in leaving)
-            if (left := max(limits.first, size_for(planner, staying))) < size:
+            if (left := max(limits.first, size_for(shape, staying))) < size:
                 return left
         if members.starting():
             # Nodes often come together, and one pause serves them all.
             return size
         usable = sum(devices[node] for node in self._usable(now))
         if wanted:
-            return max(size, min(wanted, size_for(planner, usable)))
-        possible = size_for(planner, usable - limits.spares)
-        return max(size, min(possible, limits.first), smallest_as_fast(planner, possible))
+            return max(size, min(wanted, size_for(shape, usable)))
+        possible = size_for(shape, usable - limits.spares)
+        return max(size, min(possible, limits.first), smallest_as_fast(shape, possible))
 
     def is_resized(self, shape: JobShape) -> bool:
         """Return whether the job's size has changed since its latest plan was made."""

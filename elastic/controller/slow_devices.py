@@ -3,9 +3,8 @@
 `health.stragglers` finds stragglers in the reports of all ranks, and
 `elastic.planning.straggler_mitigation` decides what is worth doing about them.
 
-A slow GPU cannot be compared with the others while it is idle, or while rebalancing gives it a
-different workload. So it is assumed to have recovered after ten times `straggler_seconds`. That
-wait doubles each time the GPU turns out to be slow again.
+A slow GPU cannot be compared with the others while it is idle. So it is assumed to have recovered
+after ten times `straggler_seconds`. That wait doubles each time the GPU turns out to be slow again.
 """
 
 from __future__ import annotations
@@ -14,11 +13,9 @@ from collections import Counter
 from collections.abc import Collection, Hashable, Mapping
 from heapq import nlargest
 from operator import itemgetter
-from typing import Any
 
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.planning.job_shape import SplitBatchBy
-from everstep.elastic.planning.planner import Planner
+from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.straggler_mitigation import kinds_of_work
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import DeviceSpeedsEntry, StragglerEntry
@@ -32,9 +29,6 @@ RANKING_SECONDS = 600.0
 MAX_DEVICES = 16_384
 """The job size in GPUs from which only some steps are checked for stragglers. A check takes 5
 microseconds for each GPU."""
-MAX_DATA_FRACTION = 0.05
-"""The longest wait for data, as a fraction of the compute time, with which a rank's step time still
-counts in straggler detection. Such a wait looks like GPU work."""
 
 
 class SlowDevices:
@@ -45,15 +39,13 @@ class SlowDevices:
     for GPU throttling that each node has reported.
     """
 
-    def __init__(self, planner: Planner[Any], seconds: float | None) -> None:
+    def __init__(self, shape: JobShape, seconds: float | None) -> None:
         self.changes = 0
-        self.sets_batch_split = False
-        """Whether the batch is split by the GPUs' slowdowns, not by measured replica speeds."""
         self.left_out: dict[DeviceId, float] = {}
         self.throttle_reasons: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
-        self._planner = planner
+        self._shape = shape
         self._seconds = seconds
-        self._every = 1 + planner.shape.workers // MAX_DEVICES
+        self._every = 1 + shape.workers // MAX_DEVICES
         self._found = Stragglers()
         self._since: dict[DeviceId, float] = {}
         self._times: Counter[DeviceId] = Counter()
@@ -79,7 +71,7 @@ class SlowDevices:
         if self._generation != plan.generation:
             self._generation = plan.generation
             self._steps = {}
-            self._works = kinds_of_work(self._planner, plan)
+            self._works = kinds_of_work(self._shape, plan)
             self._found.begin_layout()
             # The GPU may return repaired, and must not be excluded for its old slowdown.
             for device in sorted(self.slowness.keys() - self._works.keys()):
@@ -88,8 +80,7 @@ class SlowDevices:
                     self._change(device, report.step, now, "is not part of the job any more")
                 )
         seconds = self._steps.setdefault(report.step, {})
-        counts = report.data_seconds <= MAX_DATA_FRACTION * report.compute_seconds
-        seconds[report.member.device] = report.own_seconds if counts else 0.0
+        seconds[report.member.device] = report.own_seconds
         if len(seconds) < len(self._works):
             return entries
         self._steps = {step: times for step, times in self._steps.items() if step > report.step}
@@ -104,14 +95,6 @@ class SlowDevices:
             slowest = {str(device): round(factor, 2) for device, factor in ranked}
             entries.append(DeviceSpeedsEntry(step=report.step, slowest=slowest))
         return entries
-
-    def suspect_stragglers(self) -> None:
-        """Have the batch split again, because an earlier leader may have known of slow GPUs."""
-        self.sets_batch_split = True
-
-    def settle(self) -> None:
-        """Record that the plan suits the slow GPUs. If there are none, stop splitting for them."""
-        self.sets_batch_split = bool(self.slowness or self.left_out)
 
     def record_throttling(self, node: int, reasons: tuple[tuple[DeviceId, str], ...]) -> None:
         """Record why a node's GPUs are throttled."""
@@ -131,15 +114,8 @@ class SlowDevices:
             self.left_out[device] = now + self._rest(device)
 
     def release(self, step: int, now: float) -> list[Effect]:
-        """Treat slow GPUs as healthy again, once they have been sidelined for long enough.
-
-        A GPU is sidelined if it is excluded from training, or if its speed cannot be compared with
-        any other GPU's.
-        """
+        """Treat the GPUs that have been excluded for long enough as healthy again."""
         over = [device for device, until in self.left_out.items() if until <= now]
-        if self._planner.shape.split_batch_by is SplitBatchBy.SPEED:
-            alone = (device for device in self.slowness if not self._found.has_peers(device))
-            over += [device for device in alone if self._since[device] + self._rest(device) <= now]
         self._times.update(over)
         for device in over:
             self.left_out.pop(device, None)
@@ -153,7 +129,6 @@ class SlowDevices:
         self, device: DeviceId, step: int, now: float, says: str = "is as fast as its peers again"
     ) -> JournalEntry:
         self.changes += 1
-        self.sets_batch_split = True
         since = self._since.pop(device, now)
         if (slowness := self._found.slow.get(device, 1.0)) > 1.0:
             self._since[device] = since

@@ -1,4 +1,4 @@
-"""Workers that delay the job because they wait for data or run a callback. This module is pure.
+"""Workers that delay the job because they wait for data. This module is pure.
 
 Such a worker is slow, not hung. It reports the wait with every heartbeat, until it continues or its
 own deadline passes. However many workers wait, the journal gets one entry when the wait becomes
@@ -19,26 +19,25 @@ from everstep.health.policy import user_code_deadline
 class SlowUserCode:
     """The job's current wait for user code, if any."""
 
-    def __init__(self, limits: HealthConfig, loop: str) -> None:
+    def __init__(self, limits: HealthConfig) -> None:
         self._limits = limits
-        self._loop = loop
         self._newest: UserCodeSlow | None = None
         self._journaled: set[tuple[Activity, int]] = set()
 
     @property
     def reason(self) -> str | None:
         """A phrase for messages that says which worker delays the job and why, if any does."""
-        return describe_wait(self._newest, self._loop) if self._newest else None
+        return describe_wait(self._newest) if self._newest else None
 
     def record(self, slow: UserCodeSlow) -> list[Effect]:
-        """Record that a worker is still waiting for data or for a callback."""
+        """Record that a worker is still waiting for data."""
         if self._newest is None or slow.at > self._newest.at:
             self._newest = slow
         if (slow.activity, slow.step) in self._journaled:
             return []
         self._journaled.add((slow.activity, slow.step))
         limit = user_code_deadline(self._limits, slow.activity)
-        wait = describe_wait(slow, self._loop)
+        wait = describe_wait(slow)
         return [
             UserCodeSlowEntry(
                 step=slow.step,
@@ -50,7 +49,7 @@ class SlowUserCode:
         ]
 
     def record_commit(self, done: StepDone) -> list[Effect]:
-        """Mark a reported delay in data loading or a callback as over, once a step commits."""
+        """Mark a reported delay in data loading as over, once a step commits."""
         slow = self._newest
         if slow is None or done.at < slow.at:
             return []
@@ -59,8 +58,7 @@ class SlowUserCode:
         return [UserCodeReturnedEntry(step=slow.step, ended_at=slow.at)]
 
 
-def describe_wait(slow: UserCodeSlow, loop: str) -> str:
-    """Describe a worker's wait for data or for a callback, for use inside a message."""
-    doing = "waiting for the data" if slow.activity is Activity.DATA else "running the callback"
-    step = step_name(slow.step)
-    return f"{slow.member.device} has been {doing} of {step} for {duration(slow.seconds)}"
+def describe_wait(slow: UserCodeSlow) -> str:
+    """Describe a worker's wait for data, for use inside a message."""
+    doing = f"waiting for the data of {step_name(slow.step)}"
+    return f"{slow.member.device} has been {doing} for {duration(slow.seconds)}"

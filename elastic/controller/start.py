@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from everstep.elastic.checkpoint.manifest import INITIAL
 from everstep.elastic.controller.membership import Membership
-from everstep.elastic.controller.pending_reruns import PendingReruns
-from everstep.elastic.controller.saves import SaveTracker
-from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.planning.job_shape import JobShape, LaunchedNodes
-from everstep.elastic.planning.planner import Planner
+from everstep.elastic.planning.megatron.locality import needs_spares
 from everstep.elastic.protocol.journal.job import LateStartEntry
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.formatting import duration
@@ -22,27 +16,25 @@ REGISTRATION_SECONDS = 60.0
 class Start:
     """The wait for a job's first workers, which lasts up to `seconds`."""
 
-    def __init__(self, members: Membership, pending_reruns: PendingReruns, seconds: float) -> None:
+    def __init__(self, members: Membership, seconds: float) -> None:
         self._members = members
-        self._pending_reruns = pending_reruns
         self.seconds = seconds
         self._needs_spares = False
 
-    def is_due(self, planner: Planner[Any], saves: SaveTracker, waited: float) -> bool:
+    def is_due(self, shape: JobShape, waited: float) -> bool:
         """Return whether the job has everything that it needs to start training.
 
-        The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
-        suspected of computing wrong results, it also waits for the spares. If a GPU will never get
-        a worker, a ready spare takes its place. Nor does the job wait for GPUs that a node lacks.
+        If a GPU will never get a worker, a ready spare takes its place. Nor does the job wait for
+        GPUs that a node lacks.
         """
-        if self._has_all_it_can_get(planner.shape.launched, waited):
-            return saves.is_listed
+        if self._has_all_it_can_get(shape.launched, waited):
+            return True
         if self._members.may_grow:
-            has_workers = self._members.complete and not self._pending_reruns.devices
+            has_workers = self._members.complete
         else:
             absent = sum(len(agent.absent) for agent in self._members.agents.values())
             has_workers = self._staying() + absent >= len(self._members.preferred)
-        return has_workers and saves.is_listed and not self._awaits_spares(planner)
+        return has_workers and not self._awaits_spares(shape)
 
     def _has_all_it_can_get(self, launched: LaunchedNodes | None, waited: float) -> bool:
         """Return whether the launch's nodes start no more workers, and these may be enough."""
@@ -59,31 +51,29 @@ class Start:
         all_have_workers = all(len(it.ready) == len(it.devices) for it in members.agents.values())
         return launched.may_be_fewer and (all_have_workers or waited >= REGISTRATION_SECONDS)
 
-    def _awaits_spares(self, planner: Planner[Any]) -> bool:
+    def _awaits_spares(self, shape: JobShape) -> bool:
         """Return whether spares are still starting, and bad nodes or NVLink domains need them."""
         members = self._members
         if not members.may_grow and all(agent.ready for agent in members.agents.values()):
             return False
         # The answer takes long in a large job, and each ready worker raises the question again.
         if not self._needs_spares:
-            bad = set(members.nodes_on(planner.shape.bad_hosts))
+            bad = set(members.nodes_on(shape.bad_hosts))
             uses_bad = any(device.node in bad for device in members.preferred.values())
-            self._needs_spares = uses_bad or planner.needs_spares(members.preferred)
+            has_domains = bool(shape.megatron.fabrics)
+            self._needs_spares = uses_bad or (
+                has_domains and needs_spares(shape, members.preferred)
+            )
         return self._needs_spares
 
     def without_late_workers(
-        self, shape: JobShape, saves: SaveTracker, tiers: Tiers
+        self, shape: JobShape, *, has_checkpoint: bool
     ) -> LateStartEntry | NoPlan:
         """Decide whether to start a job whose non-spare GPUs were not all ready in time.
 
         The job starts if spares replace all missing GPUs, or if it may start with fewer workers. A
         job with a checkpoint resumes with the workers that it has.
         """
-        if not saves.is_listed:
-            return NoPlan(
-                f"{saves.location_fails}; the job cannot start, because it may have to "
-                "resume from a checkpoint there"
-            )
         missing = ", ".join(map(str, self._members.missing())) or "spare GPUs"
         waited = duration(self.seconds)
         late = f"workers on {missing} were not ready {waited} after the start"
@@ -93,7 +83,7 @@ class Start:
             remedy = "the job starts without them"
         elif staying >= len(self._members.preferred):
             remedy = "spares replace them"
-        elif staying and tiers.newest() not in (None, INITIAL):
+        elif staying and has_checkpoint:
             remedy = f"the job resumes with {there}"
         elif staying and shape.start_seconds is not None:
             remedy = f"the job starts with {there}"

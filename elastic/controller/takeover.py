@@ -2,8 +2,7 @@
 
 Every decision of a leader is in the store before anyone acts on it, and the agents keep their state
 there too. So a new leader needs only one consistent read of the job's keys (`read_snapshot`), no
-matter when the previous leader was lost. The keys lack only the measured speeds and, on
-everstep's loop, the number of failed recoveries in a row.
+matter when the previous leader was lost. The keys lack only the measured speeds.
 
 The previous leader may have been lost between a write to the store and its journal entry. So
 `take_over` repeats the journal entries for everything in the store, and `Journaled` identifies
@@ -24,20 +23,16 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.controller.checkpointing import refuse_checkpoint
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.events import Effect, ForgetPlan
-from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.journal_entries import (
-    drained_entry,
-)
+from everstep.elastic.controller.job_kinds import AnyJob
+from everstep.elastic.controller.journal_entries import drained_entry, with_quiesce_entry
 from everstep.elastic.controller.phases import Transition
-from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.attempts import FailureRecord
-from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointRefusedEntry
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import TookOverEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, TakenBackEntry
@@ -49,7 +44,6 @@ from everstep.elastic.protocol.messages import (
     ConnectionLost,
     DrainRequested,
     Failed,
-    Finalize,
     Leave,
     NodeAlive,
     NodeProgress,
@@ -112,10 +106,8 @@ class JobSnapshot:
     stop_requested: StopRequested | None
     drain_requests: tuple[DrainRequested, ...] = ()
     """The latest drain request for each node."""
-    save_requests: Mapping[Tier, SaveRequested] = field(default_factory=dict)
-    """The latest order to save a checkpoint in each storage tier (local or shared)."""
-    finalizes: Mapping[Tier, Finalize] = field(default_factory=dict)
-    """The latest order to finalize a checkpoint in each storage tier (local or shared)."""
+    save_request: SaveRequested | None = None
+    """The latest order to save a checkpoint."""
     scale: ScaleState | None = None
     scale_requested: ScaleRequested | None = None
     update_requests: tuple[UpdateRequested, ...] = ()
@@ -176,15 +168,18 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         ),
         dismissed=dismissed,
         statuses=_without_spoiled(statuses, plans, newest),
-        committed=_committed(statuses, reports, history_since),
+        committed={
+            member: status.committed
+            for member, status in statuses.items()
+            if status.committed_in >= history_since
+        },
         stalls={node.node: node.stall for node in progress},
         failures=tuple(sorted(every(Failed), key=lambda failed: failed.failure.at)),
         component_faults=tuple(sorted(every(ComponentFault), key=lambda fault: fault.at)),
         stop=next(iter(every(Stop)), None),
         stop_requested=next(iter(every(StopRequested)), None),
         drain_requests=tuple(sorted(every(DrainRequested), key=lambda request: request.node)),
-        save_requests={request.tier: request for request in every(SaveRequested)},
-        finalizes={finalize.tier: finalize for finalize in every(Finalize)},
+        save_request=next(iter(every(SaveRequested)), None),
         record=next(iter(every(FailureRecord)), FailureRecord()),
         time_limit=next(iter(every(TimeLimitNear)), None),
         burn_in=next(iter(every(BurnInVerdict)), None),
@@ -220,26 +215,6 @@ def _without_spoiled(
     return {member: cleaned(status) for member, status in statuses.items()}
 
 
-def _committed(
-    statuses: Mapping[Member, WorkerStatus], reports: Iterable[NodeReport], history_since: int
-) -> dict[Member, int]:
-    steps = [
-        (member, status.committed)
-        for member, status in statuses.items()
-        if status.committed_in >= history_since
-    ]
-    steps += [
-        (answer.member, answer.step_progress.committed)
-        for report in reports
-        for answer in report.workers
-        if answer.step_progress is not None and answer.step_progress.newest_layout >= history_since
-    ]
-    newest: dict[Member, int] = {}
-    for member, step in steps:
-        newest[member] = max(step, newest.get(member, -1))
-    return newest
-
-
 @dataclass(frozen=True, slots=True)
 class TakeOver:
     """The event that gives a newly elected leader the job's state from the store.
@@ -251,7 +226,7 @@ class TakeOver:
     journaled: Journaled
 
 
-def take_over(job: Job[Any], event: TakeOver, now: float) -> list[Effect]:
+def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
     """Resume control of a job as its new leader, from the store's contents in `event`.
 
     `job` must have been built from the same contents.
@@ -293,19 +268,9 @@ def take_over(job: Job[Any], event: TakeOver, now: float) -> list[Effect]:
     result += job.record_losses(unrecorded, evidence, now)
     result += map(ForgetPlan, recorded.outdated)
     result += _missing_plan_entries(job, recorded, event.journaled)
-    written = [shard for status in recorded.statuses.values() for shard in status.written]
-    for tier, saves in job.tiers.items():
-        result += saves.take_over(
-            [shard for shard in written if shard.tier is tier],
-            recorded.save_requests.get(tier),
-            recorded.finalizes.get(tier),
-            event.journaled,
-            _interruptions(event.journaled),
-            now,
-        )
-    for record in recorded.nodes:
-        result += job.tiers[Tier.LOCAL].record_local_checkpoints(record.parts)
-    job.resume_ending(recorded.save_requests.get(Tier.SHARED))
+    job.rates.take_over(_interruptions(event.journaled))
+    job.saves.recall_request(recorded.save_request)
+    job.resume_ending(recorded.save_request)
     result += job.recall(recorded.statuses.values(), event.journaled, now)
     if recorded.time_limit is not None:
         # The previous leader may not have got to it, and a second save does no harm.
@@ -330,7 +295,7 @@ def take_over(job: Job[Any], event: TakeOver, now: float) -> list[Effect]:
     return result
 
 
-def _excused(job: Job[Any], failures: Iterable[Failed], journaled: Journaled) -> list[FailureEvent]:
+def _excused(job: AnyJob, failures: Iterable[Failed], journaled: Journaled) -> list[FailureEvent]:
     """Return the failures that earlier leaders did not count toward a quarantine."""
     if not job.plans:
         return []
@@ -345,38 +310,29 @@ def _excused(job: Job[Any], failures: Iterable[Failed], journaled: Journaled) ->
     ]
 
 
-def _learn_history(job: Job[Any], recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
+def _learn_history(job: AnyJob, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
     """Restore the job's history from the store and the journal, after a change of leader.
 
-    The history consists of past rollbacks, node-local checkpoints, checkpoints that failed to load,
-    and the number of this run's first plan.
+    The history consists of past rollbacks, checkpoints, those that failed to load, and
+    the number of this run's first plan.
     """
-    for plan in recorded.plans.values():
-        if plan.rolls_back:
-            job.tiers.discard_steps(plan.generation, plan.resume_step)
-    if recorded.generation and journaled.of(StragglerEntry):
-        # The batch is split evenly again, and the remaining stragglers are detected again.
-        job.slow.suspect_stragglers()
     for taken_back in journaled.of(TakenBackEntry):
-        job.tiers.discard_steps(taken_back.generation, taken_back.step)
+        job.saves.record_rollback(taken_back.generation, taken_back.step)
     for saved in journaled.of(CheckpointEntry):
-        job.tiers.record_saved(CheckpointId(saved.step, saved.generation))
-        if saved.tier == Tier.LOCAL:
-            job.tiers[Tier.LOCAL].record_known(CheckpointId(saved.step, saved.generation))
+        job.saves.record_saved(CheckpointId(saved.step, saved.generation))
     if recorded.generation:
         # Only this run excludes them, because a missing disk may be back for a later run.
-        for damaged in journaled.of(CheckpointRefusedEntry):
-            job.tiers[Tier(damaged.tier)].exclude(CheckpointId(damaged.step, damaged.generation))
+        job.saves.recall_excluded(journaled)
     else:
         known = [entry.generation for entry in journaled.of(PlanEntry)]
         known += [entry.generation for entry in journaled.of(QuiesceEntry)]
         job.begin_after(max(known, default=0))
     refusals = (s.refused for s in recorded.statuses.values() if s.refused is not None)
-    return [entry for refused in refusals for entry in job.tiers.exclude(refused)]
+    return [entry for refused in refusals for entry in job.saves.exclude(refused)]
 
 
 def _await_answers(
-    job: Job[Any], recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
+    job: AnyJob, recorded: JobSnapshot, announced: Quiesce, gone: Collection[Member], now: float
 ) -> list[Effect]:
     """Resume a recovery in which the previous leader had told the workers to stop.
 
@@ -395,32 +351,28 @@ def _await_answers(
     return [entry, *job.plan_if_quiesced(now)]
 
 
-def _continue_adoption(job: Job[Any], recorded: JobSnapshot, now: float) -> list[Effect]:
+def _continue_adoption(job: AnyJob, recorded: JobSnapshot, now: float) -> list[Effect]:
     """Resume a recovery in which the previous leader had already published the new plan.
 
     The workers' stored statuses say how far they have come in switching to that plan.
     """
     job.phases.move(Transition.PLAN)
     result: list[Effect] = [*newest_plan_entries(job, recorded)]
-    involved = job.involved()
     current = [
         status
         for status in recorded.statuses.values()
-        if status.generation == job.generation and status.member in involved
+        if status.generation == job.generation and status.member in job.placed
     ]
-    # A worker that resumed has passed the barrier after which donors are not needed.
-    if any(RecoveryPhase.RESUME in status.phases for status in current):
-        involved = job.placed
-    job.await_adoption(involved)
+    job.await_adoption()
     for phase in RecoveryPhase:
         for status in current:
             if phase in status.phases:
                 result += job.record_phase(PhaseDone(job.generation, status.member, phase, now))
-    if lost := sorted(involved - job.members.alive()):
+    if lost := sorted(job.placed - job.members.alive()):
         return result + _announce_lost(job, lost, now)
     for status in current:
         if status.refused is not None and status.refused.generation == job.generation:
-            return result + refuse_checkpoint(job, status.refused, now)
+            return result + job.refuse_checkpoint(status.refused, now)
         if status.anomaly is not None and status.anomaly.generation == job.generation:
             result += job.record_anomaly(status.anomaly, now)
             if job.phases.is_interrupted:
@@ -432,7 +384,7 @@ def _continue_adoption(job: Job[Any], recorded: JobSnapshot, now: float) -> list
     return result + job.complete_if_done(now)
 
 
-def _announce_lost(job: Job[Any], lost: Iterable[Member], now: float) -> list[Effect]:
+def _announce_lost(job: AnyJob, lost: Iterable[Member], now: float) -> list[Effect]:
     names = ", ".join(str(member.device) for member in lost)
     return job.stop_ranks(f"{names} failed while the job had no leader", now, urgent=True)
 
@@ -445,7 +397,7 @@ def _interruptions(journaled: Journaled) -> list[float]:
 
 
 def _missing_plan_entries(
-    job: Job[Any], recorded: JobSnapshot, journaled: Journaled
+    job: AnyJob, recorded: JobSnapshot, journaled: Journaled
 ) -> list[JournalEntry]:
     """Return the journal entries for stored plans that are missing from the journal.
 
@@ -462,14 +414,12 @@ def _missing_plan_entries(
     ]
 
 
-def newest_plan_entries(job: Job[Any], recorded: JobSnapshot) -> list[JournalEntry]:
+def newest_plan_entries(job: AnyJob, recorded: JobSnapshot) -> list[JournalEntry]:
     """Return the journal entries that describe the latest plan in the store."""
     *earlier, plan = recorded.plans.values()
     answers = [answer for report in recorded.reports for answer in report.workers]
-    progress = (answer.step_progress for answer in answers)
-    steps = [stopped.committed for stopped in progress if stopped is not None]
     before_it = (s for s in recorded.statuses.values() if s.committed_in < plan.generation)
-    steps += [status.committed for status in before_it]
+    steps = [status.committed for status in before_it]
     before = earlier[-1] if earlier else None
     lost_steps = max(0, max(steps, default=-1) + 1 - plan.resume_step)
-    return job.plan_entries(plan, before, lost_steps, Answers(answers))
+    return with_quiesce_entry(job.plan_entry(plan, before, lost_steps), answers)

@@ -1,4 +1,4 @@
-"""The steps of `everstep update` that both training loops share. This module is pure.
+"""The steps of `everstep update`, which changes a job's arguments or code. This module is pure.
 
 Only one update is in progress at a time:
 
@@ -10,21 +10,20 @@ Only one update is in progress at a time:
 4. If that plan is replaced sooner, for whatever reason, the next plan has the old command again.
 
 So a trial lasts for exactly one plan, and a new leader finds its outcome in the plans.
-`elastic.controller.megatron.command_updates` has the specifics of Megatron's loop, and
-`trainer.own_loop.controller.stage_updates` has those of everstep's loop.
+The ranks delay their first commit by `elastic.protocol.updates.TRIAL_STEPS` steps. The new command
+may change the job's batch and sizes (`JobShape`).
 """
 
 from __future__ import annotations
 
 import json
-from abc import ABC, abstractmethod
 from collections.abc import Mapping, Set
-from typing import ClassVar, Generic
 
 from msgspec.structs import asdict, replace
 
 from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.command_shape import command_shape, with_command
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import (
@@ -35,43 +34,37 @@ from everstep.elastic.protocol.journal.requests import (
     UpdateRevertedEntry,
     UpdateSkippedEntry,
 )
-from everstep.elastic.protocol.plan import PlanT
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
-from everstep.ntp.layout.ranges import Range
 
 
-class Updates(ABC, Generic[PlanT]):
-    """The progress of `everstep update` in a job with these `plans`.
+class Updates:
+    """The progress of `everstep update` in a job with these `plans`, which began with `shape`."""
 
-    `first` is an update that was applied before the job was last launched, if any.
-    """
-
-    loop: ClassVar[str]
-    """The name of the training loop in the journal."""
-
-    def __init__(self, plans: Mapping[int, PlanT], first: Update | None) -> None:
+    def __init__(self, plans: Mapping[int, Plan], shape: JobShape) -> None:
         self._plans = plans
-        self._current = first
-        """The applied update, to which a failed trial returns. None is the original command."""
+        self.applied = shape.megatron.update
+        """The permanent update, to which a failed trial returns. None is the original command."""
+        self._first_shape = command_shape(shape)
+        self._shaped_for: Update | None = None
         self._known: set[str] = set()
         self.request: UpdateRequested | None = None
         """The request that is under way, until a plan has it."""
         self._checker: Member | None = None
         self.checked: Update | None = None
-        self._trial: PlanT | None = None
+        self._trial: Plan | None = None
         """The plan that tries an update, until its outcome is known."""
         self._failure: tuple[str, str] | None = None
         """The first error of that trial, and its traceback if there is one."""
 
-    @abstractmethod
-    def _updates_in(self, plan: PlanT) -> MegatronPart | OwnLoopPlan:
-        """Return the part of `plan` that stores its `update` and its `trial`."""
-
-    @abstractmethod
-    def _with_updates(self, plan: PlanT, update: Update | None, trial: Update | None) -> PlanT:
-        """Return `plan` with the applied `update` and the `trial` stored in it."""
+    def switch_shape(self, shape: JobShape, trial: Update | None = None) -> JobShape:
+        """Return the job's `shape` for the command on `trial`, or else for the applied command."""
+        update = trial or self.applied
+        if update == self._shaped_for:
+            return shape
+        self._shaped_for = update
+        return with_command(shape, update.shape if update else self._first_shape)
 
     # The check.
 
@@ -109,25 +102,18 @@ class Updates(ABC, Generic[PlanT]):
         self.checked = checked.update
         return [shown]
 
-    def begin_check(
-        self, workers: Set[Member], placed: Set[Member], step: int, left_out: tuple[Range, ...]
-    ) -> list[Effect]:
-        """Have one of the ready `workers` check the request for `step`, unless one is at it."""
+    def begin_check(self, workers: Set[Member], placed: Set[Member]) -> list[Effect]:
+        """Have one of the ready `workers` check the request, unless one is at it."""
+        assert self.request is not None
         if self._checker in workers or not workers:
             return []
         # The check needs CPU time, so a spare is preferred.
         self._checker = max(workers - placed or workers)
-        return [Send(self._order(self._checker, step, left_out))]
+        return [Send(CheckUpdate(self._checker, self.request, self.applied))]
 
     def refuse(self, reason: str) -> list[Effect]:
         """Refuse the request that is under way."""
         return self._drop(UpdateRefusedEntry, reason)
-
-    def _order(self, member: Member, step: int, left_out: tuple[Range, ...]) -> CheckUpdate:
-        assert self.request is not None
-        plan = self._plans[max(self._plans)]
-        has_deferred = plan.first_of(plan.resume_step) is not None
-        return CheckUpdate(member, self.request, self._current, step, left_out, has_deferred)
 
     def _drop(
         self, outcome: type[UpdateRefusedEntry | UpdateSkippedEntry], reason: str
@@ -154,9 +140,9 @@ class Updates(ABC, Generic[PlanT]):
         plans = self._plans
         if generation not in plans:
             return generation < min(plans, default=0)
-        tried = self._trial_of(plans[generation])
+        tried = plans[generation].megatron.trial
         later = [n for n in plans if n > generation]
-        following = self._updates_in(plans[min(later)]) if later else None
+        following = plans[min(later)].megatron if later else None
         return tried is not None and following is not None and following.update != tried
 
     def record_failure(self, reason: str, traceback: str = "") -> None:
@@ -171,14 +157,14 @@ class Updates(ABC, Generic[PlanT]):
         plan = self._trial
         if plan is None or step < plan.resume_step:
             return []
-        self._current = self._trial_of(plan)
+        self.applied = plan.megatron.trial
         self._trial = None
         self._failure = None
         return [self._applied(plan)]
 
     def annotate_plan(
-        self, plan: PlanT, trial: Update | None, cause: str
-    ) -> tuple[PlanT, list[Effect]]:
+        self, plan: Plan, trial: Update | None, cause: str
+    ) -> tuple[Plan, list[Effect]]:
         """Return `plan` with the `everstep update` in effect, and with a new one (`trial`) to try.
 
         If the job was trying another update and committed no step with it, that update is reverted.
@@ -186,7 +172,7 @@ class Updates(ABC, Generic[PlanT]):
         entries: list[Effect] = []
         if self._trial is not None:
             entries.append(self._reverted(self._trial, *(self._failure or (cause, ""))))
-        plan = self._with_updates(plan, self._current, trial)
+        plan = replace(plan, megatron=replace(plan.megatron, update=self.applied, trial=trial))
         self._trial = self._failure = None
         if trial is not None:
             self._trial = plan = replace(plan, reason=f"{plan.reason}; it tries update {trial.id}")
@@ -205,43 +191,38 @@ class Updates(ABC, Generic[PlanT]):
         self._known = applied | {entry.id for entry in journaled.of(UpdateRevertedEntry)}
         self._known |= {entry.id for entry in journaled.of(UpdateRefusedEntry)}
         self._known |= {entry.id for entry in journaled.of(UpdateSkippedEntry)}
-        self._known |= {update.id for plan in plans if (update := self._trial_of(plan))}
+        self._known |= {update.id for plan in plans if (update := plan.megatron.trial)}
         entries: list[Effect] = []
-        for plan in filter(self._trial_of, plans[:-1]):
+        for plan in (it for it in plans[:-1] if it.megatron.trial):
             reason = "the job was interrupted, and then its controller changed"
             is_reverted = self.was_reverted(plan.generation)
             entries.append(self._reverted(plan, reason) if is_reverted else self._applied(plan))
         if plans:
-            newest = self._updates_in(plans[-1])
-            self._current = newest.update
+            newest = plans[-1].megatron
+            self.applied = newest.update
             self._trial = plans[-1] if newest.trial else None
             if newest.trial and newest.trial.id in applied:
-                self._current = newest.trial
+                self.applied = newest.trial
                 self._trial = None
         return entries
 
-    def _trial_of(self, plan: PlanT) -> Update | None:
-        return self._updates_in(plan).trial
-
-    def _applied(self, plan: PlanT) -> JournalEntry:
-        update = self._trial_of(plan)
+    def _applied(self, plan: Plan) -> JournalEntry:
+        update = plan.megatron.trial
         assert update is not None
         return UpdateAppliedEntry(
             id=update.id,
             generation=plan.generation,
             step=plan.resume_step,
-            loop=self.loop,
             settings=json.loads(update.settings),
         )
 
-    def _reverted(self, plan: PlanT, reason: str, traceback: str = "") -> JournalEntry:
-        update = self._trial_of(plan)
+    def _reverted(self, plan: Plan, reason: str, traceback: str = "") -> JournalEntry:
+        update = plan.megatron.trial
         assert update is not None
         return UpdateRevertedEntry(
             id=update.id,
             generation=plan.generation,
             step=plan.resume_step,
-            loop=self.loop,
             reason=reason,
             traceback=traceback,
         )

@@ -82,7 +82,7 @@ async def stored_status(
     is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
         condition = Condition.WAITING_FOR_DATA
-        reason = describe_wait(slow, "megatron")
+        reason = describe_wait(slow)
     ready = (member for node in snapshot.nodes for member in node.ready)
     placed = {member for _, member in plan.placement} if plan else set()
     megatron_part = plan.megatron if plan else None

@@ -1,22 +1,20 @@
 """The classification of a plan as an `Action`, and a description of what it changes. Pure.
 
 The workers of the new plan are compared with those of the previous plan, and only the replicas that
-changed are inspected. The plan's alternatives say why other changes were rejected
-(`trainer.own_loop.planning.plan_choice`).
+changed are inspected. The plan's alternatives say why other changes were rejected.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
 
 from everstep.elastic.planning.placement import Row, stages_in
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.protocol.topology import RankPlacement, changed_coordinates
+from everstep.elastic.protocol.topology import Layout, changed_coordinates
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 
 T = TypeVar("T")
@@ -25,7 +23,7 @@ FEW = 8
 """The most items that a message lists by name."""
 
 
-def explain_first_plan(layout: ParallelLayout, ready: int, needed: int) -> str:
+def explain_first_plan(layout: Layout, ready: int, needed: int) -> str:
     """Describe the first plan of a run. `needed` is the job's full number of workers."""
     degrees = [replica.degree for replica in layout.replicas]
     if len(degrees) <= FEW:
@@ -43,21 +41,19 @@ def explain_first_plan(layout: ParallelLayout, ready: int, needed: int) -> str:
 def explain_change(
     before: Mapping[int, Row],
     rows: Mapping[int, Row],
-    movers: Sequence[RankPlacement],
     preferred: Mapping[Coordinate, DeviceId],
     stages: int,
     idle: int,
 ) -> tuple[Action, str]:
     """Return the kind of change between two worker placements, and a description for the user.
 
-    `before` is the old placement, and `rows` is the new one. `movers` has the workers that change
-    their position in the parallel layout, with their old positions. `idle` is the number of workers
+    `before` is the old placement, and `rows` is the new one. `idle` is the number of workers
     without a position.
     """
     old, new = changed_coordinates(before, rows)
     # A slot is active in all stages of its replica or in none, so the first represents them.
-    lost = sorted(place.slot_ref for place in old.keys() - new.keys() if not place.stage)
-    gained = sorted(place.slot_ref for place in new.keys() - old.keys() if not place.stage)
+    lost = sorted(place for place in old.keys() - new.keys() if not place.stage)
+    gained = sorted(place for place in new.keys() - old.keys() if not place.stage)
     resized = sorted({place.replica for place in old.keys() ^ new.keys()} & rows.keys())
     # A guest may also trade TP ranks for pipeline stages.
     shortened = [r for r in resized if len(rows[r]) < len(before.get(r, ()))]
@@ -76,15 +72,14 @@ def explain_change(
         return Action.CONTINUE, f"{counted(len(new), 'worker')} restarted on the same {gpus}"
     else:
         return Action.CONTINUE, "no worker was lost"
-    came_from = {member: place for place, member in movers}
     home = {
-        place.slot_ref for place, member in new.items() if member.device == preferred.get(place)
+        at._replace(stage=0) for at, member in new.items() if member.device == preferred.get(at)
     }
     away = [p for p in sorted(new) if new[p].device != preferred.get(p) or p in swapped]
     parts = [
-        *few(f"{slot_name(ref)} is vacant" for ref in lost if ref.replica in rows),
-        *few(f"{slot_name(ref)} returned" for ref in gained if ref in home),
-        *few(away, lambda place: _arrival(place, new[place].device, came_from.get(new[place]))),
+        *few(f"{_name(place)} is vacant" for place in lost if place.replica in rows),
+        *few(f"{_name(place)} returned" for place in gained if place in home),
+        *few(away, lambda place: f"{new[place].device} takes {_name(place)}"),
         *few(f"replica {r} changes to {_sizes(rows[r], before.get(r), stages)}" for r in resized),
         *few(f"replica {replica} is dropped" for replica in dropped),
     ]
@@ -99,10 +94,9 @@ def _sizes(row: Row, before: Row | None, usual_stages: int) -> str:
     return f"TP{len(row) // stages}" + ("" if is_usual else f" x PP{stages}")
 
 
-def _arrival(place: Coordinate, device: DeviceId, old: Coordinate | None) -> str:
-    if old is None:
-        return f"{device} takes {place}"
-    return f"{device} moves from {old} to {place}"
+def _name(place: Coordinate) -> str:
+    stage = f" stage {place.stage}" if place.stage else ""
+    return f"replica {place.replica}{stage} TP rank {place.slot}"
 
 
 def few(parts: Iterable[T], words: Callable[[T], str] = str) -> Iterator[str]:
@@ -111,8 +105,3 @@ def few(parts: Iterable[T], words: Callable[[T], str] = str) -> Iterator[str]:
     yield from map(words, every[:FEW])
     if more := every[FEW:]:
         yield f"{len(more)} more like this"
-
-
-def slot_name(ref: SlotRef) -> str:
-    """Return the name of a replica's TP slot in messages, such as "replica 1 slot 2"."""
-    return f"replica {ref.replica} slot {ref.slot}"

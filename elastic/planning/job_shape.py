@@ -6,12 +6,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
 from typing import Any, Literal
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.protocol.bans import Ban
@@ -19,8 +18,6 @@ from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
-from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
 
@@ -29,79 +26,23 @@ EAGER_RATIO = 1.1
 """The assumed time of a microbatch without a job's CUDA graphs, relative to its time with them."""
 
 
-class SplitBatchBy(StrEnum):
-    """The criterion that decides how many samples each replica gets."""
-
-    DEGREE = "degree"
-    SPEED = "speed"
-    EQUAL = "equal"
-
-
-@dataclass(frozen=True, slots=True)
-class ElementBytes:
-    """The bytes that one scalar parameter (element) takes, in transfers and in GPU memory."""
-
-    parameter: int
-    """The bytes of one parameter's value when it is sent to another worker."""
-    optimizer: int
-    """The bytes of one parameter's optimizer state when it is sent to another worker."""
-    resident: int
-    """The GPU memory per parameter without the distributed optimizer."""
-    guest: int = 0
-    """The GPU memory per parameter whose optimizer state other replicas hold."""
-    expert: int = 0
-    """The GPU memory per expert parameter with expert parallelism, including backup copies."""
-    frozen: ElementBytes | None = None
-    """The corresponding sizes for a frozen parameter."""
-
-    @property
-    def moved(self) -> int:
-        """The bytes to transfer for one scalar parameter: its value and its optimizer state."""
-        return self.parameter + self.optimizer
-
-    def held(self, share: float | None) -> float:
-        """Return the average GPU memory per scalar parameter of a TP shard.
-
-        `share` is the replica's fraction of the optimizer state, or None if that is not sharded.
-        """
-        return self.resident if share is None else self.guest + self.moved * share
-
-
 @dataclass(frozen=True, slots=True)
 class PlacementRules:
     """The constraints on how the planner may use GPUs."""
 
     tensor_across_nodes: bool = True
     """Whether a worker on another node may replace a lost rank of a TP group that still has others.
-    On Megatron's loop, the hosts of one NVLink domain count as one node."""
+    The hosts of one NVLink domain count as one node."""
     least_gain: float = 0.02
     """The throughput that a plan must gain to take a working GPU from its TP rank, as a fraction of
     the throughput of one replica at full TP."""
     device_memory_bytes: int = 0
     """The memory of each GPU that the model's state may use. 0 means unlimited."""
-    element_bytes: int = 1
-    """The GPU memory per parameter without the distributed optimizer."""
-    guest_bytes: int = 0
-    """The GPU memory per parameter whose optimizer state other replicas hold."""
-    part_bytes: int = 0
-    """The additional GPU memory per parameter whose optimizer state this replica holds."""
-    expert_bytes: int = 0
-    """The GPU memory per expert parameter with expert parallelism, including backup copies."""
-    packs_ep_groups: bool = False
-    """Whether each pipeline stage of an EP group is on adjacent GPUs (see `preferred_devices`)."""
-    frozen_bytes: ElementBytes | None = None
-    """The GPU memory per frozen parameter."""
-
-    @property
-    def element(self) -> ElementBytes:
-        """The bytes that one parameter takes in GPU memory, and when it is sent in resharding."""
-        held = self.element_bytes, self.guest_bytes, self.expert_bytes
-        return ElementBytes(0, self.part_bytes, *held, self.frozen_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class GuestRules:
-    """The rules by which replicas that lost a GPU continue at reduced TP on Megatron's loop."""
+    """The rules by which replicas that lost a GPU continue at reduced TP."""
 
     degrees: tuple[int, ...]
     """The tensor-parallel degrees that a reduced-TP guest replica may have."""
@@ -115,7 +56,7 @@ class GuestRules:
 
 @dataclass(frozen=True, slots=True)
 class MegatronRules:
-    """The planner's additional inputs for a job that runs Megatron's loop."""
+    """What the planner knows about the script, and about the state from which it starts."""
 
     replicas_together: int = 1
     """The number of replicas by which the job shrinks and grows at a time. These replicas share
@@ -156,8 +97,7 @@ class MegatronRules:
     guest_slowdown: float = 1.0
     """The ratio of measured to estimated time for reduced-TP guest replicas.
 
-    It corresponds to `JobShape.calibration` on everstep's loop. One factor covers all TP degrees,
-    because a step does not show which guest was late."""
+    One factor covers all TP degrees, because a step does not show which guest was late."""
     update: Update | None = None
     """The `everstep update` from before the job's restart that still applies, if any."""
     modules: tuple[ModuleGrid, ...] = ()
@@ -226,29 +166,19 @@ class LaunchedNodes:
 
 @dataclass(frozen=True, slots=True)
 class JobShape:
-    """A job as the planner sees it: the model, parallelism, batch, length and placement rules."""
+    """A job as the planner sees it: the parallelism, batch, length and placement rules."""
 
-    counts: AtomCounts
-    sizes: tuple[AtomSizes, ...]
-    """The number of parameters in each kind of sharding unit (atom), for each pipeline stage."""
     tensor: int
     stages: int
     replicas: int
-    """The job's current number of replicas, which may change within `scaling`."""
+    """The job's current number of replicas (DP x CP), which may change within `scaling`."""
     global_batch_size: int
     micro_batch_size: int
     steps: int
-    split_batch_by: SplitBatchBy = SplitBatchBy.DEGREE
     chunks: int = 1
     """The number of model chunks (virtual stages) in each pipeline stage."""
-    max_skipped_updates: int = 20
-    """The number of consecutive steps without an optimizer update that ends the job."""
-    each_replica_reads: bool = False
-    """Whether every replica reads a checkpoint itself, instead of receiving it from the first."""
     left_out: tuple[Range, ...] = ()
     """The indices of the global batches that training skips."""
-    pending_rerun: PendingRerunRecord | None = None
-    """The step with a suspicious result that the job could not rerun before its restart, if any."""
     rules: PlacementRules = field(default_factory=PlacementRules)
     start_seconds: float | None = None
     """The time that a new job waits for all GPUs before it starts with fewer. With None, it never
@@ -256,32 +186,10 @@ class JobShape:
     return_seconds: float | None = None
     """The time that a job that cannot continue waits for nodes to return. With None, the job ends
     when a node that it needs drains."""
-    optimizer_copies: int = 0
-    """The number of replicas that hold each optimizer shard. With 0, the state is not sharded."""
-    draws_by_counters: bool = True
-    """Whether initial weights use counter-based randomness (`OwnLoopPlan.draws_by_counters`)."""
-    keeps_kernels: bool = False
-    """Whether the run keeps the default kernels of the version that started it
-    (`OwnLoopPlan.keeps_kernels`)."""
-    works: tuple[AtomSizes, ...] = ()
-    """The multiplications per token, structured like `sizes`. If empty, each parameter counts as
-    one multiplication."""
-    calibration: tuple[tuple[int, float], ...] = ()
-    """Pairs of a TP degree and the ratio of its measured to its estimated time per sample."""
     batch_tolerance: float = 0.0
     """The fraction of its samples that a step may defer to the next step."""
-    ramp: tuple[int, int] = (0, 0)
-    """The number of steps in the batch size ramp-up, and their total number of samples."""
-    ep_groups: EpGroups | None = None
-    """The expert-parallel and context-parallel groups. The experts are included in `sizes` and
-    `works`, but not in `counts`."""
-    megatron: MegatronRules | None = None
-    """The additional rules of a job on Megatron's loop, or None on everstep's loop."""
-    fixed_microbatches: bool = False
-    """Whether workers round their local batches to whole microbatches."""
+    megatron: MegatronRules = field(default_factory=MegatronRules)
     scaling: ReplicaRange | None = None
-    frozen: tuple[AtomSizes, ...] = ()
-    """The numbers of frozen parameters, structured like `sizes`. Empty if nothing is frozen."""
     bad_hosts: tuple[str, ...] = ()
     """The hosts whose hardware failed in earlier jobs, the worst first."""
     launched: LaunchedNodes | None = None
@@ -305,38 +213,9 @@ class JobShape:
         """The number of workers when no GPU is missing."""
         return self.tensor * self.stages * self.replicas
 
-    @property
-    def stage_works(self) -> tuple[AtomSizes, ...]:
-        """The multiplications per token in each pipeline stage.
-
-        If the field `works` is empty, each TP-sharded parameter counts as one multiplication.
-        """
-        return self.works or tuple(replace(sizes, replicated=0) for sizes in self.sizes)
-
     def with_megatron(self, **changes: Any) -> JobShape:
-        """Return the shape of a job on Megatron's loop with these changes to `megatron`."""
-        assert self.megatron is not None
+        """Return the shape with these changes to `megatron`."""
         return replace(self, megatron=replace(self.megatron, **changes))
-
-    def with_fabrics(self, fabrics: tuple[tuple[int, str], ...]) -> JobShape:
-        """Return the shape with these NVLink domains, which only Megatron's loop considers."""
-        if self.megatron is None or self.megatron.fabrics is fabrics:
-            return self
-        return self.with_megatron(fabrics=fabrics)
-
-    def copies_in(self, replicas: Iterable[int]) -> int:
-        """Count the copies of the model that these replicas train. Backups of experts do not count.
-
-        The replicas of an expert-parallel group count as one copy, because they share one set of
-        experts.
-        """
-        ep_groups = self.ep_groups
-        size = (
-            ep_groups.size
-            if ep_groups and ep_groups.atoms and ep_groups.size < ep_groups.replicas
-            else 1
-        )
-        return len({replica // size for replica in replicas})
 
     def fewest_samples(self, slots: int) -> int:
         """Return the smallest global batch allowed when the replicas' TP degrees add up to `slots`.
@@ -347,64 +226,6 @@ class JobShape:
         # In floating point, 0.29 * 100 is less than 29.
         left = int(self.batch_tolerance * self.global_batch_size + 1e-9)
         return self.global_batch_size - left if is_reduced else self.global_batch_size
-
-    def from_step(self, step: int) -> JobShape:
-        """Return the job description for `step`, which forbids smaller batches during the ramp-up.
-
-        During a batch size ramp-up, a step's samples are already a subset of a full global batch.
-        The batch cannot shrink further, so `batch_tolerance` is set to 0.
-        """
-        return replace(self, batch_tolerance=0.0) if step < self.ramp[0] else self
-
-    def first_sample(self, step: int) -> int:
-        """Return the index of the first sample of a step that follows the batch size ramp-up.
-
-        The result assumes that all steps since the ramp-up had the full global batch.
-        """
-        steps, samples = self.ramp
-        return samples + (step - steps) * self.global_batch_size
-
-    def full_step_of(self, sample: int) -> int:
-        """Return the step that contains a sample, after the batch size ramp-up.
-
-        The result assumes that no step has deferred samples to a later step.
-        """
-        steps, samples = self.ramp
-        return steps + (sample - samples) // self.global_batch_size
-
-
-def megatron_shape(
-    tensor: int,
-    stages: int,
-    replicas: int,
-    global_batch_size: int,
-    micro_batch_size: int,
-    steps: int,
-    rules: PlacementRules,
-    megatron: MegatronRules,
-    start_seconds: float | None,
-    return_seconds: float | None,
-) -> JobShape:
-    """Build the `JobShape` of a job that runs Megatron's loop. `replicas` is DP x CP.
-
-    Megatron shards the model itself, so each tensor-parallel rank counts as one sharding unit
-    (atom) here.
-    """
-    return JobShape(
-        counts=AtomCounts(kv_groups=tensor, mlp_columns=0, vocab_rows=0),
-        sizes=(AtomSizes(kv_group=1, mlp_column=0, vocab_row=0, replicated=0),) * stages,
-        tensor=tensor,
-        stages=stages,
-        replicas=replicas,
-        global_batch_size=global_batch_size,
-        micro_batch_size=micro_batch_size,
-        steps=steps,
-        split_batch_by=SplitBatchBy.EQUAL,
-        rules=rules,
-        start_seconds=start_seconds,
-        return_seconds=return_seconds,
-        megatron=megatron,
-    )
 
 
 def cluster_devices(nodes: int, devices_per_node: int) -> tuple[DeviceId, ...]:
@@ -417,10 +238,7 @@ def cluster_devices(nodes: int, devices_per_node: int) -> tuple[DeviceId, ...]:
 def preferred_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coordinate, DeviceId]:
     """Return the preferred device of each position (replica, pipeline stage, TP slot).
 
-    `devices` are assigned in order, replica by replica and stage by stage, so that the slots of a
-    stage and the stages of a replica are adjacent. If EP groups are packed, one stage of all
-    replicas in an EP group comes before their next stage. On Megatron's loop, rank r is on device
-    r, as with torchrun. The remaining devices are spares.
+    Rank r is on device r, as with torchrun. The remaining devices are spares.
     """
     grid = [
         Coordinate(replica, stage, slot)
@@ -428,11 +246,6 @@ def preferred_devices(shape: JobShape, devices: Sequence[DeviceId]) -> dict[Coor
         for stage in range(shape.stages)
         for slot in range(shape.tensor)
     ]
-    if shape.megatron is not None:
-        size = shape.megatron.adjacent_replicas or shape.replicas
-    elif shape.ep_groups is not None and shape.rules.packs_ep_groups:
-        size = shape.ep_groups.size
-    else:
-        return dict(zip(grid, devices, strict=False))
+    size = shape.megatron.adjacent_replicas or shape.replicas
     packed = sorted(grid, key=lambda place: (place.replica // size, place.stage))
     return dict(sorted(zip(packed, devices, strict=False)))

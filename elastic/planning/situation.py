@@ -1,42 +1,31 @@
-"""The planner's input: the available workers, and the state that the survivors hold. Pure.
-
-A `PlannerInput` is the input of `trainer.own_loop.planning.planner`. Its `Answers` are the reports
-that the survivors sent when they stopped. In a healthy job, the reports differ only in the worker's
-position, so they are grouped by content as they arrive. A query about all workers then inspects one
-answer per group, and takes no longer in a larger job.
+"""The planner's input: the available workers, and the GPUs and layouts to avoid. Pure.
 
 The planner avoids these kinds of GPUs:
 
 - A *quarantined* GPU has recently failed too often. It gets no work, whatever process runs on it,
-  unless there would be no plan or only one copy of the state without it.
-- A *leaving* GPU is about to be given up. Its worker hands over its state and gets no position,
   unless there would be no plan without it.
+- A *leaving* GPU is about to be given up. Its worker gets no position, unless there would be no
+  plan without it.
 - A *degraded* GPU still works, but its hardware reports trouble. It leaves only if another GPU
   takes its position.
 - An *asked* GPU leaves at the request of someone who can wait. It stays if the job would end
   otherwise, and it is kept before any quarantined or other leaving GPU.
 - The GPUs of a *bad* node, which failed in an earlier job, stay spares while that costs no rank.
-- On Megatron's loop, the healthy GPUs of a *damaged* node stay spares while that costs no speed.
+- The healthy GPUs of a *damaged* node stay spares while that costs no speed.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Set
-from dataclasses import dataclass, field, fields, replace
-from operator import attrgetter
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import dataclass, replace
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.planning.replica_speed import ReplicaSpeed
-from everstep.elastic.protocol.messages import Quiesced
+from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
-
-_HELD = attrgetter(*(entry.name for entry in fields(StepProgress) if entry.name != "slot"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,49 +35,32 @@ class PlannerInput:
     generation: int
     workers: Mapping[DeviceId, Member]
     """The ready worker processes, by device."""
-    answers: Answers
-    """The progress reports that the surviving workers sent when they were told to stop."""
     history: Mapping[int, Plan]
     """The plans of this run, by generation number."""
     rendezvous: str
     preferred: Mapping[Coordinate, DeviceId]
     """The preferred device of each position (replica, pipeline stage, TP rank)."""
-    replica_speeds: Mapping[int, ReplicaSpeed] = field(default_factory=dict)
-    """The speeds of the replicas that have been measured."""
     quarantined: frozenset[DeviceId] = frozenset()
     """The GPUs that get no work after repeated failures, unless no plan is possible without them.
     """
     leaving: frozenset[DeviceId] = frozenset()
-    """The GPUs that only hand over their shards, unless no plan is possible without them."""
+    """The GPUs that are about to be given up, unless no plan is possible without them."""
     degraded: frozenset[DeviceId] = frozenset()
     """The GPUs in `leaving` that report hardware trouble but still work. They leave only if they
     are replaced."""
     asked: frozenset[DeviceId] = frozenset()
     """The GPUs in `leaving` that were only asked to leave. They stay if the job would end without
     them."""
-    checkpoint: CheckpointId | None = None
-    """The checkpoint that the job can roll back to."""
     left_out: tuple[Range, ...] = ()
     """The indices of the global batches that training skips."""
     rollback: str | None = None
-    """The reason to roll back to `checkpoint` regardless of the workers' state, if any."""
-    silent: Set[Member] | None = None
-    """The workers of the latest plan that have not answered the order to stop. With None, they are
-    derived from the other fields."""
-    idle: Collection[Member] | None = None
-    """The workers that did not have to answer the order to stop. With None, they are derived from
-    the other fields."""
-    checkpoint_sample: int | None = None
-    """The index of the first sample after the checkpoint (`OwnLoopPlan.first_sample`)."""
-    consolidates: bool = False
-    """Whether the workers were stopped in order to consolidate failed GPUs into fewer replicas."""
+    """The reason why the job returns to an earlier state than it has, if any."""
     guests_refused: str = ""
-    """The reason why a job on Megatron's loop has banned reduced-TP guest replicas, if it has."""
+    """The reason why the job has banned reduced-TP guest replicas, if it has."""
     guests_paused: str = ""
-    """The reason why a job on Megatron's loop must not run reduced-TP guest replicas at the moment,
-    if any."""
+    """The reason why the job must not run reduced-TP guest replicas now, if any."""
     fewest_replicas: int = 0
-    """The size below which a job on Megatron's loop has banned all layouts, and `why_not_fewer`."""
+    """The size below which the job has banned all layouts, and `why_not_fewer`."""
     why_not_fewer: str = ""
     keeps_microbatch_group: bool = False
     """Whether it has banned other microbatch groups than the script's."""
@@ -117,6 +89,19 @@ class PlannerInput:
         if not avoided:
             return self.workers
         return {device: member for device, member in self.workers.items() if device not in avoided}
+
+    def idle_in(self, plan: Plan) -> list[Member]:
+        """Return the `admitted` workers that have no rank in `plan`."""
+        return [member for member in self.admitted.values() if member not in plan.members]
+
+    def restrict(self, shape: JobShape) -> JobShape:
+        """Return `shape` without the sizes and microbatch groups that the job has banned."""
+        if self.keeps_microbatch_group:
+            shape = shape.with_megatron(keeps_microbatch_group=True)
+        fewest = self.fewest_replicas
+        if fewest > shape.megatron.fewest_replicas:
+            shape = shape.with_megatron(fewest_replicas=fewest, why_not_fewer=self.why_not_fewer)
+        return shape
 
     def bad_spares(self, ranks: int) -> list[int]:
         """Return the idle bad nodes, the worst first, without which `ranks` workers remain."""
@@ -177,41 +162,3 @@ class PlannerInput:
             yield replace(self, leaving=frozenset())
         if self.quarantined and self.leaving:
             yield replace(self, quarantined=frozenset(), leaving=frozenset())
-
-
-class Answers:
-    """The reports that the surviving workers sent when they stopped, added one at a time.
-
-    `by_member` has each worker's report. `committed` has the last committed step of each worker
-    that holds state. `last_at` is the time at which the last worker stopped, on the job's clock.
-    """
-
-    def __init__(self, answers: Iterable[Quiesced] = ()) -> None:
-        self.by_member: dict[Member, Quiesced] = {}
-        self.committed: dict[Member, int] = {}
-        self.last_at = 0.0
-        self._groups: dict[object, list[Quiesced]] = {}
-        for answer in answers:
-            self.add_answer(answer)
-
-    def add_answer(self, answer: Quiesced, member: Member | None = None) -> None:
-        """Add the report that a worker sent when it stopped, unless it already sent one.
-
-        `member` must be the worker that the report names.
-        """
-        member = member or answer.member
-        if member in self.by_member:
-            return
-        self.by_member[member] = answer
-        self.last_at = max(self.last_at, answer.at)
-        held = None
-        if answer.step_progress is not None:
-            held = _HELD(answer.step_progress)
-            self.committed[member] = answer.step_progress.committed
-        content = (held, answer.replica_groups_intact)
-        self._groups.setdefault(content, []).append(answer)
-
-    @property
-    def groups(self) -> Collection[list[Quiesced]]:
-        """The stopped workers' reports, grouped by content (ignoring sender, TP rank and time)."""
-        return self._groups.values()

@@ -7,30 +7,28 @@ size. A job that lacks some of its replicas is degraded, but a job that was scal
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from dataclasses import replace
 
-from everstep.elastic.planning.job_shape import ReplicaRange
-from everstep.elastic.planning.planner import Planner
+from everstep.elastic.planning.job_shape import JobShape, ReplicaRange
+from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.health.formatting import counted
 
 
-def range_of(planner: Planner[Any], devices: int) -> ReplicaRange:
+def range_of(shape: JobShape, devices: int) -> ReplicaRange:
     """Return the numbers of replicas that a job on this number of GPUs can be scaled to.
 
     A job without a configured range can only be scaled down.
     """
-    shape = planner.shape
-    fewest = planner.size_rules.fewest
+    fewest = shape.megatron.fewest_replicas
     spares = max(0, devices - shape.workers)
     return shape.scaling or ReplicaRange(shape.replicas, fewest, shape.replicas, spares)
 
 
-def size_problem(planner: Planner[Any], replicas: int) -> str:
+def size_problem(shape: JobShape, replicas: int) -> str:
     """Explain why the job cannot have this number of replicas and what to do, or return ""."""
-    shape = planner.shape
     assert shape.scaling is not None
     limits = shape.scaling
-    together = planner.size_rules.together
+    together = shape.megatron.replicas_together
     restart = "restart the job with"
     if replicas == limits.first:
         return ""
@@ -56,27 +54,27 @@ def size_problem(planner: Planner[Any], replicas: int) -> str:
             f"the job needs at least {counted(limits.fewest, 'replica')}; ask for {limits.fewest} "
             f"or more, or {restart} a lower parallel.min_replicas"
         )
-    if problem := planner.memory_problem(replicas):
+    if problem := whole_memory_problem(replace(shape, replicas=replicas), replicas):
         return f"{problem}; ask for more replicas"
     return ""
 
 
-def size_for(planner: Planner[Any], devices: int) -> int:
+def size_for(shape: JobShape, devices: int) -> int:
     """Return the most replicas that fit on this number of GPUs, up to the job's maximum."""
-    shape = planner.shape
     assert shape.scaling is not None
     fitting = min(shape.scaling.most, max(0, devices) // (shape.tensor * shape.stages))
-    return fitting - fitting % planner.size_rules.together
+    return fitting - fitting % shape.megatron.replicas_together
 
 
-def smallest_as_fast(planner: Planner[Any], replicas: int) -> int:
+def smallest_as_fast(shape: JobShape, replicas: int) -> int:
     """Return the smallest replica count that gives the same step time as `replicas` replicas."""
     if not replicas:
         return 0
-    _, together, context, pieces = planner.size_rules
-    per_replica = -(-pieces // (replicas // context))
-    needed = -(-pieces // per_replica) * context
-    return needed + -needed % together
+    context = shape.megatron.context
+    microbatches = shape.global_batch_size // shape.micro_batch_size
+    per_replica = -(-microbatches // (replicas // context))
+    needed = -(-microbatches // per_replica) * context
+    return needed + -needed % shape.megatron.replicas_together
 
 
 def nodes_to_keep(usable: Mapping[int, int], devices: int) -> Sequence[int]:

@@ -18,18 +18,14 @@ class AnomalyKind(StrEnum):
     """The symptom of a numerical fault.
 
     NAN and INF are non-finite values. SPIKE is a loss spike, and GRAD_NORM an unusual gradient
-    norm. GRAD_SUM means that replicas have different reduced gradients, and WEIGHTS that they have
-    different parameters or optimizer moments. USER_CODE means that a data set, a loss function or a
-    callback failed (docs/own-loop/user-code.md).
+    norm. WEIGHTS means that the replicas have different parameters.
     """
 
     NAN = "nan"
     INF = "inf"
     SPIKE = "spike"
     GRAD_NORM = "grad_norm"
-    GRAD_SUM = "grad_sum"
     WEIGHTS = "weights"
-    USER_CODE = "user_code"
 
 
 class Diagnosis(StrEnum):
@@ -58,8 +54,6 @@ class Remedy(StrEnum):
     """Skip the step's optimizer update."""
     ROLLBACK = "rollback"
     """Roll back to a checkpoint, and skip the step's samples."""
-    REPAIR = "repair"
-    """Copy the correct state from other replicas."""
     HALT = "halt"
     """End the job."""
 
@@ -73,7 +67,7 @@ class KnownStep(NamedTuple):
 
 
 class WrongRun(NamedTuple):
-    """What the ranks on Megatron's loop saw in a run of a step that had a NaN or a spike."""
+    """What the ranks saw in a run of a step that had a NaN or a spike."""
 
     sources: tuple[DeviceId, ...] | None = None
     """The GPUs of which one may have caused it. Empty if it takes several, and None if unknown."""

@@ -6,8 +6,7 @@ they can never follow two controllers or two versions of a decision.
 
 The fields of `Decision` concern the job as a whole. `Plan` adds the fields with an entry for each
 replica. Most replicas do not change, so a published plan carries only their differences from the
-previous plan (`elastic.protocol.plan_delta`). Each loop adds its own fields in a subclass, such as
-`elastic.protocol.megatron_plan`.
+previous plan (`elastic.protocol.plan_delta`).
 
 The fields may change in any release that raises `PROTOCOL`, since no plan outlives its job's store.
 """
@@ -21,17 +20,17 @@ from enum import StrEnum
 from functools import cached_property
 from itertools import chain, product
 from operator import eq, itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.anomalies import AnomalyKind, WrongRun
-from everstep.elastic.protocol.snapshots import Guest
-from everstep.elastic.protocol.topology import Member, RankPlacement
+from everstep.elastic.protocol.snapshots import Guest, MegatronPart
+from everstep.elastic.protocol.topology import Layout, Member, RankPlacement
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.geometry import AxisShards, ParallelLayout
+from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
 
 
@@ -60,17 +59,15 @@ class StateSource(StrEnum):
 class PendingRerun:
     """A step with a suspicious result that still has to be rerun on other GPUs.
 
-    No other replica could rerun it. `suspects` are the workers that computed it. `has_moved` means
-    that other workers have replaced them, so a rerun can show whether the suspects were at fault.
-    `has_resumed` means that this step already ended the job once, before a restart. The later
-    fields are for Megatron's loop, on which the same GPUs rerun a step that has no suspects.
+    `suspects` are the workers that computed it. `has_moved` means that other workers have replaced
+    them, so a rerun can show whether the suspects were at fault. A step that has no suspects is
+    rerun on the same GPUs.
     """
 
     step: int
     kind: AnomalyKind
     suspects: tuple[Member, ...]
     has_moved: bool
-    has_resumed: bool = False
     untested: tuple[DeviceId, ...] = ()
     """The suspected GPUs that the job cannot spare together with the `suspects`."""
     since: float = 0.0
@@ -141,11 +138,12 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The actions that the planner considered and rejected."""
     reason: str
     """The explanation of the plan, for the journal."""
+    megatron: MegatronPart
+    """How the ranks load their state, and how they train."""
     checkpoint: CheckpointId | None = None
     """The checkpoint to load, if any."""
     left_out: tuple[Range, ...] = ()
-    """The indices of the global batches that training skips (`elastic.protocol.data_order`). On
-    Megatron's loop, a skipped batch uses up its step, as with --iterations-to-skip."""
+    """The steps that training skips. Each uses up its batch, as with --iterations-to-skip."""
     pending_rerun: PendingRerun | None = None
     """The step with a suspicious result that must be rerun under this plan. It is usually the
     first."""
@@ -163,7 +161,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
-    """The controller's decision on how the job trains: each replica's workers, shards and samples.
+    """The controller's decision on how the job trains: each replica's workers and samples.
 
     Frequently used derived values are cached in `__dict__`. The constructor raises ValueError if
     fields contradict each other.
@@ -173,7 +171,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     """The workers and their positions (replica, pipeline stage, TP slot), in order of rank."""
     stages: int
     """The number of pipeline stages. A guest may have fewer (`stages_of`)."""
-    layout: ParallelLayout
+    layout: Layout
     """The tensor-parallel layout of the replicas, which is the same in all pipeline stages."""
     batch_split: tuple[int, ...]
     """The local batch size of each replica, in the layout's order."""
@@ -196,7 +194,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
                 len(self.placement) == sum(r.degree * self.stages_of(r.replica) for r in replicas)
                 and all(map(eq, map(itemgetter(0), self.placement), slots))
             ),
-            "no worker is placed twice": len(self.members) == len(self.participants),
+            "no worker is placed twice": len(self.members) == len(self.placement),
             "each replica has a local batch": len(self.batch_split) == len(replicas)
             and min(self.batch_split) >= 0,
             "a checkpoint is named if and only if the state comes from one": (
@@ -210,48 +208,28 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     @cached_property
     def digest(self) -> str:
         """The SHA-256 of the plan's canonical encoding."""
-        return hashlib.sha256(msgspec.json.encode(self._digested())).hexdigest()
-
-    def _digested(self) -> dict[str, Any]:
-        """Return the fields by name, the large ones in a shorter form."""
-        fields = asdict(self)
-        fields["layout"] = brief(self.layout)
         # The positions follow from the layout.
-        fields["placement"] = list(map(itemgetter(1), self.placement))
-        return fields
-
-    # What a loop's plan may override.
-
-    @property
-    def participants(self) -> tuple[RankPlacement, ...]:
-        """All workers that the plan needs, by rank. Those that will train come first."""
-        return self.placement
+        fields = asdict(self) | {"placement": list(map(itemgetter(1), self.placement))}
+        return hashlib.sha256(msgspec.json.encode(fields)).hexdigest()
 
     @property
     def guests(self) -> tuple[Guest, ...]:
         """The reduced-TP replicas that run outside Megatron's torch.distributed world."""
-        return ()
+        return self.megatron.guests
 
     @property
     def is_in_place(self) -> bool:
         """Whether some ranks have already run the script in their process."""
-        return False
+        return self.megatron.in_place
 
-    @property
-    def tier(self) -> Tier:
-        """The storage tier of the plan's checkpoint, if the plan has one."""
-        return Tier.SHARED
-
-    def first_of(self, step: int) -> int | None:
-        """Return the index of the first sample of `step`, if the controller keeps track of it."""
-        return None
-
-    # What follows from the fields.
+    def skips(self, step: int) -> bool:
+        """Return whether the job skips the iteration of `step`."""
+        return any(part.start <= step < part.stop for part in self.left_out)
 
     @cached_property
     def members(self) -> frozenset[Member]:
-        """The workers of all `participants`."""
-        return frozenset(map(itemgetter(1), self.participants))
+        """The workers that have a rank."""
+        return frozenset(map(itemgetter(1), self.placement))
 
     @cached_property
     def rows(self) -> Mapping[int, tuple[RankPlacement, ...]]:
@@ -303,47 +281,36 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             return self.placement
         return tuple(chain.from_iterable(self.rows[replica] for replica in self.full_tp_replicas))
 
+    def megatron_rank(self, place: Coordinate) -> int:
+        """Return a worker's global rank in Megatron's order, with reduced-TP replicas last."""
+        guest = self.guest_of(place.replica)
+        if guest is None:
+            return self.rank_in_world(place)
+        before = self.guests[: self.guests.index(guest)]
+        others = sum(len(self.rows[replica]) for earlier in before for replica in earlier.replicas)
+        return len(self.whole_placement) + others + self.rank_in_world(place)
 
-PlanT = TypeVar("PlanT", bound=Plan)
-"""The plan of one training loop."""
+    def rank_in_world(self, place: Coordinate) -> int:
+        """Return the rank of the worker at `place` in its torch.distributed world.
 
+        Full-TP replicas share Megatron's world, and each group of reduced-TP replicas has its own.
+        """
+        guest = self.guest_of(place.replica)
+        replicas = guest.replicas if guest else self.full_tp_replicas
+        adjacent = self.megatron.adjacent_replicas or len(replicas)
+        block, within = divmod(self._numbers_in_world[place.replica], adjacent)
+        row = (block * self.stages_of(place.replica) + place.stage) * adjacent + within
+        active = self.layout.replica(place.replica).active
+        return row * len(active) + active.index(place.slot)
 
-def brief(layout: ParallelLayout | None, known: ParallelLayout | None = None) -> object:
-    """Return a compact description of a parallel layout, for computing the plan's digest.
-
-    A replica at full TP is described by its index alone. A replica that is unchanged from `known`
-    is described by its index in a tuple. Any other replica also lists the shards that it took over
-    from lost ranks.
-    """
-    if layout is None:
-        return None
-    same = {replica.replica: replica for replica in known.replicas} if known else {}
-    replicas = [
-        replica_layout.replica
-        if replica_layout.degree == layout.tp_base
-        else (replica_layout.replica,)
-        if same.get(replica_layout.replica) == replica_layout
-        else (
-            replica_layout.replica,
-            replica_layout.active,
-            [_adopted(shards) for shards in replica_layout.shards.axes],
-        )
-        for replica_layout in layout.replicas
-    ]
-    return layout.tp_base, layout.base_shards, replicas
-
-
-def _adopted(shards: AxisShards) -> list[tuple[Range, ...]]:
-    return [pieces[1:] for pieces in shards.owned]
+    @cached_property
+    def _numbers_in_world(self) -> Mapping[int, int]:
+        worlds = self.full_tp_replicas, *(guest.replicas for guest in self.guests)
+        return {replica: number for world in worlds for number, replica in enumerate(world)}
 
 
 @dataclass(frozen=True, slots=True)
 class NoPlan:
-    """The planner's result when the job cannot continue.
-
-    `lacks_state` means that the survivors lack part of the training state, which a checkpoint may
-    have.
-    """
+    """The planner's result when the job cannot continue."""
 
     reason: str
-    lacks_state: bool = False

@@ -14,17 +14,8 @@ from __future__ import annotations
 
 from itertools import chain
 
-from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
-from everstep.elastic.protocol.frozen_plan_delta import (
-    OwnLoopChange,
-    own_loop_changed,
-    own_loop_difference,
-)
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.plan import Decision, Plan
-from everstep.elastic.protocol.snapshots import MegatronPart
-from everstep.elastic.protocol.topology import RankPlacement
-from everstep.ntp.layout.geometry import ParallelLayout, ReplicaLayout
+from everstep.elastic.protocol.topology import Layout, RankPlacement, ReplicaLayout
 
 
 class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_only=True):
@@ -45,16 +36,11 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     """The replica layouts that changed."""
     shares: tuple[tuple[int, int], ...]
     """The local batch size of each replica for which it changed."""
-    of_loop: MegatronPart | OwnLoopChange
-    """The fields that the plan's loop adds."""
 
 
 def difference(base: Plan, plan: Plan) -> PlanChange | None:
     """Return `plan` as a `PlanChange` from the plan `base`, or None if that cannot express it."""
     if (base.stages, base.layout.tp_base) != (plan.stages, plan.layout.tp_base):
-        return None
-    of_loop = _of_loop(base, plan)
-    if of_loop is None:
         return None
     rows = plan.rows
     old_rows = base.rows
@@ -71,18 +57,10 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
             layout for layout in plan.layout.replicas if layouts.get(layout.replica) != layout
         ),
         shares=tuple((n, share) for n, share in shares.items() if old_shares.get(n) != share),
-        of_loop=of_loop,
     )
 
 
-def _of_loop(base: Plan, plan: Plan) -> MegatronPart | OwnLoopChange | None:
-    if isinstance(plan, MegatronPlan):
-        return plan.megatron
-    assert isinstance(base, OwnLoopPlan) and isinstance(plan, OwnLoopPlan)
-    return own_loop_difference(base, plan)
-
-
-def changed(base: Plan, change: PlanChange) -> MegatronPlan | OwnLoopPlan:
+def changed(base: Plan, change: PlanChange) -> Plan:
     """Rebuild a plan from the previous plan and a change. Raises ValueError for a wrong digest."""
     if change.base != base.generation:
         raise ValueError(
@@ -93,18 +71,13 @@ def changed(base: Plan, change: PlanChange) -> MegatronPlan | OwnLoopPlan:
     numbers = sorted(layouts.keys() - set(change.dropped))
     rows = {**base.rows, **dict(change.rows)}
     shares = _batch_sizes(base) | dict(change.shares)
-    common = change.decision_fields() | {
-        "placement": tuple(chain.from_iterable(rows.get(number, ()) for number in numbers)),
-        "stages": base.stages,
-        "layout": ParallelLayout(base.layout.tp_base, tuple(layouts[number] for number in numbers)),
-        "batch_split": tuple(shares.get(number, 0) for number in numbers),
-    }
-    plan: MegatronPlan | OwnLoopPlan
-    if isinstance(change.of_loop, MegatronPart):
-        plan = MegatronPlan(**common, megatron=change.of_loop)
-    else:
-        assert isinstance(base, OwnLoopPlan)
-        plan = own_loop_changed(base, change.of_loop, common)
+    plan = Plan(
+        **change.decision_fields(),
+        placement=tuple(chain.from_iterable(rows.get(number, ()) for number in numbers)),
+        stages=base.stages,
+        layout=Layout(base.layout.tp_base, tuple(layouts[number] for number in numbers)),
+        batch_split=tuple(shares.get(number, 0) for number in numbers),
+    )
     if plan.digest != change.digest:
         raise ValueError(
             f"Plan {plan.generation}, rebuilt from plan {base.generation}, has the digest "

@@ -5,8 +5,7 @@ and applies the later changes. A new worker gets that plan from its agent. An ag
 uses the last `WholePlan` that the leader wrote.
 
 The leader keeps the last `KEPT_PLANS` plans in the store, and the oldest of them is complete. That
-is far more than any reader needs, because all workers hold a generation's layout once they run it,
-and no report is sixteen generations late.
+is far more than any reader needs, because no report is sixteen generations late.
 """
 
 from __future__ import annotations
@@ -14,8 +13,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 
-from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Adopt, WholePlan
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange, changed, difference
@@ -32,20 +29,12 @@ def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:
     `plans` has the earlier plans, which the readers already know.
     """
     change = difference(plans[max(plans)], plan) if plans else None
-    return Adopt(of_a_loop(plan)) if change is None else change
+    return Adopt(plan) if change is None else change
 
 
-def of_a_loop(plan: Plan) -> MegatronPlan | OwnLoopPlan:
-    """Return `plan` as the type that messages have."""
-    assert isinstance(plan, MegatronPlan | OwnLoopPlan)
-    return plan
-
-
-def megatron_part_of(published: Adopt | PlanChange) -> MegatronPart | None:
-    """Return that part of a published plan, which is None on the frozen loop."""
-    if isinstance(published, PlanChange):
-        return published.of_loop if isinstance(published.of_loop, MegatronPart) else None
-    return published.plan.megatron if isinstance(published.plan, MegatronPlan) else None
+def megatron_part_of(published: Adopt | PlanChange) -> MegatronPart:
+    """Return that part of a published plan."""
+    return published.plan.megatron if isinstance(published, Adopt) else published.megatron
 
 
 def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) -> dict[int, Plan]:
@@ -74,7 +63,7 @@ def rebuilt(whole: WholePlan | None, published: Iterable[Adopt | PlanChange]) ->
 def newest_return(plans: Mapping[int, Plan]) -> int:
     """Return the generation number of the latest plan that rolled back, or 0 if none did.
 
-    The steps, shards and reports of earlier plans belong to a discarded history.
+    The steps and reports of earlier plans belong to a discarded history.
     """
     return max((generation for generation, plan in plans.items() if plan.rolls_back), default=0)
 
@@ -91,7 +80,7 @@ class PlanHistory:
     """
 
     def __init__(self) -> None:
-        self._whole: MegatronPlan | OwnLoopPlan | None = None
+        self._whole: Plan | None = None
         self._changes: deque[PlanChange] = deque()
         self._generation = 0
 
@@ -113,7 +102,7 @@ class PlanHistory:
             self._changes.append(published)
         return True
 
-    def newest(self) -> MegatronPlan | OwnLoopPlan | None:
+    def newest(self) -> Plan | None:
         """Return the latest complete plan, or None before the first.
 
         Raises ValueError if the plan to which a change applies is missing, or a rebuilt plan has

@@ -1,8 +1,8 @@
 """The values that describe snapshots of the training state in plans and messages.
 
-On Megatron's loop, no state on a GPU survives a failure. Instead, between steps each rank copies
-its shard of the state into memory that its agent owns, and the agent copies the shard to a second
-node, its buddy (`elastic.snapshots`). A plan says which snapshot its ranks load, and where it is.
+No state on a GPU survives a failure. Instead, between steps each rank copies its shard of the state
+into memory that its agent owns, and the agent copies the shard to a second node, its buddy
+(`elastic.snapshots`). A plan says which snapshot its ranks load, and where it is.
 """
 
 from __future__ import annotations
@@ -73,8 +73,8 @@ class Guest(msgspec.Struct, frozen=True, array_like=True):
     """The virtual stages of each of those `stages`."""
 
 
-class MegatronPart(msgspec.Struct, frozen=True, tag="MegatronPart", array_like=True, kw_only=True):
-    """The part of a plan that only Megatron's loop has. A `PlanChange` copies it unchanged."""
+class MegatronPart(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The part of a plan that says how its ranks load their state, and how they train."""
 
     servers: dict[int, str]
     """The host:port of the snapshot server of each node with ranks, `restore` or `fallback`."""

@@ -6,7 +6,9 @@ of them.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from everstep.health.events import DeviceId
@@ -45,6 +47,34 @@ class RankPlacement(NamedTuple):
 
     coordinate: Coordinate
     member: Member
+
+
+class ReplicaLayout(NamedTuple):
+    """The TP slots of a replica that have a worker, in ascending order."""
+
+    replica: int
+    active: tuple[int, ...]
+
+    @property
+    def degree(self) -> int:
+        """The replica's TP degree."""
+        return len(self.active)
+
+
+class Layout(NamedTuple):
+    """The replicas that train, sorted by their numbers, which may have gaps."""
+
+    tp_base: int
+    """The TP degree of a replica that has all its GPUs."""
+    replicas: tuple[ReplicaLayout, ...]
+
+    def replica(self, number: int) -> ReplicaLayout:
+        """Return the layout of replica `number`. Raises ValueError if there is no such replica."""
+        index = bisect_left(self.replicas, number, key=attrgetter("replica"))
+        if index < len(self.replicas) and self.replicas[index].replica == number:
+            return self.replicas[index]
+        numbers = [replica.replica for replica in self.replicas]
+        raise ValueError(f"There is no replica {number}. The replicas are {numbers}.")
 
 
 Places = Mapping[Coordinate, Member]

@@ -1,9 +1,8 @@
 """The messages of `everstep update`, which changes a running job.
 
-An update changes the arguments or the code on Megatron's loop, and the training stages on
-everstep's loop. A user sends `UpdateRequested`, and one worker checks the new command while the job
-trains (`CheckUpdate`, `UpdateChecked`). The resulting `Update` reaches the ranks in a plan.
-`elastic.controller.updates` makes the decisions.
+An update changes the script's arguments or its code. A user sends `UpdateRequested`, and one worker
+checks the new command while the job trains (`CheckUpdate`, `UpdateChecked`). The resulting `Update`
+reaches the ranks in a plan. `elastic.controller.updates` makes the decisions.
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.protocol.topology import Member
-from everstep.ntp.layout.ranges import Range
 
 TRIAL_STEPS: Final = 3
 """The number of steps after which the ranks take their first snapshot after `everstep update` has
@@ -28,7 +26,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     settings: str
     """The changed settings by their dotted names, as JSON."""
     shape: bytes = b""
-    """The values that the planner of Megatron's loop needs (`planning.megatron.command_shape`)."""
+    """The values that the planner needs (`planning.megatron.command_shape`)."""
     files: bytes = b""
     """The user's changed source files, if any (`trainer.script.code_changes`)."""
     renamed_logs: tuple[str, ...] = ()
@@ -42,8 +40,7 @@ class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_
     arguments: tuple[str, ...] = ()
     """Script flags to add. Each replaces an existing flag of the same name."""
     replaces_all: bool = False
-    """Whether `arguments` replace the script's whole command line. On everstep's loop, whether
-    `overrides` come from a job file, and so describe the whole run and not only its future."""
+    """Whether `arguments` replace the script's whole command line."""
     overrides: tuple[str, ...] = ()
     """The changed settings, in the syntax of --set."""
     keeps_code: bool = False
@@ -64,12 +61,6 @@ class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=Tru
     member: Member
     request: UpdateRequested
     current: Update | None
-    step: int = 0
-    """The earliest step from which the requested change can apply."""
-    left_out: tuple[Range, ...] = ()
-    """The indices of the global batches that training skips."""
-    has_deferred: bool = False
-    """Whether the run has deferred samples to later steps, so that its plans count them."""
 
 
 class UpdateChecked(msgspec.Struct, frozen=True, tag="UpdateChecked", array_like=True):

@@ -22,7 +22,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TypeAlias, cast
+from typing import TypeAlias
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
@@ -219,7 +219,7 @@ class Restarts:
                 effects = self._stop(event, now) if event.generation > self._generation else []
             case Adopt(plan):
                 is_new = plan.generation > self._planned
-                effects = self._adopt(cast(MegatronPlan, plan), now) if is_new else []
+                effects = self._adopt(plan, now) if is_new else []
             case WarmSpares():
                 effects = self._warm_up(event, now)
             case StorageHolds():
@@ -258,9 +258,7 @@ class Restarts:
             is_late = bool(self._why_new) and self._leave_took >= self._leave_seconds
             process = self._origin, self._why_new, is_late, is_late and self._was_gpu_busy
             effects.append(
-                Quiesced(
-                    self._generation, self._member, None, False, now, *process, self._is_by_choice
-                )
+                Quiesced(self._generation, self._member, now, *process, self._is_by_choice)
             )
         # Other ranks may still use the store while they leave.
         self.needs_store &= self._order is not None and self._order.in_place

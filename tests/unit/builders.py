@@ -16,15 +16,13 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.planning.job_shape import (
     JobShape,
-    MegatronRules,
-    PlacementRules,
-    megatron_shape,
     preferred_devices,
 )
-from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
-from everstep.elastic.planning.situation import Answers, PlannerInput
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.planning.megatron.planner import Restart, plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import AgentRecord, Failed, StepDone, StepMetrics
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.health.classify import Fenced, ProcessExited, classify
@@ -67,22 +65,19 @@ def job_shape(
     tensor: int = 2, replicas: int = 2, steps: int = 10, stages: int = 1, **changes: Any
 ) -> JobShape:
     """Two replicas of two ranks, with 8 samples a step."""
-    rules = PlacementRules(), MegatronRules()
-    return replace(
-        megatron_shape(tensor, stages, replicas, 8, 2, steps, *rules, None, None), **changes
-    )
+    return replace(JobShape(tensor, stages, replicas, 8, 2, steps), **changes)
 
 
-def first_plan(shape: JobShape | None = None, per_node: int = 0, **part: Any) -> MegatronPlan:
+def first_plan(shape: JobShape | None = None, per_node: int = 0, **part: Any) -> Plan:
     """The plan with which a job starts on `devices_of`, with these fields in `plan.megatron`."""
     shape = shape or job_shape()
     devices = devices_of(shape, per_node)
     workers = {device: Member(device, 1) for device in devices}
     preferred = preferred_devices(shape, devices)
-    situation = PlannerInput(1, workers, Answers(), {}, "node0:7", preferred)
+    situation = PlannerInput(1, workers, {}, "node0:7", preferred)
     agents = {device.node: AgentRecord(device.node, 1, (), (), "") for device in devices}
     plan = plan_restart(shape, situation, Restart(RestorePoint(-1), -1, agents))
-    assert isinstance(plan, MegatronPlan), plan
+    assert isinstance(plan, Plan), plan
     part = {"servers": {}, "buddies": {}} | part
     return structs.replace(plan, megatron=structs.replace(plan.megatron, **part))
 

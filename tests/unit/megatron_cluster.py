@@ -3,8 +3,9 @@
 from builders import devices_of
 
 from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
-from everstep.elastic.planning.situation import Answers, PlannerInput
+from everstep.elastic.planning.megatron.planner import Restart, plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member
@@ -22,9 +23,7 @@ class Cluster:
         lost = set(without)
         workers = {d: Member(d, 1) for n, d in enumerate(self.devices) if n not in lost}
         preferred = preferred_devices(self.shape, self.devices)
-        return PlannerInput(
-            len(self.plans) + 1, workers, Answers(), self.plans, "", preferred, **changes
-        )
+        return PlannerInput(len(self.plans) + 1, workers, self.plans, "", preferred, **changes)
 
     def plan(self, *without, saves_first=False, **changes):
         """The next plan, without the devices that have these numbers."""

@@ -34,7 +34,6 @@ from everstep.elastic.planning.job_shape import (
     JobShape,
     MegatronRules,
     PlacementRules,
-    megatron_shape,
 )
 from everstep.elastic.planning.megatron.verdicts import (
     CheckEvidence,
@@ -86,7 +85,7 @@ def shape_of(
 ) -> JobShape:
     placement = PlacementRules(tensor_across_nodes=across_nodes)
     megatron = MegatronRules(**rules)
-    return megatron_shape(tensor, stages, replicas, batch, 1, 1000, placement, megatron, None, None)
+    return JobShape(tensor, stages, replicas, batch, 1, 1000, rules=placement, megatron=megatron)
 
 
 class MegatronStage:
@@ -258,8 +257,7 @@ class MegatronStage:
         for node in nodes or [n for n in self.lives if agent_key("job", n) in self._stored]:
             members = (m for device, m in self.ready.items() if device.node == node)
             workers = tuple(
-                Quiesced(generation, m, None, False, self.now, *self.processes.get(m, ()))
-                for m in members
+                Quiesced(generation, m, self.now, *self.processes.get(m, ())) for m in members
             )
             held = tuple(
                 HeldSnapshot(

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import fields
 from math import gcd, lcm
 
-from everstep.elastic.config.base import MAX_STEPS
 from everstep.elastic.planning.job_shape import (
     GuestRules,
     JobShape,
     MegatronRules,
     PlacementRules,
-    megatron_shape,
 )
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
@@ -19,7 +17,6 @@ from everstep.elastic.planning.protection import Obstacles
 from everstep.ntp.padded.padding import Sizes
 from everstep.trainer.config.checkpoint_flags import SAVE, load_flags
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import RunConfig
 
 USUAL_PEAK_FLOPS = 989e12
@@ -46,7 +43,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
         why = f"its context-parallel, expert-parallel and optimizer groups span {together} replicas"
     why_no_guests = _why_no_guests(config)
     neighbors, share_host = _neighbors(config)
-    shape = megatron_shape(
+    return JobShape(
         tensor=parallel.tensor,
         stages=parallel.pipeline,
         replicas=parallel.replicas,
@@ -83,16 +80,8 @@ def shape_from_flags(config: RunConfig) -> JobShape:
         ),
         start_seconds=cluster.start_timeout_seconds,
         return_seconds=cluster.return_timeout_seconds,
-    )
-    ramp_steps = sum(part.steps for part in train.batch_ramp)
-    ramp = (ramp_steps, samples_before(train, ramp_steps))
-    return replace(
-        shape,
-        ramp=ramp,
         chunks=megatron.virtual_stages,
         batch_tolerance=train.batch_tolerance,
-        # Megatron decides what skipped updates mean: with float16, a run begins with many.
-        max_skipped_updates=MAX_STEPS,
     )
 
 
@@ -100,7 +89,6 @@ def obstacles_of(config: RunConfig) -> Obstacles:
     """Return what limits the job's level of protection, as far as its settings show."""
     megatron = config.megatron
     rules = shape_from_flags(config).megatron
-    assert rules is not None
     if megatron.why_no_hooks:
         return Obstacles(hooks=megatron.why_no_hooks)
     why_not_fewer = megatron.why_not_fewer or ""

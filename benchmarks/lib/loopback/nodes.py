@@ -76,7 +76,7 @@ class SyntheticNode:
         """Yield the answers to an order to stop."""
         if order.ask_agents:
             yield messages.NodeAlive(order.generation, self.number)
-        stopped = (messages.Quiesced(order.generation, it, None, False, now) for it in self.members)
+        stopped = (messages.Quiesced(order.generation, it, now) for it in self.members)
         yield messages.NodeReport(order.generation, self.number, tuple(stopped), self._held)
 
     def _flush(self) -> Iterator[NodeProgress]:

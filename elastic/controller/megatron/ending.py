@@ -42,12 +42,12 @@ from everstep.elastic.controller.megatron.policy.plain_command import (
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
-from everstep.elastic.planning.megatron.planner import RestorePoint
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.elastic.protocol.journal.job import HaltEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
+from everstep.elastic.protocol.plan import Plan
 from everstep.health.formatting import counted, duration
 
 
@@ -56,7 +56,7 @@ class MegatronEnding:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         states: MegatronStates,
         policy: FailurePolicy,
         requests: SnapshotRequests,
@@ -182,7 +182,7 @@ class MegatronEnding:
             self._ended = ended, now + job.limits.quiesce_timeout_seconds
         return self._saves.is_on and not self._saves.holds(ended.step - 1)
 
-    def _facts(self, ending: Ending, plan: MegatronPlan, now: float) -> Facts:
+    def _facts(self, ending: Ending, plan: Plan, now: float) -> Facts:
         job = self._job
         states = self._states
         is_unwritten = states.writes.is_under_way or not states.is_saved(None)

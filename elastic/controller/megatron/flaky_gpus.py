@@ -25,13 +25,12 @@ from everstep.elastic.controller.megatron import error_counts
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import can_spare
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import AnomalyEntry, ErrorCountedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Anomaly, Fence
+from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.formatting import counted, duration
 
@@ -46,7 +45,7 @@ MAX_NAMES: Final = 12_000
 class FlakyGpus:
     """The errors that count against the GPUs of `job`."""
 
-    def __init__(self, job: Job[MegatronPlan], policy: FailurePolicy) -> None:
+    def __init__(self, job: Job, policy: FailurePolicy) -> None:
         self._job = job
         self._policy = policy
         self._enough = job.anomalies.settings.transients_before_report
@@ -96,7 +95,7 @@ class FlakyGpus:
     def count(
         self,
         anomaly: Anomaly,
-        plan: MegatronPlan,
+        plan: Plan,
         now: float,
         seen: WrongRun,
         *,
@@ -126,7 +125,7 @@ class FlakyGpus:
         return [error, *self._remove_blamed([*earlier, error], plan, now)]
 
     def _remove_blamed(
-        self, errors: Sequence[ErrorCountedEntry], plan: MegatronPlan | None, now: float
+        self, errors: Sequence[ErrorCountedEntry], plan: Plan | None, now: float
     ) -> list[Effect]:
         found = error_counts.blame(errors, self._enough)
         if found is None:
@@ -157,12 +156,10 @@ class FlakyGpus:
         self._policy.ban(ban)
         return []
 
-    def _of_one_replica(
-        self, suspects: list[DeviceId], plan: MegatronPlan | None
-    ) -> list[DeviceId]:
+    def _of_one_replica(self, suspects: list[DeviceId], plan: Plan | None) -> list[DeviceId]:
         """Return the `suspects` in one replica. Those that `plan` does without come first."""
         shape = self._job.shape
-        size = shape.tensor * shape.stages * rules_of(shape).replicas_together
+        size = shape.tensor * shape.stages * shape.megatron.replicas_together
         if len(suspects) <= size:
             return suspects
         groups = groups_of(plan, shape, set(suspects)) if plan else []
@@ -190,7 +187,7 @@ class FlakyGpus:
         errors = self._policy.record.transients
         return any(it.anomaly.startswith(f"{generation}.{step}.") for it in errors)
 
-    def annotate_plan(self, plan: MegatronPlan, now: float) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan, now: float) -> Plan:
         """Have the ranks of `plan` prepare for the next error, if one of their GPUs is suspect."""
         errors = self._errors(now)
         if not errors:
@@ -204,11 +201,11 @@ class FlakyGpus:
 
 
 def groups_of(
-    plan: MegatronPlan, shape: JobShape, among: Set[DeviceId] | None = None
+    plan: Plan, shape: JobShape, among: Set[DeviceId] | None = None
 ) -> list[list[DeviceId]]:
     """Return the GPUs of each group of replicas that exchange activations, or those `among`."""
     full = plan.full_tp_replicas
-    size = rules_of(shape).replicas_together
+    size = shape.megatron.replicas_together
     groups = [full[first : first + size] for first in range(0, len(full), size)]
     found = []
     for replicas in groups + [guest.replicas for guest in plan.guests]:
@@ -217,7 +214,7 @@ def groups_of(
     return [devices for devices in found if devices]
 
 
-def _share_of(devices: Set[DeviceId], plan: MegatronPlan) -> float:
+def _share_of(devices: Set[DeviceId], plan: Plan) -> float:
     """Return an upper limit for the chance that bad data makes these GPUs' replicas stand out."""
     replicas = {place.replica for place, member in plan.placement if member.device in devices}
     if not replicas:

@@ -21,15 +21,17 @@ from msgspec.structs import replace
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.choice import choose_replicas
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.step import running_step
-from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS, NOISE
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import CalibratedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import StepDone
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 
+# The steps and the seconds that a plan must run before its measured speed is trusted.
+MEASURED_STEPS = 20
+MEASURED_SECONDS = 60.0
+NOISE = 1.05
+"""The factor by which a measured time must differ from the estimate to replace it."""
 COLD_STEPS = 5
 """The number of first steps that are ignored, because new processes compile kernels in them and
 fill caches."""
@@ -59,7 +61,7 @@ class GuestCalibration:
     The results are stored in each plan, so that they survive a change of leader.
     """
 
-    def __init__(self, job: Job[MegatronPlan], on_slowdown: Callable[[float], None]) -> None:
+    def __init__(self, job: Job, on_slowdown: Callable[[float], None]) -> None:
         self._job = job
         self._set_slowdown = on_slowdown
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
@@ -92,7 +94,7 @@ class GuestCalibration:
         elif is_warm and (length := self._length(plan, report.step_metrics.samples or 0)):
             self._seconds.append(report.compute_seconds / length)
 
-    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Return `plan` with two measurements stored in it, so that they survive a leader change.
 
         One is the step time when no GPU has failed. The other is the factor by which reduced-TP
@@ -133,7 +135,7 @@ class GuestCalibration:
         if (
             plan is None
             or not (plan.guests or self._uncorrected)
-            or rules_of(job.shape).keeps_every_guest
+            or job.shape.megatron.keeps_every_guest
             or self._judged == plan.generation
             or job.ending
             or not self._full_seconds
@@ -155,7 +157,7 @@ class GuestCalibration:
         return self._correct(plan, expected, before, now) if plan.guests else []
 
     def _correct(
-        self, plan: MegatronPlan, expected: float, before: _Uncorrected, now: float
+        self, plan: Plan, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
         """Correct the estimated speed of reduced-TP replicas from a measured step time.
 
@@ -176,7 +178,7 @@ class GuestCalibration:
         return [entry, *restart]
 
     def _withdraw(
-        self, plan: MegatronPlan, seconds: float, expected: float, before: _Uncorrected, now: float
+        self, plan: Plan, seconds: float, expected: float, before: _Uncorrected, now: float
     ) -> list[Effect]:
         """Undo the last correction of the estimated speed of reduced-TP replicas.
 
@@ -197,9 +199,7 @@ class GuestCalibration:
             self._judged = job.generation
         return result
 
-    def _restart(
-        self, plan: MegatronPlan, seconds: float, finding: str, now: float
-    ) -> list[Effect]:
+    def _restart(self, plan: Plan, seconds: float, finding: str, now: float) -> list[Effect]:
         """Restart the ranks under a faster plan, if the time saved is worth a restart.
 
         The cost of a restart is estimated from the previous one.
@@ -224,9 +224,7 @@ class GuestCalibration:
         gain = choice.throughput / present - 1
         return job.stop_ranks(f"{finding}; another plan gains {gain:.1%}", now, urgent=False)
 
-    def _entry(
-        self, plan: MegatronPlan, seconds: float, expected: float, finding: str
-    ) -> JournalEntry:
+    def _entry(self, plan: Plan, seconds: float, expected: float, finding: str) -> JournalEntry:
         return CalibratedEntry(
             generation=plan.generation,
             paces={"guests": round(self._slowdown, 3)},
@@ -235,7 +233,7 @@ class GuestCalibration:
             reason=finding,
         )
 
-    def _length(self, plan: MegatronPlan, samples: int) -> float:
+    def _length(self, plan: Plan, samples: int) -> float:
         """Return the time of a step relative to the plan's average, or 0 for an unusual size."""
         shape = self._job.shape
         usual = sum(plan.batch_split)
@@ -250,4 +248,4 @@ class GuestCalibration:
 
     @property
     def _slowdown(self) -> float:
-        return rules_of(self._job.shape).guest_slowdown
+        return self._job.shape.megatron.guest_slowdown

@@ -22,7 +22,6 @@ from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.journal.failures import StalledEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Fence
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hangs import Cause, Hang, StackSnapshot
@@ -31,7 +30,7 @@ from everstep.health.hangs import Cause, Hang, StackSnapshot
 class HungRanks:
     """The culprits of the deadlocks in `job`."""
 
-    def __init__(self, job: Job[MegatronPlan], evidence: FailureEvidence) -> None:
+    def __init__(self, job: Job, evidence: FailureEvidence) -> None:
         self._job = job
         self._evidence = evidence
         self._suspects: dict[DeviceId, StackSnapshot] = {}
@@ -60,7 +59,7 @@ class HungRanks:
         job = self._job
         suspects = self._suspects
         self._suspects = {}
-        late = [it for it in job.quiescence.answers.by_member.values() if it.is_late]
+        late = [it for it in job.quiescence.answers.values() if it.is_late]
         # Several may wait for each other in kernels that no abort ends, such as DeepEP's.
         if len(late) != 1 or job.quiescence.lost:
             return []

@@ -18,7 +18,6 @@ from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.journal.failures import StorageAnswersEntry, StorageHangsEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import StorageHolds
 from everstep.elastic.protocol.topology import Member
 from everstep.health.policy import storage_look_seconds
@@ -30,7 +29,7 @@ NOTED_SECONDS: Final = 10.0
 class HungStorage:
     """The response of `job` to its agents' reports about storage."""
 
-    def __init__(self, job: Job[MegatronPlan], policy: FailurePolicy) -> None:
+    def __init__(self, job: Job, policy: FailurePolicy) -> None:
         self._job = job
         self._policy = policy
         self.held_at = -math.inf

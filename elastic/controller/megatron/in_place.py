@@ -20,17 +20,15 @@ from msgspec.structs import replace
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.pauses import Pauses
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Subject
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Origin,
     Quiesce,
 )
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
 
 STAGE_STARTS = 3
@@ -42,7 +40,7 @@ class InPlace:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         policy: FailurePolicy,
         pauses: Pauses,
         obstacle: Callable[[], str],
@@ -55,7 +53,7 @@ class InPlace:
 
     def error_in_leaving(self, now: float) -> Error | None:
         """Return what went wrong when the ranks tried to keep their processes, if anything."""
-        answers = self._job.quiescence.answers.by_member.values()
+        answers = self._job.quiescence.answers.values()
         gave_up = [answer for answer in answers if answer.why_new and not answer.is_by_choice]
         if gave_up and all(answer.origin is Origin.NEW for answer in answers):
             return Error(ErrorKind.IN_PLACE, f"no rank could stay: {gave_up[0].why_new}", now)
@@ -68,7 +66,7 @@ class InPlace:
         """Return why all ranks of the next plan must be new processes, or ""."""
         job = self._job
         plan = self._job.plan
-        if why := rules_of(job.shape).why_new_processes:
+        if why := job.shape.megatron.why_new_processes:
             return why
         if plan is None:
             return "the job is starting"
@@ -96,7 +94,7 @@ class InPlace:
             quiesce,
             in_place=True,
             abort_all=quiesce.abort_all or (quiesce.urgent and is_starting),
-            replaced=_neighbors(plan, quiesce.lost, rules_of(job.shape).neighbors),
+            replaced=_neighbors(plan, quiesce.lost, job.shape.megatron.neighbors),
         )
 
     # The plan.
@@ -104,13 +102,13 @@ class InPlace:
     def _resting(self, now: float) -> Collection[Member]:
         return () if self.why_not(now) else self._job.quiescence.resting
 
-    def is_warm(self, plan: MegatronPlan | NoPlan, now: float) -> bool:
+    def is_warm(self, plan: Plan | NoPlan, now: float) -> bool:
         """Return whether `plan` needs no new process."""
-        return isinstance(plan, MegatronPlan) and plan.members.issubset(self._resting(now))
+        return isinstance(plan, Plan) and plan.members.issubset(self._resting(now))
 
     def warmest(
         self, situation: PlannerInput, restart: Restart, now: float
-    ) -> tuple[PlannerInput, MegatronPlan | NoPlan]:
+    ) -> tuple[PlannerInput, Plan | NoPlan]:
         """Make the next plan, and leave out the cold workers if the warm ones do just as well."""
         shape = self._job.shape
         resting = self._resting(now)
@@ -125,12 +123,12 @@ class InPlace:
         pauses_again = situation.damaged_in(other) - situation.damaged_in(plan)
         return (situation, plan) if pauses_again else (only_warm, other)
 
-    def has_warm_spare(self, plan: MegatronPlan) -> bool:
+    def has_warm_spare(self, plan: Plan) -> bool:
         """Return whether a rank of `plan` goes to a process that has only warmed up."""
         origins = map(self._job.quiescence.resting.get, plan.members)
         return plan.is_in_place and Origin.WARM_SPARE in origins
 
-    def add_to_plan(self, plan: MegatronPlan, now: float) -> MegatronPlan:
+    def add_to_plan(self, plan: Plan, now: float) -> Plan:
         """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
         job = self._job
         megatron_part = plan.megatron
@@ -153,14 +151,14 @@ class InPlace:
             return known
         return self._pauses.latest or max(known, job.running_since - job.planned_at)
 
-    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Write the measured time of a start into the next `plan`, so that new leaders know it."""
-        if rules_of(self._job.shape).why_new_processes:
+        if self._job.shape.megatron.why_new_processes:
             return plan
         return replace(plan, megatron=replace(plan.megatron, start_seconds=self.start_seconds))
 
 
-def _neighbors(plan: MegatronPlan, lost: Collection[Member], size: int) -> tuple[Member, ...]:
+def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:
     """Return the survivors whose block of `size` ranks has lost one, which no abort repairs."""
     if size <= 1 or not (gone := set(lost)):
         return ()

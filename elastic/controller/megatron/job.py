@@ -1,4 +1,4 @@
-"""The controller's state of a job on Megatron's loop. This module is pure.
+"""The controller's state of a job with hooks. This module is pure.
 
 It connects the parts in this folder, which add the following to the phases that every `Job` has:
 
@@ -20,7 +20,7 @@ It connects the parts in this folder, which add the following to the phases that
 - **Storage that hangs** suspends all deadlines, and may cost a node (`hung_storage`).
 - **A wrong result** leads to a rerun or a halt (`wrong_results`, `rerun_controls`).
 - **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
-- **The command or the size may change** while the job runs (`command_updates`, `planned_changes`).
+- **The command or the size may change** while the job runs (`updates`, `planned_changes`).
 - **The script ends the job**, and to end sooner the job first saves (`ending`, `ending_table`).
 """
 
@@ -30,20 +30,18 @@ import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 
 from everstep.elastic.controller.events import Effect, SnapshotsFound
-from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
-from everstep.elastic.controller.megatron.command_updates import CommandUpdates
+from everstep.elastic.controller.job import Check, Job, JobInputs, JobReport
+from everstep.elastic.controller.journal_entries import plan_entry
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.flaky_gpus import FlakyGpus
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.hung_ranks import HungRanks
 from everstep.elastic.controller.megatron.hung_storage import HungStorage
 from everstep.elastic.controller.megatron.in_place import InPlace
-from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
 from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
 from everstep.elastic.controller.megatron.pauses import Pauses
 from everstep.elastic.controller.megatron.plan_choice import PlanChoice
 from everstep.elastic.controller.megatron.planned_changes import PlannedChanges
-from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import Restrictions
 from everstep.elastic.controller.megatron.problems import Problems
@@ -52,7 +50,6 @@ from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.repeated_steps import RepeatedSteps
 from everstep.elastic.controller.megatron.rerun_controls import RerunControls
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
-from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.state_choice import StateChoice
@@ -61,12 +58,7 @@ from everstep.elastic.controller.megatron.terminations import HURRY, Termination
 from everstep.elastic.controller.megatron.warm_ups import WarmUps
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
 from everstep.elastic.controller.phases import OVER
-from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import (
-    MegatronPlanner,
-    RestorePoint,
-)
-from everstep.elastic.planning.planner import Planner
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Error, ErrorKind, Response
 from everstep.elastic.protocol.bans import Ban, Source, Subject, bans_for_mismatches
@@ -77,7 +69,6 @@ from everstep.elastic.protocol.journal.checkpoints import (
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -103,13 +94,14 @@ from everstep.elastic.protocol.messages import (
     WorkerStatus,
 )
 from everstep.elastic.protocol.pair_tests import PairTested
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 
 
-class MegatronJob(Job[MegatronPlan]):
-    """The controller's state of a job on Megatron's loop, built from the store.
+class MegatronJob(Job):
+    """The controller's state of a job with hooks, built from the store.
 
     The controller handles one event at a time, and calls `after_event` after each until the job is
     over. A recovery spans many events, in this order:
@@ -133,23 +125,12 @@ class MegatronJob(Job[MegatronPlan]):
       must outlast this object has to be in one of them, which is why the parts annotate each plan.
     """
 
-    loop = "megatron"
-    saves: MegatronSaves
-    updates: CommandUpdates
-    passes_on_sigterm = True
-    errors: FailureEvidence
-
     def __init__(self, inputs: JobInputs, now: float) -> None:
         super().__init__(inputs, now)
-        self.updates = CommandUpdates(self.plans, self.shape)
         self.shape = self.updates.switch_shape(self.shape)
-        self._rules = rules_of(self.shape)
         checkpoints = inputs.checkpoints
         workers = inputs.shape.workers
-        saves = MegatronSaves(checkpoints, self._rules, self.shape.workers, now)
-        self._track_saves(saves, inputs, now)
-        for plan in self.plans.values():
-            saves.discard_steps(plan.generation, plan.resume_step)
+        saves = self.saves
 
         # The failure policy, the training state and the end, on which most other parts rely.
         self.policy = policy = FailurePolicy(self, inputs.record, self._findings)
@@ -198,11 +179,6 @@ class MegatronJob(Job[MegatronPlan]):
         """The last step that a rank reported and that was not rolled back."""
         return self._states.committed
 
-    @property
-    def planner(self) -> Planner[MegatronPlan]:
-        """The planner for the job's present shape."""
-        return MegatronPlanner(self.shape)
-
     # Reports.
 
     def unfinished(self) -> Iterable[Member]:
@@ -220,7 +196,7 @@ class MegatronJob(Job[MegatronPlan]):
         if is_timed:
             self._calibration.record(done)
 
-    def record_report(self, note: LoopReport, now: float) -> list[Effect]:
+    def record_report(self, note: JobReport, now: float) -> list[Effect]:
         """Record a report about the user's script or a snapshot. `complete_if_done` acts on it."""
         is_current = getattr(note, "generation", None) == max(self.plans, default=0)
         match note:
@@ -266,6 +242,9 @@ class MegatronJob(Job[MegatronPlan]):
             self._requests.record_warning(failed.failure.device)
         return super().record_failure(failed)
 
+    def _record_error(self, failed: Failed) -> None:
+        self.errors.record_failure(failed, self.step_in_flight())
+
     def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
         """Load an older state. If the storage is away, the failure policy decides instead."""
         return self._problems.record_refused_checkpoint(refused, now)
@@ -298,7 +277,7 @@ class MegatronJob(Job[MegatronPlan]):
 
         The reports are read from the workers' statuses and from the journal.
         """
-        self.saves.recall(journaled)
+        self.saves.recall(journaled, self.plans)
         self._pauses.recall(journaled)
         self._states.recall(journaled)
         self._flaky.recall(journaled, now)
@@ -313,7 +292,7 @@ class MegatronJob(Job[MegatronPlan]):
             if not self.saves.is_discarded(status.committed_in, status.committed):
                 self._states.committed_before = max(self._states.committed_before, status.committed)
             if status.finalized is not None:
-                result += self.saves.record(status.finalized, now)
+                result += self.saves.record_complete(status.finalized)
             for note in (
                 status.trained,
                 status.checked,
@@ -425,7 +404,7 @@ class MegatronJob(Job[MegatronPlan]):
 
         If the job loads a snapshot from a later plan, the numbering continues from that plan.
         """
-        on_disk = self._rules.snapshot_on_disk
+        on_disk = self.shape.megatron.snapshot_on_disk
         super().begin_after(max(generation, on_disk.generation if on_disk else 0))
 
     def retry_plan(self, now: float) -> list[Effect] | None:
@@ -501,7 +480,7 @@ class MegatronJob(Job[MegatronPlan]):
         self.resize(now)
         return result
 
-    def _publish_restart(self, plan: MegatronPlan, now: float) -> list[Effect]:
+    def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
         before = self.plan
         committed = min(self.committed, plan.resume_step - 1)
         if before is not None:
@@ -516,10 +495,11 @@ class MegatronJob(Job[MegatronPlan]):
         result = self.policy.store()
         measured = self._calibration.annotate_plan(plan)
         measured = self._memory.annotate_plan(measured)
-        result += self._publish(measured, now)
+        cause = self.failures.with_first_failure(self._announced.cause if self._announced else "")
+        measured, reverted = self.updates.annotate_plan(measured, self._next_trial, cause)
+        result += self._publish(measured, now) + reverted
 
         self.policy.record_plan()
-        self.saves.discard_steps(plan.generation, plan.resume_step)
         self._pauses.record_plan(plan.generation, now)
         self._warm_ups.record_plan(plan)
         self._plan_choice.record_plan()
@@ -529,23 +509,15 @@ class MegatronJob(Job[MegatronPlan]):
         self._states.rollback = None
         return result
 
-    def await_adoption(self, involved: Iterable[Member]) -> None:
+    def await_adoption(self) -> None:
         """Begin waiting for the ranks to start, and watch for deadlocks at once."""
-        super().await_adoption(involved)
+        super().await_adoption()
         # Megatron builds its groups without a timeout that would help.
         self.watch_stalls()
 
-    def _reported(self, plan: MegatronPlan) -> int:
-        return self.committed
-
-    def plan_entry(
-        self, plan: MegatronPlan, before: MegatronPlan | None, lost_steps: int
-    ) -> PlanEntry:
+    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
         """Return the journal entry for `plan`."""
         return plan_entry(plan, before, self.shape, lost_steps)
-
-    def _restored_entry(self, plan: MegatronPlan) -> JournalEntry:
-        return restored_entry(plan)
 
     # Changes while the job trains.
 
@@ -595,12 +567,9 @@ class MegatronJob(Job[MegatronPlan]):
     def _update_problem(self, update: Update, now: float) -> str:
         return self._changes.update_problem(update, now)
 
-    def _with_update(self, plan: MegatronPlan, cause: str) -> tuple[MegatronPlan, list[Effect]]:
-        return self.updates.annotate_plan(plan, self._next_trial, cause)
-
     def recall_updates(self, journaled: Journaled) -> list[Effect]:
         """Restore the state of `everstep update`, and the shape of the command that is running."""
-        entries = self.updates.recall(journaled)
+        entries = super().recall_updates(journaled)
         self.shape = self.updates.switch_shape(self.shape, self._changes.planned_trial)
         return entries
 

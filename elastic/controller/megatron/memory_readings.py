@@ -11,18 +11,15 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import profile_of
 from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 
 
 class MemoryReadings:
     """Calls `on_profile` with each new finding about the memory of `job`."""
 
-    def __init__(
-        self, job: Job[MegatronPlan], on_profile: Callable[[MemoryProfile | None], None]
-    ) -> None:
+    def __init__(self, job: Job, on_profile: Callable[[MemoryProfile | None], None]) -> None:
         self._job = job
         self._on_profile = on_profile
         self._fullest: MemoryReading | None = None
@@ -38,8 +35,8 @@ class MemoryReadings:
             self._fullest = reading
             self._on_profile(profile_of(job.shape, plan, reading))
 
-    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Return the next `plan` with what is known so far, and start over with its readings."""
-        memory = rules_of(self._job.shape).memory
+        memory = self._job.shape.megatron.memory
         self._fullest = None
         return replace(plan, megatron=replace(plan.megatron, memory=memory))

@@ -14,12 +14,10 @@ from statistics import median_low
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron.predictions import throughputs
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import GrowthPostponedEntry, PlanEntry, ResumedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.topology import Member
 
@@ -31,7 +29,7 @@ class Pauses:
     and connects NCCL. Waits for failures to be detected or for GPUs to return are no part of it.
     """
 
-    def __init__(self, job: Job[MegatronPlan]) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
         self._seconds: deque[float] = deque(maxlen=RECENT_PAUSES)
         self._planned_at: dict[int, float] = {}
@@ -71,16 +69,16 @@ class Pauses:
 
     def pays(self, before: float, after: float, now: float) -> bool:
         """Return whether raising the throughput from `before` to `after` is worth a pause."""
-        return pays(before, after, self.seconds, self._job.saves.between_failures(now))
+        return pays(before, after, self.seconds, self._job.rates.between_failures(now))
 
     def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
         """Return the journal entry that makes these workers wait, unless they are worth a pause."""
         job = self._job
         plan = self._job.plan
-        if plan is None or rules_of(job.shape).keeps_every_guest:
+        if plan is None or job.shape.megatron.keeps_every_guest:
             return []
         situation = job.situation(now).with_degraded()
-        before, after = MegatronPlanner(job.shape).throughputs(situation, plan)
+        before, after = throughputs(job.shape, situation, plan)
         if self.pays(before, after, now):
             return []
         self._postponed = before, after
@@ -108,5 +106,5 @@ class Pauses:
             devices=list(few(str(member.device) for member in waiting)),
             gain=round(speedup - 1, 6),
             pause_seconds=round(self.seconds, 1),
-            seconds_between_failures=round(self._job.saves.between_failures(now), 1),
+            seconds_between_failures=round(self._job.rates.between_failures(now), 1),
         )

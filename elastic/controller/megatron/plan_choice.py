@@ -21,10 +21,9 @@ from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.shortage import Shortage
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
-from everstep.elastic.planning.megatron.planner import RestorePoint
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 
 
 class PlanChoice:
@@ -32,7 +31,7 @@ class PlanChoice:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         policy: FailurePolicy,
         states: MegatronStates,
         rollbacks: Rollbacks,
@@ -58,9 +57,7 @@ class PlanChoice:
         self._replacements = Replacements(self._job)
         self._shortage.record_plan()
 
-    def choose(
-        self, newest: RestorePoint, now: float, *, is_trial: bool
-    ) -> MegatronPlan | list[Effect]:
+    def choose(self, newest: RestorePoint, now: float, *, is_trial: bool) -> Plan | list[Effect]:
         """Return the plan to publish, or else the effects of waiting or of ending the job.
 
         The plan loads `newest`, unless that does not load or a step must be repeated. `is_trial`
@@ -132,7 +129,7 @@ class PlanChoice:
             return []
         return self._end.halt(reason, now)
 
-    def _would_spoil_resume(self, plan: MegatronPlan, state: RestorePoint) -> bool:
+    def _would_spoil_resume(self, plan: Plan, state: RestorePoint) -> bool:
         """Return whether the rest of a terminated job would turn its snapshot into a checkpoint.
 
         Back at its full size, Megatron would ignore that checkpoint's random states.

@@ -8,14 +8,14 @@ from __future__ import annotations
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
-from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.states import MegatronStates
+from everstep.elastic.controller.saves import MegatronSaves
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import with_command
-from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
+from everstep.elastic.planning.megatron.planner import Restart, plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.bans import Subject
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.updates import Update
 
@@ -25,7 +25,7 @@ class PlannedChanges:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         policy: FailurePolicy,
         saves: MegatronSaves,
         states: MegatronStates,
@@ -84,7 +84,7 @@ class PlannedChanges:
             return f"the job cannot restart with the new command now: {plan.reason}"
         return ""
 
-    def _plan_with(self, shape: JobShape, now: float) -> MegatronPlan | NoPlan:
+    def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
         if not self._survives_a_pause:
             return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
         committed = self._states.committed

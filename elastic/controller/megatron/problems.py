@@ -18,12 +18,10 @@ from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.rerun_controls import RerunControls
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -40,7 +38,7 @@ class Problems:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         policy: FailurePolicy,
         states: MegatronStates,
         checks: RecoveryChecks,
@@ -145,7 +143,7 @@ class Problems:
     def _ban_guests(self, refused: GuestsRefused, now: float) -> list[Effect]:
         known = self._policy.ban_of(Subject.REDUCED_TP)
         is_known = known is not None and known.source is not Source.FAILURES
-        if is_known or rules_of(self._job.shape).why_no_guests:
+        if is_known or self._job.shape.megatron.why_no_guests:
             return []
         ban = Ban(
             subject=Subject.REDUCED_TP,
@@ -168,7 +166,7 @@ class Problems:
         all ranks and none would report the result again.
         """
         job = self._job
-        cause = f"{describe(anomaly, job.loop)}: {anomaly.reason}"
+        cause = f"{describe(anomaly)}: {anomaly.reason}"
         if anomaly.needs_controller and job.updates.is_on_trial(anomaly.generation):
             self._fail_trial(cause)
             return []

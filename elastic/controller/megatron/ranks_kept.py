@@ -9,13 +9,13 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.recovery import (
     RanksKeptEntry,
 )
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Origin,
     PhaseDone,
     RankStarted,
     StepDone,
 )
+from everstep.elastic.protocol.plan import Plan
 
 MAX_REASONS = 4
 
@@ -26,9 +26,7 @@ class RanksKept:
     `why_not` is the reason why the plan may keep no process at all, if any.
     """
 
-    def __init__(
-        self, job: Job[MegatronPlan], plan: MegatronPlan, why_not: str, now: float
-    ) -> None:
+    def __init__(self, job: Job, plan: Plan, why_not: str, now: float) -> None:
         self._job = job
         self._plan = plan
         self._planned_at = now
@@ -74,9 +72,9 @@ class RanksKept:
         )
 
 
-def _why_new(job: Job[MegatronPlan], plan: MegatronPlan) -> list[str]:
+def _why_new(job: Job, plan: Plan) -> list[str]:
     """Explain the new processes of a plan that could have kept all."""
-    answers = job.quiescence.answers.by_member
+    answers = job.quiescence.answers
     neighbors = set(job.announced.replaced if job.announced else ())
     devices: dict[str, list[str]] = {}
     gave_up = {member for member, answer in answers.items() if answer.why_new}

@@ -22,12 +22,16 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.planner import RestorePoint, last_committed, newest_state
 from everstep.elastic.planning.megatron.repeated_steps import has_room_to_repeat, repeating
+from everstep.elastic.planning.megatron.restore_points import (
+    RestorePoint,
+    last_committed,
+    newest_state,
+)
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import RecoveryChecked, StepTrained
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import (
     Check,
     CheckOutcome,
@@ -44,7 +48,7 @@ _SETTLED = (CheckOutcome.VERIFIED, CheckOutcome.NOT_VERIFIED)
 class RecoveryChecks:
     """The verdicts on the recoveries of `job`, whose script was started for `world_size` ranks."""
 
-    def __init__(self, job: Job[MegatronPlan], world_size: int) -> None:
+    def __init__(self, job: Job, world_size: int) -> None:
         self._job = job
         self._world_size = world_size
         latest = job.plan.megatron if job.plan else None
@@ -126,7 +130,7 @@ class RecoveryChecks:
 
     def choose(
         self,
-        plan: MegatronPlan,
+        plan: Plan,
         state: RestorePoint,
         loadable: Sequence[RestorePoint],
         committed: int,
@@ -155,7 +159,7 @@ class RecoveryChecks:
         return None if says_nothing_new else check, state
 
     def _wanted(
-        self, plan: MegatronPlan, state: RestorePoint, last: Check | None, reentry: Reentry | None
+        self, plan: Plan, state: RestorePoint, last: Check | None, reentry: Reentry | None
     ) -> Check | None:
         """Return what `plan` has yet to prove, if anything."""
         kind = self._layout_of(plan) or (RecoveryKind.SAME_LAYOUT if state.snapshot else None)
@@ -174,8 +178,8 @@ class RecoveryChecks:
     def _with_known(
         self,
         check: Check,
-        before: MegatronPlan,
-        plan: MegatronPlan,
+        before: Plan,
+        plan: Plan,
         state: RestorePoint,
         loadable: Sequence[RestorePoint],
         committed: int,
@@ -210,14 +214,14 @@ class RecoveryChecks:
         has_moved = _ranks(origin) != _ranks(plan)
         return Check(check.kind, result, has_moved, check.reentry, is_unproven), earlier
 
-    def without_repeat(self, plan: MegatronPlan, *, is_trial: bool = False) -> Check | None:
+    def without_repeat(self, plan: Plan, *, is_trial: bool = False) -> Check | None:
         """Return the check of a plan that may repeat no step, but can count its microbatches."""
         kind = self._layout_of(plan)
         if kind is None or (self._is_settled(kind, plan) and not is_trial):
             return None
         return Check(kind, reentry=self._reentry(plan))
 
-    def annotate_plan(self, plan: MegatronPlan, check: Check | None) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan, check: Check | None) -> Plan:
         """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
         megatron_part = replace(
             plan.megatron,
@@ -231,7 +235,7 @@ class RecoveryChecks:
         why = f"iteration {check.known.step + 1} is repeated to check the recovery"
         return replace(plan, reason=f"{plan.reason}; {why}")
 
-    def _with_earlier_batches(self, plan: MegatronPlan, check: Check | None) -> MegatronPlan:
+    def _with_earlier_batches(self, plan: Plan, check: Check | None) -> Plan:
         """Let a step that `plan` checks or reruns keep its samples."""
         before = self._job.plan
         if before is None or before.megatron.command != self._command:
@@ -240,12 +244,12 @@ class RecoveryChecks:
         last = max((it.step for it in (check.known if check else None, rerun) if it), default=-1)
         return repeating(plan, _deferral(before), last)
 
-    def _layout_of(self, plan: MegatronPlan) -> RecoveryKind | None:
+    def _layout_of(self, plan: Plan) -> RecoveryKind | None:
         if plan.guests:
             return RecoveryKind.REDUCED_TP
         return RecoveryKind.FEWER_REPLICAS if len(plan.placement) != self._world_size else None
 
-    def _reentry(self, plan: MegatronPlan, has_warm_spare: bool = False) -> Reentry | None:
+    def _reentry(self, plan: Plan, has_warm_spare: bool = False) -> Reentry | None:
         layout = self._layout_of(plan) or RecoveryKind.SAME_LAYOUT
         return Reentry(layout, has_warm_spare) if plan.megatron.in_place else None
 
@@ -254,7 +258,7 @@ class RecoveryChecks:
         verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
         return verdict.covers if verdict else ()
 
-    def _is_settled(self, kind: RecoveryKind, plan: MegatronPlan) -> bool:
+    def _is_settled(self, kind: RecoveryKind, plan: Plan) -> bool:
         if not self._checked_changes >= _changes(plan):
             return False
         outcomes = {each: verdict.outcome for each, verdict in self._verdicts.items()}
@@ -267,7 +271,7 @@ class RecoveryChecks:
             return CheckOutcome.VERIFIED in outcomes.values()
         return outcomes.get(kind) in _SETTLED
 
-    def _open_check(self, plan: MegatronPlan, state: RestorePoint) -> Check | None:
+    def _open_check(self, plan: Plan, state: RestorePoint) -> Check | None:
         """Return the check of `plan`, if its step is still to be repeated after `state`."""
         check = plan.megatron.check
         if self._second_step is not None and plan.generation == self._stopped_in:
@@ -286,7 +290,7 @@ class RecoveryChecks:
         is_next = all(plan.skips(step) for step in range(state.step + 1, known.step))
         return check if is_next or is_last_resort else None
 
-    def _is_reliable(self, plan: MegatronPlan) -> bool:
+    def _is_reliable(self, plan: Plan) -> bool:
         """Return whether a plan's results are those of the present command under torchrun."""
         layout = self._layout_of(plan)
         verified = {
@@ -294,7 +298,7 @@ class RecoveryChecks:
         }
         return plan.megatron.command == self._command and (layout is None or layout in verified)
 
-    def _results_of(self, plan: MegatronPlan) -> Iterable[StepResult]:
+    def _results_of(self, plan: Plan) -> Iterable[StepResult]:
         results = [
             result
             for node in self._job.quiescence.snapshots.values()
@@ -308,7 +312,7 @@ class RecoveryChecks:
         return (result for result in results if math.isfinite(result.grad_norm))
 
 
-def _changes(plan: MegatronPlan) -> set[str]:
+def _changes(plan: Plan) -> set[str]:
     """Return how a plan changes the script's model. Each change can go wrong in its own way."""
     megatron_part = plan.megatron
     layout = plan.layout
@@ -324,11 +328,11 @@ def _changes(plan: MegatronPlan) -> set[str]:
     return changes
 
 
-def _deferral(plan: MegatronPlan) -> Deferral:
+def _deferral(plan: Plan) -> Deferral:
     return Deferral.of(plan.megatron)
 
 
-def _ranks(plan: MegatronPlan) -> tuple[int, int]:
+def _ranks(plan: Plan) -> tuple[int, int]:
     """Return a value that two plans share if their ranks draw the same random numbers."""
     # A guest's random state is in no snapshot.
     return len(plan.whole_placement), plan.generation if plan.guests else 0

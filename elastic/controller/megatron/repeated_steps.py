@@ -7,15 +7,16 @@ A new kind of recovery does so for its check (`recovery_checks`), and a rerun fo
 from __future__ import annotations
 
 from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.rerun_controls import RerunControls
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
-from everstep.elastic.planning.megatron.planner import RestorePoint, plan_restart
+from everstep.elastic.controller.updates import Updates
+from everstep.elastic.planning.megatron.planner import plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 
 
 class RepeatedSteps:
@@ -23,8 +24,8 @@ class RepeatedSteps:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
-        updates: CommandUpdates,
+        job: Job,
+        updates: Updates,
         states: MegatronStates,
         checks: RecoveryChecks,
         controls: RerunControls,
@@ -41,13 +42,13 @@ class RepeatedSteps:
 
     def add_to_plan(
         self,
-        plan: MegatronPlan,
+        plan: Plan,
         state: RestorePoint,
         situation: PlannerInput,
         now: float,
         *,
         is_trial: bool,
-    ) -> MegatronPlan:
+    ) -> Plan:
         """Add its check to `plan`, which was made from `situation` to load `state`."""
         states = self._states
         self._checks.follow_command(self._updates.applied)
@@ -64,6 +65,6 @@ class RepeatedSteps:
             check, loaded = states.to_check(plan, state, has_warm_spare=has_warm_spare)
         if loaded != state:
             earlier = plan_restart(self._job.shape, situation, states.restart_from(loaded))
-            assert isinstance(earlier, MegatronPlan), "the layout does not depend on the state"
+            assert isinstance(earlier, Plan), "the layout does not depend on the state"
             plan = self._in_place.add_to_plan(earlier, now)
         return self._checks.annotate_plan(plan, check)

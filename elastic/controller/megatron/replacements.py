@@ -17,8 +17,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.journal.recovery import ReplacementAwaitedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 
@@ -26,7 +25,7 @@ from everstep.ntp.layout.groups import Coordinate
 class Replacements:
     """Delays a restart until replacements are ready."""
 
-    def __init__(self, job: Job[MegatronPlan]) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
         self._since: float | None = None
         self._is_noted = False
@@ -35,7 +34,7 @@ class Replacements:
         self,
         situation: PlannerInput,
         restart: Restart,
-        plan: MegatronPlan | NoPlan,
+        plan: Plan | NoPlan,
         now: float,
         *,
         is_warm: bool = False,
@@ -70,9 +69,7 @@ class Replacements:
             ReplacementAwaitedEntry(devices=list(few(map(str, sorted(starting)))), seconds=seconds)
         ]
 
-    def _worth_waiting(
-        self, plan: MegatronPlan | NoPlan, hoped: MegatronPlan | NoPlan, is_warm: bool
-    ) -> float:
+    def _worth_waiting(self, plan: Plan | NoPlan, hoped: Plan | NoPlan, is_warm: bool) -> float:
         """Return how many seconds to delay the ranks' restart for workers that are still starting.
 
         `plan` assigns the ranks without those workers, and `hoped` assigns the ranks with them.
@@ -90,6 +87,6 @@ class Replacements:
         return briefly if _moved(nodes, hoped) < _moved(nodes, plan) else 0.0
 
 
-def _moved(nodes: Mapping[Coordinate, int], plan: MegatronPlan) -> int:
+def _moved(nodes: Mapping[Coordinate, int], plan: Plan) -> int:
     """Return the number of ranks that `plan` puts on another node than before."""
     return sum(nodes.get(place, m.device.node) != m.device.node for place, m in plan.placement)

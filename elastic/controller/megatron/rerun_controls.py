@@ -20,13 +20,17 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.planner import RestorePoint, last_committed, newest_state
+from everstep.elastic.planning.megatron.restore_points import (
+    RestorePoint,
+    last_committed,
+    newest_state,
+)
 from everstep.elastic.protocol.anomalies import KnownStep, Remedy
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Anomaly
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import CheckOutcome
 
 BEYOND_CHANCE: Final = 100
@@ -36,7 +40,7 @@ BEYOND_CHANCE: Final = 100
 class RerunControls:
     """The controls of the reruns of `job`."""
 
-    def __init__(self, job: Job[MegatronPlan]) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
         latest = job.plan.megatron if job.plan else None
         self.is_repeatable = latest.is_repeatable if latest else None
@@ -90,7 +94,7 @@ class RerunControls:
         usable = (it for it in loadable if it.holders and committed <= it.step <= newest.step)
         return newest_state(it for it in usable if it.step + 1 in self._known) or newest
 
-    def annotate_plan(self, plan: MegatronPlan, *, is_rerun: bool) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan, *, is_rerun: bool) -> Plan:
         """Tell the ranks of `plan` what its first step must give, and how the last control went."""
         known = self._known.get(plan.resume_step) if is_rerun and plan.megatron.restore else None
         # The later steps get new results now.

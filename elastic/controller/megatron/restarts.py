@@ -13,7 +13,7 @@ silent at its start only for as long as it could with them.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 
 from msgspec.structs import replace
@@ -22,25 +22,16 @@ from everstep.elastic.controller import journal_entries
 from everstep.elastic.controller.draining import let_go
 from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import Effect
-from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
-from everstep.elastic.controller.megatron.command_updates import CommandUpdates
+from everstep.elastic.controller.job import Check, Job, JobInputs, JobReport
 from everstep.elastic.controller.megatron.hung_storage import HungStorage
-from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import Restrictions
 from everstep.elastic.controller.megatron.replacements import Replacements
-from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.terminations import without_nodes
 from everstep.elastic.controller.phases import OVER
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import (
-    MegatronPlanner,
-    Restart,
-    RestorePoint,
-    plan_restart,
-)
-from everstep.elastic.planning.planner import Planner
+from everstep.elastic.planning.megatron.planner import Restart, plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Decision, Error, ErrorKind, Response
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -53,21 +44,17 @@ from everstep.elastic.protocol.journal.job import (
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
-    Anomaly,
-    CheckpointRefused,
     CommandWatched,
+    Failed,
     Quiesce,
     ResumeChosen,
-    SaveRequested,
     ScriptEnded,
     ScriptRaised,
-    StepDone,
     WorkerStatus,
 )
 from everstep.elastic.protocol.pair_tests import PairTested
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.formatting import counted, duration
@@ -75,17 +62,11 @@ from everstep.health.formatting import counted, duration
 STILL_RUNNING_SECONDS = 300.0
 
 
-class RestartsJob(Job[MegatronPlan]):
+class RestartsJob(Job):
     """The controller's state of a job at the level `restarts`, built from the store."""
-
-    passes_on_sigterm = True
-    errors: FailureEvidence
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
         super().__init__(inputs, now)
-        self.updates = CommandUpdates(self.plans, self.shape)
-        saves = MegatronSaves(inputs.checkpoints, rules_of(self.shape), self.shape.workers, now)
-        self._track_saves(saves, inputs, now)
         self._replacements = Replacements(self)
         self._finished: set[Member] = set()
         self.policy = FailurePolicy(self, inputs.record)
@@ -101,14 +82,9 @@ class RestartsJob(Job[MegatronPlan]):
         """Whether the command has ever run for so long that it must have found its files."""
         self._noted_at = now
 
-    @property
-    def planner(self) -> Planner[MegatronPlan]:
-        """The planner, for which each rank is a replica that the job cannot do without."""
-        return MegatronPlanner(self.shape)
-
     # How the command ends.
 
-    def record_report(self, note: LoopReport, now: float) -> list[Effect]:
+    def record_report(self, note: JobReport, now: float) -> list[Effect]:
         """Record how the command starts, hangs or exits on one GPU, unless it was told to stop."""
         if isinstance(note, PairTested):
             self.policy.record_test(note)
@@ -159,7 +135,7 @@ class RestartsJob(Job[MegatronPlan]):
             self._record_hang(Error(ErrorKind.HANG, text, now))
 
     def _hangs_at_start(self, now: float) -> bool:
-        if not rules_of(self.shape).error_with_hooks or self.policy.record.has_run_long:
+        if not self.shape.megatron.error_with_hooks or self.policy.record.has_run_long:
             return False
         seconds = self.limits.progress_initial_seconds
         is_long = now >= max(self._silent_since, self._hung_storage.held_at) + seconds
@@ -173,6 +149,9 @@ class RestartsJob(Job[MegatronPlan]):
     @property
     def _is_silent(self) -> bool:
         return self._silent >= self.placed
+
+    def _record_error(self, failed: Failed) -> None:
+        self.errors.record_failure(failed, self.step_in_flight())
 
     def _record_hang(self, error: Error) -> None:
         self.errors.add(error)
@@ -268,7 +247,7 @@ class RestartsJob(Job[MegatronPlan]):
         self.policy.record_plan()
         return self._publish(replace(plan, reason=self._describe(plan)), now)
 
-    def _describe(self, plan: MegatronPlan) -> str:
+    def _describe(self, plan: Plan) -> str:
         ranks = counted(len(plan.placement), "rank")
         if not self.plans:
             return f"the command starts on {ranks}"
@@ -290,11 +269,9 @@ class RestartsJob(Job[MegatronPlan]):
             return result
         return result + self.halt(f"{reason}, and no more arrived within {duration(seconds)}", now)
 
-    def plan_entry(
-        self, plan: MegatronPlan, before: MegatronPlan | None, lost_steps: int
-    ) -> PlanEntry:
+    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
         """Return the journal entry for `plan`."""
-        return journal_entries.plan_entry(plan, before, lost_steps)
+        return journal_entries.bare_plan_entry(plan, before, lost_steps)
 
     def running_checks(self) -> Sequence[Check]:
         """Return the check of silence, and the one that shows `everstep status` a live job."""
@@ -325,44 +302,8 @@ class RestartsJob(Job[MegatronPlan]):
         reason = self.failures.with_first_failure(reason)
         return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
 
-    def resume_ending(self, request: SaveRequested | None) -> None:
-        """Do nothing, because a new leader receives the request to stop again."""
-
-    # Without steps, there are no deadlocks to see, no states to choose from and no updates to try.
-
-    def unfinished(self) -> Iterable[Member]:
-        """Return no worker."""
-        return ()
-
-    def record_step(self, done: StepDone, is_timed: bool) -> None:
-        """Do nothing."""
-
-    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """Do nothing."""
-        return []
-
-    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Do nothing."""
-        return []
-
-    def _awaits_nodes(self, now: float) -> bool:
-        return False
-
-    def _reported(self, plan: MegatronPlan) -> int:
-        return -1
-
-    def _restored_entry(self, plan: MegatronPlan) -> JournalEntry:
-        return journal_entries.restored_entry(plan)
-
-    def recall_updates(self, journaled: Journaled) -> list[Effect]:
-        """Restore which updates were refused."""
-        return self.updates.recall(journaled)
-
     def _update_problem(self, update: Update, now: float) -> str:
         return "everstep only restarts this command; stop the job, and start the new command"
-
-    def _with_update(self, plan: MegatronPlan, cause: str) -> tuple[MegatronPlan, list[Effect]]:
-        return plan, []
 
 
 def _resume_entries(chosen: ResumeChosen) -> Iterator[JournalEntry]:

@@ -8,8 +8,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.states import MegatronStates
-from everstep.elastic.planning.megatron.planner import RestorePoint
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.health.events import DeviceId
 
 
@@ -20,9 +19,7 @@ class Retries:
     save.
     """
 
-    def __init__(
-        self, job: Job[MegatronPlan], policy: FailurePolicy, states: MegatronStates
-    ) -> None:
+    def __init__(self, job: Job, policy: FailurePolicy, states: MegatronStates) -> None:
         self._job = job
         self._policy = policy
         self._states = states

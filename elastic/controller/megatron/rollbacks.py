@@ -16,16 +16,14 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.states import MegatronStates
-from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import RestorePoint
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Anomaly, RollbackRequested
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.formatting import counted
 
 MAX_LISTED = 8
@@ -47,7 +45,7 @@ class _Wanted:
 class Rollbacks:
     """The rollbacks and skipped batches of `job`."""
 
-    def __init__(self, job: Job[MegatronPlan], states: MegatronStates, end: MegatronEnding) -> None:
+    def __init__(self, job: Job, states: MegatronStates, end: MegatronEnding) -> None:
         self._job = job
         self._states = states
         self._end = end
@@ -55,7 +53,7 @@ class Rollbacks:
         self._requests: dict[str, RollbackRequested] = {}
         self._answered: set[str] = set()
         self._wanted: _Wanted | None = None
-        self._abandoned = 0 if job.plans else rules_of(job.shape).abandoned
+        self._abandoned = 0 if job.plans else job.shape.megatron.abandoned
         """The last iteration that was abandoned since the latest plan."""
 
     @property
@@ -214,7 +212,7 @@ class Rollbacks:
         if isinstance(state, NoPlan) or state.step >= wanted.before:
             return None
         is_exact = state.step + 1 == wanted.before
-        is_young = isinstance(wanted.origin, Anomaly) and not self._job.tiers.has_saved
+        is_young = isinstance(wanted.origin, Anomaly) and not self._job.saves.has_saved
         return state if state.holders or state.is_on_disk or is_exact or is_young else None
 
     def _serve(
@@ -278,7 +276,7 @@ class Rollbacks:
         """Return whether going back to `state` gives up what may be the only checkpoint."""
         return self._is_decided and self._job.saves.holds(state.step)
 
-    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Add the recent decisions to `plan`, which is about to be published."""
         job = self._job
         before = self._job.plan

@@ -12,9 +12,8 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
-from everstep.elastic.planning.megatron.planner import RestorePoint
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.health.formatting import duration
 
 
@@ -23,7 +22,7 @@ class Shortage:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         states: MegatronStates,
         terminations: Terminations,
         end: MegatronEnding,

@@ -15,7 +15,6 @@ from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.checkpoints import SnapshotRequestedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import SnapshotRequested, StepDone
 from everstep.health.events import DeviceId
 
@@ -27,7 +26,7 @@ stopping the ranks and ending in order."""
 class SnapshotRequests:
     """The snapshots that `job` takes before they are due."""
 
-    def __init__(self, job: Job[MegatronPlan]) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
         self.record_plan()
 

@@ -16,12 +16,14 @@ import math
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.events import Effect, FindSnapshots, SnapshotsFound
 from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.states import MegatronStates
-from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import RestorePoint, newest_state, states_in_memory
+from everstep.elastic.controller.saves import MegatronSaves
+from everstep.elastic.planning.megatron.restore_points import (
+    RestorePoint,
+    newest_state,
+    states_in_memory,
+)
 from everstep.elastic.protocol.journal.job import SnapshotAwaitedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Finalized
 from everstep.elastic.protocol.snapshots import NO_NODE
 
@@ -32,15 +34,13 @@ LOOK_SECONDS = 5.0
 class SnapshotSearch:
     """What `job` knows of the snapshots that are not complete in its agents' memory."""
 
-    def __init__(
-        self, job: Job[MegatronPlan], states: MegatronStates, saves: MegatronSaves
-    ) -> None:
+    def __init__(self, job: Job, states: MegatronStates, saves: MegatronSaves) -> None:
         self._job = job
         self._states = states
         self._saves = saves
         self.is_waiting = False
         """Whether the search has held up the latest attempt to plan."""
-        self._rules = rules_of(job.shape)
+        self._rules = job.shape.megatron
         self._on_disk = SnapshotsFound()
         self._looked_for: object = None
         self._looked_at = -math.inf
@@ -140,8 +140,8 @@ class SnapshotSearch:
             checkpoint = CheckpointId(step, plan.generation)
             first = plan.whole_placement[0].member
             if self._was_skipped(step):
-                job.tiers.record_saved(checkpoint)
-            elif effects := job.saves.record(Finalized(checkpoint, first, 0), now):
+                job.saves.record_saved(checkpoint)
+            elif effects := job.saves.record_complete(Finalized(checkpoint, first, 0)):
                 return effects
             elif self._states.rollback:
                 # It is older than this run's own checkpoints, as one that torchrun has saved.
@@ -195,7 +195,7 @@ class SnapshotSearch:
         absent = self._absent()
         # A node whose lease ended may be dead, so it is only worth the time of the lost steps.
         lives = any(node in job.members.agents or node in job.members.silent for node in absent)
-        worth = math.inf if lives else lost_steps * job.saves.step_seconds
+        worth = math.inf if lives else lost_steps * job.rates.step_seconds
         seconds = max(limits.quiesce_timeout_seconds, min(worth, limits.spawn_timeout_seconds))
         if not absent:
             return None

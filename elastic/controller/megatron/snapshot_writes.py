@@ -12,13 +12,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 from everstep.elastic.controller.events import Effect, Send, SnapshotsFound
-from everstep.elastic.planning.megatron.planner import RestorePoint
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotNotWrittenEntry,
     SnapshotWrittenEntry,
 )
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import SnapshotWritten, WriteSnapshot
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import NO_NODE, SnapshotId
 from everstep.health.formatting import duration
 
@@ -33,9 +33,7 @@ class SnapshotWrites:
     the snapshots that were written completely, and `problem` says why the last write failed.
     """
 
-    def __init__(
-        self, save: str, timeout_seconds: float, plans: Mapping[int, MegatronPlan]
-    ) -> None:
+    def __init__(self, save: str, timeout_seconds: float, plans: Mapping[int, Plan]) -> None:
         self._plans = plans
         self.written: set[SnapshotId] = set()
         self._deleted: set[SnapshotId] = set()

@@ -11,12 +11,11 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
-from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
-from everstep.elastic.planning.megatron.planner import RestorePoint
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.controller.saves import MegatronSaves
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.plan import NoPlan
 
 
@@ -25,7 +24,7 @@ class StateChoice:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         saves: MegatronSaves,
         states: MegatronStates,
         search: SnapshotSearch,
@@ -49,7 +48,7 @@ class StateChoice:
         `is_trial` says whether the next plan tries an update, and `has_failed_load` whether the
         last one failed while it loaded a snapshot.
         """
-        result = self._saves.finalize_last(now) + self._check_writes(now)
+        result = self._saves.finalize_last() + self._check_writes(now)
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result, None

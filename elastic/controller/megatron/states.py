@@ -21,17 +21,14 @@ import sys
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
-from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
-from everstep.elastic.controller.tiers import NO_NEW_START
-from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import (
-    Restart,
+from everstep.elastic.controller.saves import CorruptSteps, MegatronSaves
+from everstep.elastic.planning.megatron.planner import Restart
+from everstep.elastic.planning.megatron.restore_points import (
     RestorePoint,
     fallback_for,
     newest_state,
@@ -44,12 +41,16 @@ from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotWrittenEntry,
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import SnapshotInterval
-from everstep.elastic.protocol.plan import NoPlan, StateSource
+from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots.commits import SLOTS
+
+NO_NEW_START = (
+    "a run that has saved does not return to its initial weights, so bring a checkpoint back, or "
+    "start a new run in other directories"
+)
 
 
 class MegatronStates:
@@ -57,7 +58,7 @@ class MegatronStates:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         saves: MegatronSaves,
         checkpoints: CheckpointConfig,
         checks: RecoveryChecks,
@@ -66,7 +67,7 @@ class MegatronStates:
         self._job = job
         self._saves = saves
         self._location = checkpoints.location
-        self._rules = rules = rules_of(job.shape)
+        self._rules = rules = job.shape.megatron
         self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds, job.plans)
         if rules.snapshot_on_disk is not None:
             self.writes.written.add(rules.snapshot_on_disk)
@@ -213,7 +214,7 @@ class MegatronStates:
         return snapshot is not None and not (
             self._saves.is_discarded(*snapshot)
             or self.corrupt.include(*snapshot)
-            or self._is_refused(snapshot)
+            or self._saves.is_refused(snapshot)
             or self._is_abandoned_by_start(snapshot)
             or self.why_not_loaded
             # The one that the job has started from can reset nothing more.
@@ -229,7 +230,7 @@ class MegatronStates:
         newest = max(self.committed, plan.resume_step - 1 if plan else -1)
         lost = self.why_back or f"no snapshot of iteration {newest + 1} is left"
         has_resumed = rules.saved is not None or rules.snapshot_on_disk is not None
-        has_saved = plan is not None and (self._job.tiers.has_saved or bool(self.writes.written))
+        has_saved = plan is not None and (self._job.saves.has_saved or bool(self.writes.written))
         if has_resumed or (has_saved and not rules.first_step):
             return NoPlan(
                 f"{lost}, and no known checkpoint in {self._location} can be loaded; {NO_NEW_START}"
@@ -246,7 +247,7 @@ class MegatronStates:
         return not self._saves.is_on and starts <= self._job.limits.max_restarts
 
     def to_check(
-        self, plan: MegatronPlan, state: RestorePoint, *, has_warm_spare: bool
+        self, plan: Plan, state: RestorePoint, *, has_warm_spare: bool
     ) -> tuple[Check | None, RestorePoint]:
         """Return the check that `plan` needs, and the state to load for it instead of `state`."""
         restart = None if self._has_room_for_fallback else self.restart_from(state)
@@ -268,9 +269,9 @@ class MegatronStates:
         fallback = fallback_for(state, older, committed)
         return Restart(state, committed, job.members.agents, redone, is_ending, fallback)
 
-    def annotate_plan(self, plan: MegatronPlan, now: float) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan, now: float) -> Plan:
         """Add the failure rate that spaces out snapshots, and say what their spacing has cost."""
-        between_failures = round(self._saves.between_failures(now), 1)
+        between_failures = round(self._job.rates.between_failures(now), 1)
         megatron_part = replace(plan.megatron, between_failures=between_failures)
         reason = plan.reason
         trained = self._job.commits.trained
@@ -299,6 +300,3 @@ class MegatronStates:
         """Return whether the job was started to go back before it. The first plan discards it."""
         rules = self._rules
         return not self._job.plans and bool(rules.abandoned) and snapshot.step >= rules.first_step
-
-    def _is_refused(self, snapshot: SnapshotId) -> bool:
-        return self._job.tiers[Tier.LOCAL].is_excluded(CheckpointId(*reversed(snapshot)))

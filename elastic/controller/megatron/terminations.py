@@ -22,16 +22,11 @@ from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.megatron.planner import (
-    Restart,
-    RestorePoint,
-    newest_state,
-    plan_restart,
-)
+from everstep.elastic.planning.megatron.planner import Restart, plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint, newest_state
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import LeaderAlive, Quiesce
-from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 
 ALIVE_SECONDS = 1.0
 """The time between two `LeaderAlive` messages."""
@@ -45,16 +40,13 @@ def without_nodes(situation: PlannerInput, nodes: Collection[int]) -> PlannerInp
     if not nodes:
         return situation
     workers = {gpu: m for gpu, m in situation.workers.items() if gpu.node not in nodes}
-    idle = situation.idle and {m for m in situation.idle if m.device.node not in nodes}
-    return dataclasses.replace(situation, workers=workers, idle=idle)
+    return dataclasses.replace(situation, workers=workers)
 
 
 class Terminations:
     """The draining nodes of `job`, and what their exit would cost."""
 
-    def __init__(
-        self, job: Job[MegatronPlan], states: MegatronStates, requests: SnapshotRequests
-    ) -> None:
+    def __init__(self, job: Job, states: MegatronStates, requests: SnapshotRequests) -> None:
         self._job = job
         self._states = states
         self._requests = requests
@@ -132,7 +124,7 @@ class Terminations:
                 return job.stop_ranks(self.reason, now, urgent=states.takes_snapshots)
         return self._reassure_agents(plan, now)
 
-    def _reassure_agents(self, plan: MegatronPlan, now: float) -> list[Effect]:
+    def _reassure_agents(self, plan: Plan, now: float) -> list[Effect]:
         job = self._job
         if now < self._alive_at + ALIVE_SECONDS:
             return []
@@ -145,7 +137,7 @@ class Terminations:
         is_stuck = is_urgent and not self._requests.awaits_step(now) and self._awaits_reports()
         return [] if is_stuck else [Send(LeaderAlive())]
 
-    def _loads_only_copy(self, plan: MegatronPlan) -> bool:
+    def _loads_only_copy(self, plan: Plan) -> bool:
         """Return whether the ranks need an unsaved snapshot that leaves with the draining nodes."""
         if self._job.is_announced or not self._states.needs_loaded:
             return False
@@ -166,7 +158,7 @@ class Terminations:
         state = newest_state(states.loadable())
         return state is None or not (states.is_saved(state) and states.is_saved(None))
 
-    def _needs_them(self, plan: MegatronPlan, now: float) -> bool:
+    def _needs_them(self, plan: Plan, now: float) -> bool:
         """Return whether the draining nodes take the snapshot, or needed GPUs, with them."""
         job = self._job
         megatron_part = plan.megatron

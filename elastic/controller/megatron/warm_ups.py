@@ -14,12 +14,12 @@ from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.protocol.journal.recovery import (
     SpareWarmedEntry,
 )
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     StepDone,
     WarmedUp,
     WarmSpares,
 )
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 
 WARM_UP_STARTS = 4
@@ -31,7 +31,7 @@ WORTH_WAITING = 10
 class WarmUps:
     """The warm-ups of the idle workers of `job`. A worker that fails stays a cold spare."""
 
-    def __init__(self, job: Job[MegatronPlan], in_place: InPlace) -> None:
+    def __init__(self, job: Job, in_place: InPlace) -> None:
         self._job = job
         self._in_place = in_place
         self._warm: set[Member] = set()
@@ -47,7 +47,7 @@ class WarmUps:
         least = self._job.limits.quiesce_timeout_seconds
         return max(WARM_UP_STARTS * self._in_place.start_seconds, least)
 
-    def record_plan(self, plan: MegatronPlan) -> None:
+    def record_plan(self, plan: Plan) -> None:
         """Forget the warm processes that a new plan uses or ends."""
         self._warm = self._warm - plan.members if plan.is_in_place else set()
         self._cold -= plan.members

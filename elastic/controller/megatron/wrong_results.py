@@ -22,14 +22,12 @@ from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus, can_spare
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.states import MegatronStates
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.anomalies import MAX_PARTS, AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Ban
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.protocol.plan import PendingRerun
+from everstep.elastic.protocol.plan import PendingRerun, Plan
 from everstep.health.events import DeviceId
 
 RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
@@ -40,7 +38,7 @@ class WrongResults:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         policy: FailurePolicy,
         states: MegatronStates,
         end: MegatronEnding,
@@ -144,7 +142,7 @@ class WrongResults:
         return dataclasses.replace(rerun, control=()) if last.is_control else rerun
 
     def _without(
-        self, suspects: set[DeviceId], rerun: PendingRerun, plan: MegatronPlan, now: float
+        self, suspects: set[DeviceId], rerun: PendingRerun, plan: Plan, now: float
     ) -> PendingRerun:
         """Let `rerun` leave out as many of the `suspects` as the job can spare."""
         if not suspects:
@@ -165,7 +163,7 @@ class WrongResults:
         )
 
     def _control_for(
-        self, part: set[DeviceId], plan: MegatronPlan, rerun: PendingRerun
+        self, part: set[DeviceId], plan: Plan, rerun: PendingRerun
     ) -> tuple[DeviceId, ...]:
         """Return the GPUs to leave out so that the job is as small as without `part`, if it can."""
         full = {member.device for _, member in plan.whole_placement}
@@ -178,7 +176,7 @@ class WrongResults:
             return ()
         return tuple(sorted(others[:count]))
 
-    def _seen(self, anomaly: Anomaly, plan: MegatronPlan) -> WrongRun:
+    def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
         """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""
         seen = anomaly.seen or WrongRun()
         sources: Collection[DeviceId] | None = seen.sources
@@ -187,7 +185,7 @@ class WrongResults:
             sources = {member.device for member in anomaly.suspects or (anomaly.member,)}
             groups = groups_of(plan, self._job.shape)
             groups = [group for group in groups if not sources.isdisjoint(group)]
-            is_wider = plan.stages > 1 or rules_of(self._job.shape).replicas_together > 1
+            is_wider = plan.stages > 1 or self._job.shape.megatron.replicas_together > 1
             if len(groups) != 1:
                 sources = ()
             elif is_wider or not anomaly.suspects:
@@ -300,7 +298,7 @@ class WrongResults:
             guests_paused=RERUN_PENDING if is_pending or was_rejected else "",
         )
 
-    def carry_over(self, plan: MegatronPlan) -> None:
+    def carry_over(self, plan: Plan) -> None:
         """Leave an unfinished rerun to `plan`, which is about to be published."""
         pending = self._job.pending_reruns
         rerun = self._rerun
@@ -332,5 +330,5 @@ class WrongResults:
         self._is_rerunning = is_open and not self._rollbacks.is_under_way
 
 
-def _layout_of(plan: MegatronPlan) -> int:
+def _layout_of(plan: Plan) -> int:
     return zlib.crc32(repr((len(plan.placement), plan.batch_split)).encode())

@@ -28,7 +28,6 @@ from everstep.elastic.planning.megatron.full_replicas import (
     Regrouping,
     Workers,
     fewest_replicas,
-    rules_of,
     shortage,
 )
 from everstep.elastic.planning.megatron.guest_placement import Leftovers, Sharing
@@ -42,9 +41,8 @@ from everstep.elastic.planning.megatron.memory import guest_memory_problem, whol
 from everstep.elastic.planning.megatron.step import Step, plan_step, running_step
 from everstep.elastic.planning.megatron.timing import Run
 from everstep.elastic.planning.megatron_model import GuestSize
-from everstep.elastic.planning.placement import Choice, Placement, Row, stages_in
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
-from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
+from everstep.elastic.planning.placement import Placement, Row, stages_in
+from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.elastic.protocol.topology import Member
 
@@ -56,19 +54,19 @@ NUMBERS_TRIED = 32
 evenly spaced numbers above it."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MegatronChoice(Choice):
-    """A worker placement on Megatron's loop, with its reduced-TP replicas and its throughput.
+@dataclass(frozen=True, slots=True)
+class MegatronChoice:
+    """A placement of workers with its estimated throughput, and the rejected alternatives."""
 
-    The throughput is an estimate. `remark` explains why replicas are dropped instead of continuing
-    at a reduced TP degree.
-    """
-
+    placement: Placement
+    alternatives: tuple[Alternative, ...]
     guests: tuple[Guest, ...]
     throughput: float
     guest_sizes: tuple[GuestSize, ...] = ()
     step: Step | None = None
     """The split of the batch, unless the job has MIMO modules on their own GPUs."""
+    remark: str = ""
+    """Why replicas are dropped instead of continuing at a reduced TP degree."""
     warning: str = ""
     """A note for the plan's reason if groups span NVLink domains against the job's rules."""
 
@@ -112,9 +110,9 @@ def choose_replicas(
     `before` is the placement of the latest plan, if there is one. A nonempty `refused` forbids
     reduced-TP replicas and gives the reason.
     """
-    if rules_of(shape).modules:
+    if shape.megatron.modules:
         return _choose_modules(shape, workers, preferred)
-    rules = rules_of(shape)
+    rules = shape.megatron
     why_no_guests = rules.why_no_guests or refused
     has_guests = rules.guests is not None and not why_no_guests
     regrouping = Regrouping(shape, before, workers, preferred, intact_first=has_guests)
@@ -150,7 +148,7 @@ def choose_replicas(
     return MegatronChoice(
         _placement(rows),
         tuple(alternatives),
-        remark,
+        remark=remark,
         guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
         throughput=best.step.throughput,
         guest_sizes=tuple(best.guests),
@@ -165,12 +163,12 @@ def _guest(shape: JobShape, replicas: tuple[int, ...], size: GuestSize, run: Run
     return Guest(replicas, run.microbatches, run.recomputed, size.stages, size.chunks)
 
 
-def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: MegatronPlan) -> bool:
+def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
     """Return whether a new assignment of workers (`choice`) gains enough to pause all ranks."""
-    if rules_of(shape).modules:
+    if shape.megatron.modules:
         preference = partial(module_choice.preference, shape)
         return preference(choice.placement.rows) > preference(present.rows)
-    if rules_of(shape).keeps_every_guest and (choice.guests or present.guests):
+    if shape.megatron.keeps_every_guest and (choice.guests or present.guests):
         return choice.gpus > len(present.placement)
     # The speed of guests may have been calibrated since the plan was made.
     gain = choice.throughput - running_step(shape, present).throughput
@@ -195,7 +193,7 @@ def _choose_modules(
 
 def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
     """Yield the candidate placements that have reduced-TP replicas. Earlier ones win ties."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     together = rules.replicas_together
     most = regrouping.most
     fewest = fewest_replicas(shape) // together
@@ -231,7 +229,7 @@ def _affordable(
     """
     numbers = range(1, len(guests) + 1)
     numbers = numbers[: bisect_right(numbers, "", key=partial(whole_memory_problem, shape, whole))]
-    if rules_of(shape).keeps_every_guest:
+    if shape.megatron.keeps_every_guest:
         numbers = numbers[-1:]
     # Trying each of hundreds would take seconds, and a few needless guests cost no throughput.
     stride = -(-len(numbers) // NUMBERS_TRIED) or 1
@@ -240,14 +238,14 @@ def _affordable(
 
 
 def _worth(shape: JobShape, option: _Option) -> float:
-    if rules_of(shape).keeps_every_guest:
+    if shape.megatron.keeps_every_guest:
         return option.whole * shape.tensor * shape.stages + sum(it.gpus for it in option.guests)
     return round(option.step.throughput - price(shape, option.guests), 12)
 
 
 def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
     """Explain why the unused workers form no reduced-TP replica, although the job allows that."""
-    guests = rules_of(shape).guests
+    guests = shape.megatron.guests
     whole = dropping.whole
     assert guests is not None
     sizes = dropping.leftovers.possible(sizes_at(shape, range(1, shape.tensor + 1)))
@@ -270,10 +268,10 @@ def _placement(rows: Mapping[int, Row]) -> Placement:
         replica: tuple(place.slot for place, _ in row[: len(row) // stages_in(row)])
         for replica, row in rows.items()
     }
-    return Placement(dict(sorted(rows.items())), active, (), ())
+    return Placement(dict(sorted(rows.items())), active)
 
 
 def _no_plan(shape: JobShape, fewest: int, workers: int) -> NoPlan:
-    why = rules_of(shape).why_not_fewer
+    why = shape.megatron.why_not_fewer
     lack = shortage(shape, fewest, workers)
     return NoPlan(lack + (f"; it cannot run with fewer replicas: {why}" if why else ""))

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from everstep.elastic.planning.job_shape import JobShape, MegatronRules, ReplicaRange
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,7 +14,6 @@ class _Part:
     steps: int
     global_batch_size: int
     micro_batch_size: int
-    ramp: tuple[int, int]
     rules: MegatronRules
     scaling: ReplicaRange | None
     batch_tolerance: float = 0.0
@@ -23,8 +21,8 @@ class _Part:
 
 def command_shape(shape: JobShape) -> bytes:
     """Encode the `JobShape` fields that follow from the Megatron command, for `Update.shape`."""
-    rules = replace(rules_of(shape), update=None)
-    batch = shape.global_batch_size, shape.micro_batch_size, shape.ramp
+    rules = replace(shape.megatron, update=None)
+    batch = shape.global_batch_size, shape.micro_batch_size
     part = _Part(shape.steps, *batch, rules, shape.scaling, shape.batch_tolerance)
     return msgspec.msgpack.encode(part)
 
@@ -35,7 +33,7 @@ def with_command(shape: JobShape, encoded: bytes) -> JobShape:
     `encoded` is the result of `command_shape` for the changed command.
     """
     part = msgspec.msgpack.decode(encoded, type=_Part)
-    own = rules_of(shape)
+    own = shape.megatron
     # These fields describe this start of the job, and do not follow from the command.
     rules = replace(
         part.rules,
@@ -52,7 +50,6 @@ def with_command(shape: JobShape, encoded: bytes) -> JobShape:
         steps=part.steps,
         global_batch_size=part.global_batch_size,
         micro_batch_size=part.micro_batch_size,
-        ramp=part.ramp,
         megatron=rules,
         scaling=part.scaling or shape.scaling,
         batch_tolerance=part.batch_tolerance,

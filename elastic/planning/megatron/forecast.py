@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.choice import choose_replicas
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.module_choice import describe_modules
 from everstep.elastic.planning.megatron.step import batch_sizes, tolerance_hint
 from everstep.elastic.planning.megatron_model import GuestSize
@@ -44,7 +43,7 @@ def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, Dev
 
     A MIMO job has one example for each module, and any other job has a single one.
     """
-    modules = rules_of(shape).modules
+    modules = shape.megatron.modules
     of_modules = {f"a GPU of the {module.name} module": devices[module.first] for module in modules}
     return of_modules or {"a GPU": devices[0]}
 

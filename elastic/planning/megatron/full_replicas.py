@@ -17,7 +17,7 @@ from itertools import chain, groupby, product, repeat, starmap
 from operator import attrgetter, itemgetter
 from typing import TypeVar
 
-from everstep.elastic.planning.job_shape import JobShape, MegatronRules
+from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.domains import Anywhere, Block, Domains, capacity, per_node
 from everstep.elastic.planning.megatron.locality import Locality
 from everstep.elastic.planning.placement import Row
@@ -30,15 +30,9 @@ Workers = Mapping[DeviceId, Member]
 Devices = Mapping[Coordinate, DeviceId]
 
 
-def rules_of(shape: JobShape) -> MegatronRules:
-    """Return the `MegatronRules` of a job that is known to run Megatron's loop."""
-    assert shape.megatron is not None
-    return shape.megatron
-
-
 def fewest_replicas(shape: JobShape) -> int:
     """Return the smallest number of replicas that the job can run with."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     groups = max(1, -(-rules.fewest_replicas // rules.replicas_together))
     return min(shape.replicas, groups * rules.replicas_together)
 
@@ -175,7 +169,7 @@ def _in_full_groups(
     shape: JobShape, rows: Mapping[int, Row], workers: Workers
 ) -> Iterator[RankPlacement]:
     """Yield the assignments of `rows` whose workers still exist, except for those of guests."""
-    together = rules_of(shape).replicas_together
+    together = shape.megatron.replicas_together
     for replicas in runs_of(range(shape.replicas), together):
         group = list(chain.from_iterable(rows.get(replica, ()) for replica in replicas))
         if len(group) == together * shape.tensor * shape.stages:
@@ -203,7 +197,7 @@ def shortage(shape: JobShape, replicas: int, usable: int) -> str:
     text = f"the job needs {needed} {noun} and has {usable}"
     if usable < needed:
         return text
-    rules = rules_of(shape)
+    rules = shape.megatron
     where = "in one NVLink domain" if rules.fabrics else "on one node"
     if rules.neighbors > 1 and (rules.neighbors >= shape.tensor or shape.rules.tensor_across_nodes):
         who = "the command" if rules.only_restarts else "DeepEP, HybridEP or --tp-comm-overlap"

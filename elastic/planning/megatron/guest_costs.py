@@ -12,11 +12,10 @@ from __future__ import annotations
 from functools import lru_cache
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import GuestSize, MegatronModel, load_of
 from everstep.elastic.protocol.gpu_memory import NOTHING, Recomputed
 from everstep.elastic.protocol.interleaving import Interleaving
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.padding import Sizes, padded
 from everstep.ntp.padded.pipelines import fastest_chunks
@@ -31,7 +30,7 @@ RACK_GPUS = 72
 
 def guest_size(shape: JobShape, replicas: int, degree: int, stages: int = 0) -> GuestSize:
     """Return the size of a guest with the job's pipeline, or with the fastest of `stages`."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     if stages in (0, shape.stages):
         return GuestSize(replicas, degree, shape.stages, shape.chunks)
     # A script without virtual stages may be unable to build them.
@@ -44,7 +43,7 @@ def guest_size(shape: JobShape, replicas: int, degree: int, stages: int = 0) -> 
     return GuestSize(replicas, degree, stages, chunks)
 
 
-def size_of(shape: JobShape, plan: MegatronPlan, guest: Guest) -> GuestSize:
+def size_of(shape: JobShape, plan: Plan, guest: Guest) -> GuestSize:
     """Return the size of one of a plan's guests."""
     stages = guest.stages or plan.stages
     degree = len(plan.rows[guest.replicas[0]]) // stages
@@ -54,13 +53,13 @@ def size_of(shape: JobShape, plan: MegatronPlan, guest: Guest) -> GuestSize:
 def interleaving_of(shape: JobShape, size: GuestSize | None, largest: int = 0) -> Interleaving:
     """Return the microbatch groups up to `largest` of a guest, or else of a full replica."""
     if size is None or size.stages == shape.stages:
-        return Interleaving(shape.stages, rules_of(shape).microbatch_group, largest)
+        return Interleaving(shape.stages, shape.megatron.microbatch_group, largest)
     return Interleaving(size.stages, size.stages if size.chunks > 1 else 0, largest)
 
 
 def pace(shape: JobShape, size: GuestSize | None, recomputed: Recomputed = NOTHING) -> float:
     """Return the time of a microbatch in a stage of a guest, or else of a full replica."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     slowdown = rules.guest_slowdown if size else 1.0
     if (model := rules.model) is None or not (size or recomputed):
         return slowdown * shape.tensor / size.degree if size else 1.0
@@ -73,7 +72,7 @@ def pace(shape: JobShape, size: GuestSize | None, recomputed: Recomputed = NOTHI
 
 def stall_time(shape: JobShape, size: GuestSize | None, recomputed: Recomputed) -> float:
     """Return how long a pipeline waits in a step for its virtual stages with recomputed layers."""
-    if (model := rules_of(shape).model) is None or not recomputed.layers:
+    if (model := shape.megatron.model) is None or not recomputed.layers:
         return 0.0
     pipeline = size or shape
     added = pace(shape, size, recomputed) - pace(shape, size, recomputed._replace(layers=0))
@@ -85,7 +84,7 @@ def stall_time(shape: JobShape, size: GuestSize | None, recomputed: Recomputed) 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
     """Return the time that a guest takes to get the weights and to send its gradients."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     if (model := rules.model) is None:
         return 0.0
     seconds = exchanged_bytes(shape, size, whole, guests) / model.network_bytes
@@ -100,7 +99,7 @@ def exchanged_bytes(shape: JobShape, size: GuestSize, whole: int, guests: int) -
 
     It is either the guest's own, or one of the `whole` full replicas, which serve all `guests`.
     """
-    model = rules_of(shape).model
+    model = shape.megatron.model
     assert model is not None
     own = load_of(model, shape.stages, size).parameters
     owners = model.owners(whole)

@@ -19,7 +19,7 @@ from itertools import chain, groupby, product, starmap
 from operator import itemgetter
 
 from everstep.elastic.planning.megatron.domains import Anywhere, Block, capacity, per_node
-from everstep.elastic.planning.megatron.full_replicas import Regrouping, rules_of
+from everstep.elastic.planning.megatron.full_replicas import Regrouping
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.topology import Member, RankPlacement
@@ -89,7 +89,7 @@ class Leftovers:
         self._regrouping = regrouping
         self._count = count
         self._shape = regrouping.shape
-        self._together = rules_of(self._shape).replicas_together
+        self._together = self._shape.megatron.replicas_together
         locality = regrouping.locality
         gpus = regrouping.gpus
         used = count * regrouping.group_size

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import (
     guest_size,
     pace,
@@ -21,7 +20,7 @@ ranks, and is assumed to add 30 s to a recovery, of which Llama 3 had one in 50,
 
 def sizes_at(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
     """Return the sizes with these TP degrees, the largest first."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     together = rules.replicas_together
     replicas = range(rules.context, together + 1, rules.context)
     sizes = {guest_size(shape, count, degree) for count in replicas for degree in degrees}
@@ -35,7 +34,7 @@ def sizes_at(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
 
 
 def _may_be_shorter(shape: JobShape) -> bool:
-    rules = rules_of(shape)
+    rules = shape.megatron
     if rules.model is None or (rules.guests is not None and rules.guests.why_same_stages):
         return False
     could_pay = JOB_WIDE_LINK * shape.workers < rules.replicas_together / shape.replicas
@@ -47,7 +46,7 @@ def fitting_sizes(shape: JobShape) -> list[list[GuestSize]]:
 
     Guests are formed greedily, and fewer stages have a `price`, so either list may be better.
     """
-    guests = rules_of(shape).guests
+    guests = shape.megatron.guests
     allowed = sizes_at(shape, guests.degrees if guests else ())
     fitting = [size for size in allowed if not guest_memory_problem(shape, size)]
     as_long = [size for size in fitting if size.stages == shape.stages]
@@ -64,7 +63,7 @@ def price(shape: JobShape, guests: Collection[GuestSize]) -> float:
 
 def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> list[GuestSize]:
     """Sort the sizes of a guest beside `whole` full replicas from best to worst."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     paces = {size: pace(shape, size, guest_recomputation(shape, size)) for size in sizes}
     if rules.keeps_every_guest:
         return sorted(sizes, key=lambda s: (s.gpus, s.stages, s.replicas / paces[s]), reverse=True)

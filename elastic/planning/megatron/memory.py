@@ -25,11 +25,10 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.activations import Schedule, peak_activations
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import interleaving_of, size_of
 from everstep.elastic.planning.megatron_model import GuestSize, Load, load_of
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, MemoryReading, Recomputed
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 
 STAGING_BYTES = 256 * 2**20
 """The buffer through which a guest's rank passes its messages."""
@@ -62,7 +61,7 @@ class Fit(NamedTuple):
 def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     """Explain why the full replicas do not fit into memory, or return "" if they fit."""
     limit = shape.rules.device_memory_bytes
-    profile = rules_of(shape).memory
+    profile = shape.megatron.memory
     what = "buffers for guests" if guests else "larger optimizer shards"
     if limit and (state := whole_bytes(shape, whole, guests)) > limit:
         return f"with {what}, the full replicas need {_above_setting(state, limit)}"
@@ -99,7 +98,7 @@ def _lowest_peak(shape: JobShape, whole: int, recomputed: Recomputed) -> int:
 
 def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
     """Explain why a guest of this size does not fit into memory, or return "" if it fits."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     limit = shape.rules.device_memory_bytes
     state = guest_bytes(shape, size)
     guest = f"a guest of {size.replicas} x TP{size.degree}"
@@ -178,8 +177,8 @@ def _least(
 
 def _levels(shape: JobShape, size: GuestSize | None = None) -> list[Recomputed]:
     """Return what a guest, or else a full replica, may recompute, from the cheapest on."""
-    rules = rules_of(shape)
-    model = rules_of(shape).model
+    rules = shape.megatron
+    model = shape.megatron.model
     if model is None or rules.memory is None or rules.why_no_recomputation:
         return [NOTHING]
     # The schedule that overlaps the experts' communication bypasses Megatron's recomputation.
@@ -194,7 +193,7 @@ def largest_group(
 ) -> int:
     """Return the largest microbatch group that fits the full replicas (`Interleaving.largest`)."""
     groups = _groups(shape, None)
-    profile = rules_of(shape).memory
+    profile = shape.megatron.memory
     if profile is None or not groups:
         return groups[-1] if groups else 0
     share = _share(shape, whole)
@@ -213,7 +212,7 @@ def largest_group(
 def largest_guest_group(shape: JobShape, size: GuestSize, recomputed: Recomputed = NOTHING) -> int:
     """Return the largest microbatch group that fits a guest (`Interleaving.largest`)."""
     groups = _groups(shape, size)
-    profile = rules_of(shape).memory
+    profile = shape.megatron.memory
     if profile is not None:
         peak = partial(guest_peak, shape, size, recomputed=recomputed)
         groups = groups[: bisect_right(groups, profile.usable, key=peak)]
@@ -223,7 +222,7 @@ def largest_guest_group(shape: JobShape, size: GuestSize, recomputed: Recomputed
 def _groups(shape: JobShape, size: GuestSize | None) -> range:
     """Return the usual microbatch group and the larger ones that the planner may choose."""
     stages, group, _ = interleaving_of(shape, size)
-    if not group or rules_of(shape).keeps_microbatch_group:
+    if not group or shape.megatron.keeps_microbatch_group:
         return range(0)
     # A group of twice the stages could be cut in two.
     return range(group, max(group + 1, 2 * stages))
@@ -247,7 +246,7 @@ def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
 
 def guest_bytes(shape: JobShape, size: GuestSize) -> int:
     """Return a guest's state, which has no optimizer, or 0 if the model's sizes are unknown."""
-    if (model := rules_of(shape).model) is None:
+    if (model := shape.megatron.model) is None:
         return 0
     parameters = sum(_load(shape, size).parameters)
     return round((model.guest_weight_bytes + model.gradient_bytes) * parameters) + STAGING_BYTES
@@ -267,7 +266,7 @@ def _peak_with(shape: JobShape, whole: int, guests: int, recomputed: Recomputed)
     largest = largest_group(shape, whole, guests, recomputed)
     schedule = _schedule(shape, _share(shape, whole), largest, recomputed)
     # With guests or a tolerance, a step may be smaller, and then have the script's larger group.
-    group = max(schedule.group, rules_of(shape).microbatch_group)
+    group = max(schedule.group, shape.megatron.microbatch_group)
     return whole_peak(shape, whole, guests, schedule._replace(group=group))
 
 
@@ -278,7 +277,7 @@ def guest_peak(
     profile = _profile(shape)
     load = _load(shape, size)
     per_parameter = profile.other_state / sum(_load(shape).parameters)
-    if (model := rules_of(shape).model) is not None:
+    if (model := shape.megatron.model) is not None:
         per_parameter += model.guest_weight_bytes + profile.trained * model.gradient_bytes
     state = per_parameter * sum(load.parameters) + STAGING_BYTES
     activations = _measured(shape, _activations(shape, Schedule(inf, group, recomputed), size))
@@ -295,7 +294,7 @@ def _whole_at_rest(shape: JobShape, whole: int, guests: int) -> float:
 
 def _whole_state(shape: JobShape, whole: int, guests: int) -> tuple[float, float]:
     """Return a full replica's weights, and the rest of its state."""
-    if (model := rules_of(shape).model) is None:
+    if (model := shape.megatron.model) is None:
         return 0.0, 0.0
     held = _load(shape).parameters
     buffers = model.weight_bytes + model.gradient_bytes * guests if guests else 0
@@ -312,7 +311,7 @@ def _activations(shape: JobShape, schedule: Schedule, size: GuestSize | None = N
     stages, group, _ = interleaving_of(shape, size)
     schedule = schedule._replace(group=schedule.group or group or stages)
     peak = peak_activations(_load(shape, size), stages, (size or shape).chunks, schedule)
-    return peak * shape.micro_batch_size / rules_of(shape).context
+    return peak * shape.micro_batch_size / shape.megatron.context
 
 
 def _measured(shape: JobShape, activations: float) -> float:
@@ -321,13 +320,13 @@ def _measured(shape: JobShape, activations: float) -> float:
 
 def _load(shape: JobShape, size: GuestSize | None = None) -> Load:
     """Return the load of a rank in a guest of this size, or else in a full replica."""
-    if (model := rules_of(shape).model) is None:
+    if (model := shape.megatron.model) is None:
         return Load.unknown(shape.tensor / size.degree if size else 1.0)
     return load_of(model, shape.stages, size)
 
 
 def _share(shape: JobShape, whole: int) -> float:
-    return shape.global_batch_size / shape.micro_batch_size * rules_of(shape).context / whole
+    return shape.global_batch_size / shape.micro_batch_size * shape.megatron.context / whole
 
 
 def _schedule(
@@ -340,13 +339,13 @@ def _schedule(
 
 
 def _profile(shape: JobShape) -> MemoryProfile:
-    return rules_of(shape).memory or _UNMEASURED
+    return shape.megatron.memory or _UNMEASURED
 
 
 # Measurements.
 
 
-def profile_of(shape: JobShape, plan: MegatronPlan, reading: MemoryReading) -> MemoryProfile:
+def profile_of(shape: JobShape, plan: Plan, reading: MemoryReading) -> MemoryProfile:
     """Return the corrections with which the estimate for `plan` equals a full replica's reading."""
     whole = len(plan.full_tp_replicas)
     guests = len(plan.guests)
@@ -364,7 +363,7 @@ def profile_of(shape: JobShape, plan: MegatronPlan, reading: MemoryReading) -> M
     )
 
 
-def allocations(shape: JobShape, plan: MegatronPlan) -> tuple[int, int, int]:
+def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
     """Return what torch can allocate under `plan`, and its peak in a full replica and in a guest.
 
     The peaks predict `torch.cuda.max_memory_allocated`. The shape must have a measurement.
@@ -390,19 +389,19 @@ def allocations(shape: JobShape, plan: MegatronPlan) -> tuple[int, int, int]:
     return round(profile.total) - outside, of_whole, of_guests
 
 
-def _fullest_schedule(shape: JobShape, plan: MegatronPlan, samples: int) -> Schedule:
+def _fullest_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
     """Return the schedule with the highest peak among the steps of up to `samples` under `plan`."""
     sizes = samples, min(samples, sum(plan.batch_split))
     schedules = (_planned_schedule(shape, plan, size) for size in sizes)
     return max(schedules, key=partial(_activations, shape))
 
 
-def _planned_schedule(shape: JobShape, plan: MegatronPlan, samples: int) -> Schedule:
+def _planned_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
     """Return how the full replicas of `plan` run a step of `samples`, even if it planned others."""
     planned = sum(plan.batch_split)
     size = shape.micro_batch_size
     of_guests = sum(len(guest.replicas) * guest.microbatches for guest in plan.guests)
-    left = samples // size * rules_of(shape).context - of_guests * min(samples, planned) / planned
+    left = samples // size * shape.megatron.context - of_guests * min(samples, planned) / planned
     change = (samples - planned) // size - plan.megatron.deferred
     share = max(1.0, left / len(plan.full_tp_replicas))
     return _schedule(shape, share, *plan.megatron.schedule_for(change))

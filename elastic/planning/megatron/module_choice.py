@@ -23,7 +23,6 @@ from everstep.elastic.planning.megatron.full_replicas import (
     Devices,
     Workers,
     fewest_replicas,
-    rules_of,
     runs_of,
 )
 from everstep.elastic.planning.megatron.locality import Hardware
@@ -53,7 +52,7 @@ def place_modules(
     Each rank keeps the number that it has when no GPU is missing. Returns None if there are too few
     workers.
     """
-    modules = rules_of(shape).modules
+    modules = shape.megatron.modules
     at_home = {at.replica: workers[device] for at, device in preferred.items() if device in workers}
     own = {module: sum(rank in at_home for rank in module.ranks) for module in modules}
     # These GPUs form full replicas of their own module, so no other module gets them.
@@ -111,7 +110,7 @@ def describe_modules(shape: JobShape, ranks: Collection[int]) -> str:
 
 
 def _counts(shape: JobShape, ranks: Collection[int]) -> Counts:
-    modules = rules_of(shape).modules
+    modules = shape.megatron.modules
     return dict(zip(modules, replicas_in(modules, ranks), strict=True))
 
 
@@ -124,7 +123,7 @@ def _rounds(shape: JobShape, languages: int) -> int:
 
 
 def _language_first(shape: JobShape) -> list[ModuleGrid]:
-    return sorted(rules_of(shape).modules, key=lambda module: module.name != LANGUAGE)
+    return sorted(shape.megatron.modules, key=lambda module: module.name != LANGUAGE)
 
 
 def _bridge(encoder: ModuleGrid, language: ModuleGrid, encoders: int, languages: int) -> Bridge:
@@ -160,7 +159,7 @@ class _Seating:
     """
 
     def __init__(self, shape: JobShape, workers: Workers, preferred: Devices) -> None:
-        rules = rules_of(shape)
+        rules = shape.megatron
         hardware = Hardware(shape, preferred)
         self._shape = shape
         self._workers = workers
@@ -191,7 +190,7 @@ class _Seating:
         for domains in attempts:
             if chosen := domains.settle(blocks, domains.count(self._nodes)):
                 filled = domains.fill(blocks, chosen, self._workers.values())
-                if rules_of(self._shape).neighbors:
+                if self._shape.megatron.neighbors:
                     filled = list(map(sorted, filled))
                 return dict(zip(chain(*ranks), chain(*filled), strict=True))
         return None

@@ -9,13 +9,12 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import allocations
 from everstep.elastic.protocol.deferral import Deferral
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 
 
-def repeating(plan: MegatronPlan, earlier: Deferral, last: int) -> MegatronPlan:
+def repeating(plan: Plan, earlier: Deferral, last: int) -> Plan:
     """Give the steps of `plan` up to `last` the batches that they had in an `earlier` plan."""
     megatron_part = plan.megatron
     before = Deferral.of(megatron_part).repeating(earlier, plan.resume_step, last).before
@@ -23,9 +22,9 @@ def repeating(plan: MegatronPlan, earlier: Deferral, last: int) -> MegatronPlan:
     return replace(plan, megatron=replace(megatron_part, deferred_before=flat))
 
 
-def has_room_to_repeat(shape: JobShape, plan: MegatronPlan, earlier: Deferral, step: int) -> bool:
+def has_room_to_repeat(shape: JobShape, plan: Plan, earlier: Deferral, step: int) -> bool:
     """Return whether `step` fits into the GPUs of `plan` with its `earlier` batch."""
-    profile = rules_of(shape).memory
+    profile = shape.megatron.memory
     if profile is None or earlier.at(step).caught_up <= plan.megatron.caught_up:
         return True
     repeats = repeating(replace(plan, resume_step=step), earlier, step)

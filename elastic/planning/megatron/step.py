@@ -18,7 +18,6 @@ from functools import partial
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.cuda_graphs import why_eager
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import (
     guest_size,
     size_of,
@@ -40,7 +39,7 @@ from everstep.elastic.planning.megatron.timing import (
 )
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.placement import Row, stages_in
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.health.events import DeviceId
 
@@ -147,7 +146,7 @@ def tolerance_hint(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> 
     )
 
 
-def running_step(shape: JobShape, plan: MegatronPlan) -> Step:
+def running_step(shape: JobShape, plan: Plan) -> Step:
     """Estimate the steps of `plan` as it has split them, with the current speed of its guests."""
     megatron_part = plan.megatron
     whole = len(plan.full_tp_replicas)
@@ -171,7 +170,7 @@ def running_step(shape: JobShape, plan: MegatronPlan) -> Step:
 
 def _with_lost_graphs(shape: JobShape, whole: int, step: Step) -> Step:
     """Slow down those parts of a shrunken job's step that run without its CUDA graphs."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     if rules.cuda_graphs is None or whole == shape.replicas:
         return step
 
@@ -220,10 +219,10 @@ def slowed_time(
     delays all full-TP replicas. A slow GPU in a reduced-TP replica delays only that replica's
     group.
     """
-    if rules_of(shape).modules:
+    if shape.megatron.modules:
         slowest = max(slowness.get(row[0].member.device, 1.0) for row in rows.values())
         return slowest / least_throughput(shape, rows)
-    together = rules_of(shape).replicas_together
+    together = shape.megatron.replicas_together
     groups: defaultdict[int, list[Row]] = defaultdict(list)
     for replica, row in rows.items():
         groups[replica // together].append(row)
@@ -289,7 +288,7 @@ def _total(shape: JobShape) -> int:
 
 def _tolerated(shape: JobShape, whole: int) -> int:
     """Return by how many microbatches a step of `whole` full replicas may miss the global batch."""
-    if rules_of(shape).why_exact_batch:
+    if shape.megatron.why_exact_batch:
         return 0
     samples = shape.global_batch_size - shape.fewest_samples(whole * shape.tensor)
     return samples // shape.micro_batch_size
@@ -308,7 +307,7 @@ def split_samples(
     The samples of a CP group are divided among its replicas, so that the counts add up to the
     step's batch.
     """
-    context = rules_of(shape).context
+    context = shape.megatron.context
     counts = {replica: guest.microbatches for guest in guests for replica in guest.replicas}
     whole = sorted(rows.keys() - counts.keys())
     left = _total(shape) - deferred - sum(counts.values()) // context

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import (
     interleaving_of,
     pace,
@@ -86,14 +85,14 @@ class Runner(NamedTuple):
 
 def whole_runner(shape: JobShape, whole: int, fits: Iterable[Fit]) -> Runner:
     """Return the timing model of `whole` full replicas."""
-    return Runner(whole // rules_of(shape).context, tuple(_mode(shape, None, it, 0) for it in fits))
+    return Runner(whole // shape.megatron.context, tuple(_mode(shape, None, it, 0) for it in fits))
 
 
 def guest_runner(
     shape: JobShape, size: GuestSize, fits: Iterable[Fit], whole: int, guests: int
 ) -> Runner:
     """Return the timing model of one of the `guests` beside `whole` full replicas."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     transfers = transfer_time(shape, size, whole, guests)
     modes = tuple(_mode(shape, size, fit, transfers) for fit in fits)
     fewest = modes[0].interleaving.padded(1) if rules.keeps_every_guest else 0

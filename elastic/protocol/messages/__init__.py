@@ -43,12 +43,10 @@ from everstep.elastic.protocol.messages.commands import (
     BurnInVerdict,
     FaultFiredNotice,
     Fence,
-    Finalize,
     LeaderAlive,
     Leave,
     NewFault,
     Quiesce,
-    RemoveOld,
     SaveRequested,
     ScaleState,
     SnapshotRequested,
@@ -92,11 +90,9 @@ from everstep.elastic.protocol.messages.worker_reports import (
     ResumeChosen,
     SaveFailed,
     SaveReport,
-    SaveSkipped,
     ScriptEnded,
     ScriptRaised,
     ScriptReport,
-    ShardWritten,
     SnapshotInterval,
     StepDone,
     StepMetrics,
@@ -130,7 +126,6 @@ __all__ = [
     "FaultFired",
     "FaultFiredNotice",
     "Fence",
-    "Finalize",
     "Finalized",
     "ForkServerLost",
     "ForkServerReady",
@@ -162,7 +157,6 @@ __all__ = [
     "RecoveryChecked",
     "RecoveryPhase",
     "Relaunch",
-    "RemoveOld",
     "Reported",
     "Requested",
     "ResumeChosen",
@@ -170,13 +164,11 @@ __all__ = [
     "SaveFailed",
     "SaveReport",
     "SaveRequested",
-    "SaveSkipped",
     "ScaleRequested",
     "ScaleState",
     "ScriptEnded",
     "ScriptRaised",
     "ScriptReport",
-    "ShardWritten",
     "SignsDropped",
     "SnapshotDamaged",
     "SnapshotInterval",
@@ -201,7 +193,7 @@ __all__ = [
     "WriteSnapshot",
 ]
 
-PROTOCOL = 10
+PROTOCOL = 11
 """The protocol version. It rises with each release whose processes cannot work with those of the
 previous release, for example because of a new message type or a change in the data that workers
 exchange (`elastic.launch.upgrade`)."""
@@ -222,14 +214,13 @@ WorkerMessage = (
     | ScriptReport
 )
 RankMessage = WorkerMessage | Left | GpuDraining | HandlesSigterm | CommunicatorCounts
-"""The messages of a rank on Megatron's loop. Its worker passes on all but the last three kinds."""
+"""The messages of a rank. Its worker passes on all but the last three kinds."""
 AgentMessage = (
     Quiesce
     | Adopt
     | PlanChange
     | SaveRequested
     | SnapshotRequested
-    | Finalize
     | Stop
     | FaultFiredNotice
     | NewFault
@@ -251,8 +242,6 @@ Order = (
     | LeaderAlive
     | SaveRequested
     | SnapshotRequested
-    | Finalize
-    | RemoveOld
     | WriteSnapshot
     | CheckUpdate
     | WarmSpares

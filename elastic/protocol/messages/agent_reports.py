@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.worker_reports import (
     Anomaly,
@@ -25,7 +24,6 @@ from everstep.elastic.protocol.messages.worker_reports import (
     ScriptEnded,
     ScriptRaised,
     ScriptReport,
-    ShardWritten,
     StepDone,
     StepTrained,
     UserCodeSlow,
@@ -159,11 +157,6 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     again."""
     starting: bool = False
     """Whether at least one worker on the node is still starting."""
-    files: str = ""
-    """The address at which the agent serves its node-local checkpoints
-    (`elastic.checkpoint.served_files`)."""
-    parts: tuple[LocalCheckpoint, ...] = ()
-    """The node-local checkpoints on the node's disk."""
     degraded: tuple[DeviceId, ...] = ()
     """The devices with hardware problems, which plans avoid if other devices are available."""
     kube_node: str = ""
@@ -256,20 +249,18 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     """The last step that the worker reported as committed, or -1."""
     committed_in: int = 0
     """The recovery generation in which the step `committed` ran."""
-    written: tuple[ShardWritten, ...] = ()
-    """The latest checkpoint shard that the worker wrote to each storage tier (local or shared)."""
     refused: CheckpointRefused | None = None
     """The latest checkpoint from which the worker could not resume."""
     anomaly: Anomaly | None = None
     """The latest anomaly, such as a NaN, that made the worker abandon a step."""
     script: ScriptEnded | ScriptRaised | None = None
-    """On Megatron's loop, the report of how the worker's training script last ended."""
+    """The report of how the worker's training script last ended."""
     finalized: Finalized | None = None
-    """On Megatron's loop, the worker's latest checkpoint."""
+    """The worker's latest checkpoint."""
     guests_refused: GuestsRefused | None = None
     checked: RecoveryChecked | None = None
     memory: MemoryReading | None = None
-    """On Megatron's loop, the latest reading of the worker's GPU, if it is the node's fullest."""
+    """The latest reading of the worker's GPU, if it is the node's fullest."""
     in_place_failed: InPlaceFailed | None = None
     trained: StepTrained | None = None
     watched: CommandWatched | None = None

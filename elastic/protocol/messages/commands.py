@@ -7,14 +7,11 @@ from __future__ import annotations
 
 import msgspec
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord, Tier
-from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages.requests import Relaunch, StoppedBy
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import FaultKind
-from everstep.ntp.layout.ranges import Range
 
 
 class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
@@ -34,7 +31,7 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
     """The event that led to this order to stop the workers. It is `reason` without the part that
     says how to stop."""
     in_place: bool = False
-    """On Megatron's loop, whether ranks may keep their processes. Otherwise they are killed."""
+    """Whether ranks may keep their processes. Otherwise they are killed."""
     replaced: tuple[Member, ...] = ()
     """The healthy workers that kill their ranks all the same, because these share DeepEP's or
     Userbuffers' memory with a lost one."""
@@ -48,13 +45,13 @@ class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):
     Most plans are published as a `PlanChange` instead.
     """
 
-    plan: MegatronPlan | OwnLoopPlan
+    plan: Plan
 
 
 class WholePlan(msgspec.Struct, frozen=True, tag="WholePlan", array_like=True):
     """The complete plan to which later plan changes are applied. Key ``whole``."""
 
-    plan: MegatronPlan | OwnLoopPlan
+    plan: Plan
 
 
 class Fence(msgspec.Struct, frozen=True, tag="Fence", array_like=True):
@@ -107,7 +104,7 @@ class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
 
 
 class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like=True):
-    """The order to save a checkpoint after the next committed step. Key ``commands/save/<tier>``.
+    """The order to save a checkpoint after the next committed step. Key ``commands/save``.
 
     Only workers that run plan number `generation` obey the order, and only if they have not already
     saved a step later than `after`.
@@ -121,10 +118,8 @@ class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like
     the job's last step is already committed, they save that step at once, without first agreeing on
     a step."""
     at: float = 0.0
-    tier: Tier = Tier.SHARED
     outcome: str = "interrupted"
-    """On Megatron's loop, the outcome with which the job ends, unless that is `saved`. A controller
-    that takes over reads it."""
+    """The outcome with which the job ends, unless that is `saved`. A new leader reads it."""
     stopped_by: StoppedBy | None = None
 
 
@@ -140,36 +135,6 @@ class SnapshotRequested(msgspec.Struct, frozen=True, tag="SnapshotRequested", ar
     and the agents write the snapshots to disk meanwhile."""
     is_node_leaving: bool = False
     """Whether the ranks' own agent asks, because it has been told to stop."""
-
-
-class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
-    """The order to write the manifest of a checkpoint whose shards are all written.
-
-    The first rank writes the manifest. For a node-local checkpoint, the first rank of each node
-    writes one. Key ``commands/seal/<tier>``.
-    """
-
-    checkpoint: CheckpointId
-    weights_digest: int
-    """The sum of the weights digests of all shards, modulo 2**64."""
-    tier: Tier = Tier.SHARED
-    left_out: tuple[Range, ...] = ()
-    """The indices of the global batches that training skips."""
-    pending_rerun: PendingRerunRecord | None = None
-    """The step with a suspicious result that must be rerun on other GPUs, if the job ends with this
-    checkpoint for that reason."""
-    next_sample: int | None = None
-    """The index of the first sample of the next step, as in `OwnLoopPlan.first_sample`."""
-
-
-class RemoveOld(msgspec.Struct, frozen=True, tag="RemoveOld", array_like=True):
-    """The order to remove the node-local checkpoints older than `before`, except those in `kept`.
-
-    Key ``commands/remove``.
-    """
-
-    kept: tuple[CheckpointId, ...]
-    before: CheckpointId
 
 
 class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like=True):

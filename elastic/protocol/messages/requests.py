@@ -12,7 +12,7 @@ import msgspec
 from everstep.ntp.layout.ranges import Range
 
 ASKED = "everstep stop was called"
-"""The `reason` of a request from `everstep stop`. All versions write this value."""
+"""The `reason` of a request from `everstep stop`."""
 
 
 class StoppedBy(StrEnum):
@@ -39,14 +39,8 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
     stopped_by: StoppedBy | None = None
     is_plain: bool = False
     """Whether `everstep stop` had no option about saving. A snapshot on disk is then enough, the
-    job does not wait for failed storage, and its outcome is `interrupted` even if it has saved. A
-    job of an earlier release sees only `save`, and so keeps its steps too."""
+    job does not wait for failed storage, and its outcome is `interrupted` even if it has saved."""
     user: str = ""
-
-    def __post_init__(self) -> None:
-        # The command may be of an earlier release than the job, and then gives only the reason.
-        if self.stopped_by is None and self.reason == ASKED:
-            msgspec.structs.force_setattr(self, "stopped_by", StoppedBy.COMMAND)
 
     @classmethod
     def by_command(cls, *, save: bool | None, user: str = "") -> StopRequested:
@@ -99,17 +93,12 @@ class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_li
     node: int
     reason: str = ""
     source: DrainSource | None = None
-    """Who asked for the drain. It is None in a withdrawal, and in a request of version 0.3."""
+    """Who asked for the drain. It is None in a withdrawal."""
     user: str = ""
 
     def belongs_to_another(self, manager: DrainSource) -> bool:
         """Return whether somebody other than this cluster manager wants the node drained."""
-        if not self.reason:
-            return False
-        if self.source is None:
-            # A job that is upgraded in place still has requests that name their source this way.
-            return not self.reason.startswith(f"{manager}: ")
-        return self.source is not manager
+        return bool(self.reason) and self.source is not manager
 
 
 class ScaleRequested(msgspec.Struct, frozen=True, tag="ScaleRequested", array_like=True):

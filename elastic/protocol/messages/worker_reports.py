@@ -7,7 +7,7 @@ from enum import StrEnum
 
 import msgspec
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.requests import Relaunch
@@ -15,7 +15,6 @@ from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
-from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.snapshots import IntervalCause
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateChecked
@@ -57,19 +56,13 @@ class Origin(StrEnum):
 
 
 class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
-    """A worker's report that it has stopped and waits for plan `generation`, as `Quiesce` ordered.
-
-    `step_progress` is None if the worker holds no training state. `replica_groups_intact` is true
-    if the worker aborted none of the process groups inside its replica.
-    """
+    """A worker's report that it has stopped and waits for plan `generation`."""
 
     generation: int
     member: Member
-    step_progress: StepProgress | None
-    replica_groups_intact: bool
     at: float
     origin: Origin = Origin.NEW
-    """On Megatron's loop, the kind of process that the worker has for its next rank."""
+    """The kind of process that the worker has for its next rank."""
     why_new: str = ""
     """The reason why its last rank could not keep its process, although it tried to."""
     is_late: bool = False
@@ -111,7 +104,7 @@ class FaultFired(msgspec.Struct, frozen=True, tag="FaultFired", array_like=True)
 
 
 class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
-    """The metrics of a committed step. They derive from the commit vote, so all ranks agree.
+    """The metrics of a committed step. It is stored as part of `StepDone`.
 
     Each field becomes a field of steps.jsonl, in this order. To add a metric, add a field here and
     compute it where the trainer describes a step.
@@ -129,7 +122,7 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     loss_scale: float | None = None
     """The loss scale of the next step, if the job uses loss scaling."""
     learning_rate: float | None = None
-    """The learning rate, which workers of earlier versions do not report."""
+    """The learning rate."""
     samples: int | None = None
     """The global batch size, if the batch size ramps up or any step has deferred samples to a later
     one."""
@@ -138,7 +131,7 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     first_sample: int | None = None
     """The index of the step's first sample, once any step has deferred samples to a later one."""
     stage: int | None = None
-    """The training stage, in a job with train.stages."""
+    """Unused."""
     flops: float | None = None
     """The model FLOPs of the step, if they are known (`elastic.run_files.speed`)."""
     gpus: int | None = None
@@ -146,11 +139,11 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     peak_flops: float | None = None
     """The peak FLOP/s of one GPU, if it is known."""
     spike_since: int | None = None
-    """On Megatron's loop, the first step of a spike from which the loss has not yet recovered."""
+    """The first step of a spike from which the loss has not yet recovered."""
     gpu_type: str | None = None
-    """On Megatron's loop, the name of the last rank's GPU, such as NVIDIA H200."""
+    """The name of the last rank's GPU, such as NVIDIA H200."""
     rerun_backoff: tuple[float, float, float, bool] | None = None
-    """On Megatron's loop, a `trainer.numerics.backoff.Backoff` that lasts beyond this step."""
+    """A `trainer.numerics.backoff.Backoff` that lasts beyond this step."""
 
     @property
     def update_skipped(self) -> bool:
@@ -166,7 +159,7 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     """A report that a worker has committed `step`.
 
     This is also a stored format, since snapshots on disk hold such reports. So a new field goes
-    last and has a default, and none is removed, even if `PROTOCOL` rises.
+    last and has a default, and an unused one keeps its position, even if `PROTOCOL` rises.
     """
 
     generation: int
@@ -175,11 +168,8 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     step: int
     step_metrics: StepMetrics
     sharded_digest: int | None
-    """This rank's contribution to the sum that is its replica's weights digest, modulo 2**64, or
-    None in a step without digests. With the distributed optimizer it covers the rank's own shard,
-    and is 0 in a guest replica, which has no optimizer shard."""
     replicated_digest: int | None
-    """This rank's contribution to the digest of the replicated weights, like `sharded_digest`."""
+    """These two are unused, and None."""
     started_at: float
     """The time at which this attempt at the step began."""
     compute_seconds: float
@@ -189,29 +179,28 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     """Whether this step report is sent to the controller at once. Other step reports may be delayed
     (`elastic.agent.progress`)."""
     difference: float | None = None
-    """The relative difference between the two runs of the step, if every step runs twice."""
+    """Unused."""
     data_seconds: float = 0.0
-    """The time that training waited for data."""
+    """Unused."""
     mirror_digests: tuple[int, ...] = ()
-    """An unused field that keeps its position in stored snapshots."""
+    """Unused."""
     valid_seconds: float = 0.0
     """The time spent on validation."""
     own_seconds: float = 0.0
     """The time in the forward and backward passes that was not spent waiting for other ranks."""
     expert_digests: tuple[int, ...] = ()
-    """With expert parallelism, the digests of the rank's own experts and of each backup copy
-    (mirror) that it holds."""
+    """Unused."""
     printed: str = ""
-    """The text that a script's callback wrote to stdout and stderr."""
+    """Unused."""
     save_seconds: float = 0.0
-    """On Megatron's loop, the time that training paused before the step to save a checkpoint."""
+    """The time that training paused before the step to save a checkpoint."""
     is_saved: bool = False
     """Whether the step counts as committed because its checkpoint is complete, which the worker has
     yet to report with `Finalized`."""
     peak_memory_bytes: int | None = None
     """The rank's peak allocated GPU memory, or None on a CPU. Its agent may send the node's."""
     memory: MemoryReading | None = None
-    """On Megatron's loop, a reading of the rank's GPU, in the few steps that take one."""
+    """A reading of the rank's GPU, in the few steps that take one."""
 
     @property
     def finalized(self) -> Finalized | None:
@@ -224,7 +213,7 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
         return Finalized(checkpoint, self.member, 0) if self.is_saved and self.awaited else None
 
     def is_of_guest(self, plan: Plan | None) -> bool:
-        """Return whether this report comes from a reduced-TP replica of `plan` on Megatron's loop.
+        """Return whether this report comes from a reduced-TP replica of `plan`.
 
         The timings of such a replica are not representative of the step. The sender is checked as
         well as the replica number, because a new worker reports steps restored from a snapshot
@@ -238,7 +227,7 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
 class StepTrained(msgspec.Struct, frozen=True, tag="StepTrained", array_like=True):
     """A report that the ranks have finished `step`, which a failure may still undo.
 
-    The first rank of Megatron's loop sends it at the end of the next step, unless every step gets a
+    The first rank sends it at the end of the next step, unless every step gets a
     snapshot. `StepDone` follows once a snapshot or checkpoint has committed the step.
     """
 
@@ -255,7 +244,7 @@ class StepTrained(msgspec.Struct, frozen=True, tag="StepTrained", array_like=Tru
 
 
 class UserCodeSlow(msgspec.Struct, frozen=True, tag="UserCodeSlow", array_like=True):
-    """A report that a worker has been waiting for data or running a callback for `seconds`.
+    """A report that a worker has been waiting for data for `seconds`.
 
     The worker repeats the report with every heartbeat until the wait ends.
     """
@@ -268,7 +257,7 @@ class UserCodeSlow(msgspec.Struct, frozen=True, tag="UserCodeSlow", array_like=T
 
 
 class ScriptEnded(msgspec.Struct, frozen=True, tag="ScriptEnded", array_like=True):
-    """A report that the script on Megatron's loop has finished on all ranks, after `step`.
+    """A report that the script has finished on all ranks, after `step`.
 
     The first and the last rank send this report. `is_early` means that Megatron exited before its
     last step, as it does for --exit-interval.
@@ -281,7 +270,7 @@ class ScriptEnded(msgspec.Struct, frozen=True, tag="ScriptEnded", array_like=Tru
 
 
 class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=True):
-    """A report that the script on Megatron's loop raised `error` or exited with an error code.
+    """A report that the script raised `error` or exited with an error code.
 
     The worker sends this report only if nothing points to the GPU or to a lost peer. The worker is
     then ready for another plan.
@@ -310,7 +299,7 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):
     """A report of the average number of `steps` between snapshots, as of `step`.
 
-    The first rank of Megatron's loop sends it with a plan's first commit, and when the interval,
+    The first rank sends it with a plan's first commit, and when the interval,
     the buffers or the overhead change. If the job takes no snapshots at all, any rank sends the
     report with the reason in `why_none`.
     """
@@ -345,7 +334,7 @@ class OwnFilesObserved(msgspec.Struct, frozen=True, tag="OwnFilesObserved", arra
 
 
 class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like=True):
-    """A report that the model cannot run at a reduced TP degree on Megatron's loop.
+    """A report that the model cannot run at a reduced TP degree.
 
     `reason` says why. A rank of a full-TP replica sends the report after building the model, and
     continues. A rank of a reduced-TP replica sends it if it raises an exception before its first
@@ -473,62 +462,27 @@ ScriptReport = (
     | CommandWatched
     | OwnFilesObserved
 )
-"""The reports that only workers on Megatron's loop send."""
+"""The reports about the script and its ranks."""
 
 
-class ShardWritten(msgspec.Struct, frozen=True, tag="ShareWritten", array_like=True):
-    """A report that a worker has written its shard of `checkpoint`, with `size` bytes.
-
-    `weights_digest` covers the master parameters in the shard, and the digests of all shards add up
-    to the model's digest. Training paused for `stall_seconds`, and the write finished `seconds`
-    after that.
-    """
+class Finalized(msgspec.Struct, frozen=True, tag="Finalized", array_like=True):
+    """The first rank's report that `checkpoint` is complete, and has `size` bytes."""
 
     checkpoint: CheckpointId
     member: Member
     size: int
-    weights_digest: int
-    stall_seconds: float
-    seconds: float
-    tier: Tier = Tier.SHARED
-
-
-class Finalized(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
-    """A report that a worker has written the manifest, which makes `checkpoint` complete.
-
-    For a node-local checkpoint, the report covers only this node's files. `size` is the total size
-    of the files in bytes.
-    """
-
-    checkpoint: CheckpointId
-    member: Member
-    size: int
-    tier: Tier = Tier.SHARED
     blocked_seconds: float = 0.0
-    """The time for which the save blocked Megatron's loop."""
+    """The time for which the save blocked training."""
     replaces: tuple[int, ...] = ()
     """The earlier steps whose saves did not finish, and for which this checkpoint is kept."""
 
 
 class SaveFailed(msgspec.Struct, frozen=True, tag="SaveFailed", array_like=True):
-    """A report that a worker could not write its shard of `checkpoint`, or the manifest."""
+    """A report that Megatron could not save `checkpoint`."""
 
     checkpoint: CheckpointId
     member: Member
     reason: str
-    tier: Tier = Tier.SHARED
-
-
-class SaveSkipped(msgspec.Struct, frozen=True, tag="SaveSkipped", array_like=True):
-    """The first rank's report that a save was skipped because the previous save is still running.
-
-    `writing` is the number of workers that were still writing their shards.
-    """
-
-    checkpoint: CheckpointId
-    member: Member
-    writing: int
-    tier: Tier = Tier.SHARED
 
 
 class CheckpointRefused(msgspec.Struct, frozen=True, tag="CheckpointRefused", array_like=True):
@@ -538,12 +492,13 @@ class CheckpointRefused(msgspec.Struct, frozen=True, tag="CheckpointRefused", ar
     member: Member
     checkpoint: CheckpointId
     reason: str
-    tier: Tier = Tier.SHARED
     is_damaged: bool = True
     """Whether the worker has proof of damage. Otherwise the checkpoint is tried again."""
+    is_snapshot: bool = False
+    """Whether `checkpoint` stands for a snapshot that the agents have written to disk."""
 
 
-_BY_CONTROLLER = (Remedy.FENCE, Remedy.ROLLBACK, Remedy.REPAIR, Remedy.HALT)
+_BY_CONTROLLER = (Remedy.FENCE, Remedy.ROLLBACK, Remedy.HALT)
 
 
 class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
@@ -571,11 +526,9 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     sound_before: int = 0
     """The first step that may be corrupt. A rollback must use the checkpoint of an earlier step."""
     has_stopped: bool = False
-    """On Megatron's loop, whether the ranks are waiting to be killed, whatever the remedy is."""
-    is_between_snapshots: bool = False
-    """An unused field that keeps its position in the encoding."""
+    """Whether the ranks are waiting to be killed, whatever the remedy is."""
     seen: WrongRun | None = None
-    """On Megatron's loop, the run that led to this report, unless its result was normal."""
+    """The run that led to this report, unless its result was normal."""
     known_steps: tuple[KnownStep, ...] = ()
     """The steps with which the next rerun may begin, as its control."""
     passed_control: bool | None = None
@@ -597,7 +550,7 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
         return self.diagnosis is Diagnosis.UNDECIDED and self.remedy is Remedy.REDO
 
 
-SaveReport = ShardWritten | Finalized | SaveFailed | SaveSkipped | CheckpointRefused
+SaveReport = Finalized | SaveFailed | CheckpointRefused
 """The reports that workers send about checkpoints."""
 
 

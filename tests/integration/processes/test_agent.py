@@ -212,7 +212,7 @@ def with_node(
 
 
 def answer(member: Member) -> Quiesced:
-    return Quiesced(2, member, None, False, 0.0)
+    return Quiesced(2, member, 0.0)
 
 
 def test_a_node_reports_the_answers_of_all_its_workers(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.controller.megatron.saves import CorruptSteps, journaled_checkpoints
+from everstep.elastic.controller.saves import CorruptSteps, journaled_checkpoints
 from everstep.elastic.protocol.bans import Ban, bans_for_mismatches
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, OwnFilesEntry
 from everstep.elastic.protocol.journal.job import FinishEntry, RestartEntry

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import traceback
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.controller.errors import mentions
 from everstep.elastic.faults.in_worker import InjectedFault
@@ -64,7 +64,7 @@ def report_of(error: BaseException, assignment: RankContext, step: int) -> Worke
     if isinstance(error, PeerLost):
         error = error.__cause__ or error
     if isinstance(error, Paused) or sigterm.forwarded.is_set():
-        return Quiesced(generation, member, None, False, 0.0)
+        return Quiesced(generation, member, 0.0)
     if isinstance(error, StateChanged) and not assignment.config.megatron.is_trusted:
         # The full job may still load the snapshot, which would save its committed steps.
         is_full = assignment.has_all_replicas
@@ -90,7 +90,7 @@ def report_of(error: BaseException, assignment: RankContext, step: int) -> Worke
         on_disk = CheckpointId(
             assignment.megatron.restore.step, assignment.megatron.restore.generation
         )
-        return CheckpointRefused(generation, member, on_disk, describe(error), Tier.LOCAL)
+        return CheckpointRefused(generation, member, on_disk, describe(error), is_snapshot=True)
     cause, text = classify(error)
     if cause.is_of_network:
         return ConnectionLost(generation, member, text, cause)

@@ -100,7 +100,7 @@ class _Command:
             while not self._must_stop:
                 self._listen()
             self._terminate()
-            self._link.send(Quiesced(*self._sender, None, False, 0.0))
+            self._link.send(Quiesced(*self._sender, 0.0))
             while True:
                 self._listen()
 

@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 import psutil
@@ -36,7 +36,6 @@ from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.linux.threads import Threads
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
@@ -447,7 +446,7 @@ class Supervisor:
 
     def _next_standby(self) -> Standby:
         config = self._config
-        plan = cast(MegatronPlan | None, self._plans.newest())
+        plan = self._plans.newest()
         code = code_archive.current()
         assert code is not None, "Every script has a snapshot."
         files = b"" if plan is None else plan.megatron.changed_files

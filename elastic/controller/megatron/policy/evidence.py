@@ -26,13 +26,11 @@ from everstep.elastic.controller.errors import (
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy.history import FEW_STEPS, OUTAGES
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.attempts import Attempt, Error, ErrorKind
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -85,7 +83,7 @@ def outage_in(cause: ErrorCause, *, has_run: bool) -> ErrorKind | None:
 class FailureEvidence:
     """What has gone wrong under the latest plan of `job`. `earlier` returns the failed plans."""
 
-    def __init__(self, job: Job[MegatronPlan], earlier: Callable[[], Sequence[Attempt]]) -> None:
+    def __init__(self, job: Job, earlier: Callable[[], Sequence[Attempt]]) -> None:
         self._job = job
         self._earlier = earlier
         self._journaled: set[tuple[int, str]] = set()
@@ -236,7 +234,7 @@ class FailureEvidence:
             cause = raised.cause or cause_in(raised.error)
             kind = outage_in(cause, has_run=has_run) or ErrorKind.EXCEPTION
             # A command without hooks also exits with an error of its own when a peer dies.
-            is_late = self._is_stopping or rules_of(job.shape).only_restarts
+            is_late = self._is_stopping or job.shape.megatron.only_restarts
             devices = (member.device,) if raised.bug_in is None else ()
             error = Error(kind, raised.error, now, member, devices, raised.step, is_late)
             error = replace(error, bug_in=raised.bug_in, why_hooks=raised.why_hooks)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.save_interval import DEVICE_SECONDS
 from everstep.elastic.protocol.attempts import Error, NetworkFailure, NetworkRecord
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 
 REMEMBERED_SECONDS: Final = 24 * 3600.0
 """Failures that are at most this far apart may have the same cause."""
@@ -26,7 +26,7 @@ FAILURE_SECONDS: Final = 600.0
 """What such a failure is assumed to cost: a timeout, the test, a recovery and repeated steps."""
 
 
-def nodes_of(plan: MegatronPlan) -> frozenset[int]:
+def nodes_of(plan: Plan) -> frozenset[int]:
     """Return the nodes on which a plan has ranks."""
     return frozenset(member.device.node for member in plan.members)
 
@@ -43,7 +43,7 @@ def with_newcomers(record: NetworkRecord, nodes: Set[int], at: float) -> Network
 
 
 def with_failure(
-    record: NetworkRecord, error: Error, plan: MegatronPlan, *, has_trained: bool
+    record: NetworkRecord, error: Error, plan: Plan, *, has_trained: bool
 ) -> NetworkRecord:
     """Add an unexplained `error` of `plan`."""
     earlier = record.failures if has_failed_before(record, error.at) else ()
@@ -56,7 +56,7 @@ def with_failure(
     return replace(record, last_at=error.at, failures=failures, suspects=tuple(sorted(suspects)))
 
 
-def _failure(error: Error, plan: MegatronPlan) -> NetworkFailure:
+def _failure(error: Error, plan: Plan) -> NetworkFailure:
     own = next((place for place, member in plan.placement if member == error.member), None)
     if error.member is None or own is None:
         return NetworkFailure(error.at)

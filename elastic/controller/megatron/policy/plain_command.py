@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.protocol.bans import REPORT_BUG
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Relaunch
 
 
-def why_hooks_are_needed(job: Job[MegatronPlan], committed: int, world_size: int) -> str:
+def why_hooks_are_needed(job: Job, committed: int, world_size: int) -> str:
     """Return why the command, on its `world_size` ranks, would not continue after `committed`."""
-    rules = rules_of(job.shape)
+    rules = job.shape.megatron
     plan = job.plan
     assert plan is not None
     if plan.megatron.command is not None:
@@ -33,11 +31,9 @@ def why_hooks_are_needed(job: Job[MegatronPlan], committed: int, world_size: int
     return rules.why_no_plain_resume
 
 
-def why_no_attempt(
-    job: Job[MegatronPlan], committed: int, world_size: int, corrected: str | None
-) -> str:
+def why_no_attempt(job: Job, committed: int, world_size: int, corrected: str | None) -> str:
     """Like `why_hooks_are_needed`, given what the ranks have `corrected`, if any has said."""
-    if corrected is None and rules_of(job.shape).loads_base_model and not job.saves.holds(-1):
+    if corrected is None and job.shape.megatron.loads_base_model and not job.saves.holds(-1):
         return "no rank has confirmed that the script loads its base model once --save exists"
     return corrected or why_hooks_are_needed(job, committed, world_size)
 

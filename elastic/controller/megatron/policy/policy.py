@@ -29,8 +29,7 @@ from everstep.elastic.controller.megatron.policy.pair_tests import PairTests
 from everstep.elastic.controller.megatron.policy.plain_command import why_no_attempt
 from everstep.elastic.controller.megatron.policy.restrictions import can_spare, throughput_without
 from everstep.elastic.controller.megatron.policy.table import DAY, Bans, decide, is_cleared
-from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import RestorePoint
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.attempts import (
     Attempt,
     Decision,
@@ -48,8 +47,8 @@ from everstep.elastic.protocol.journal.failures import (
 )
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
 from everstep.elastic.protocol.journal.training import ErrorCountedEntry
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.pair_tests import PairTested
+from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 from everstep.health.pair_test import PairTestOutcome, PairTestVerdict
 
@@ -61,7 +60,7 @@ class FailurePolicy:
 
     def __init__(
         self,
-        job: Job[MegatronPlan],
+        job: Job,
         record: FailureRecord,
         findings: Callable[[], Iterable[Ban]] = tuple,
     ) -> None:
@@ -226,7 +225,7 @@ class FailurePolicy:
             self._change(suspects_hooks=True)
         elif decision.response is not Response.PAUSE:
             self._change(recoveries=self.record.recoveries + 1)
-            self._job.saves.record_failure()
+            self._job.rates.record_failure()
         if decision.ban is not None:
             self.ban(decision.ban)
             if not history.latest.has_trained:
@@ -259,7 +258,7 @@ class FailurePolicy:
 
     def _circumstances(self, now: float) -> Circumstances:
         job = self._job
-        rules = rules_of(self._job.shape)
+        rules = self._job.shape.megatron
         assert job.plan is not None
         restore = job.plan.megatron.restore
         verdict = self._verdict
@@ -302,7 +301,7 @@ class FailurePolicy:
         newest = self._job.saves.newest
         if newest is not None:
             return RestorePoint(newest.step, checkpoint=newest)
-        rules = rules_of(self._job.shape)
+        rules = self._job.shape.megatron
         is_by_flags = rules.saved is None and rules.snapshot_on_disk is None
         has_loaded = is_by_flags and rules.first_step and self._job.saves.is_on
         return RestorePoint(rules.first_step - 1) if has_loaded else None
@@ -435,7 +434,7 @@ class FailurePolicy:
         """Return the features that the ranks must not use, with the reasons."""
         return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
 
-    def annotate_plan(self, plan: MegatronPlan) -> MegatronPlan:
+    def annotate_plan(self, plan: Plan) -> Plan:
         """Tell the ranks of `plan` which features they must not use, and which copies to read."""
         error = self.evidence.first
         before = self._job.plan.megatron if self._job.plan else None
@@ -530,7 +529,7 @@ class FailurePolicy:
                 yield replace(ban, devices=tuple(names), until=until)
 
 
-def _errors_without_outage(plan: MegatronPlan, verdict: PairTestVerdict) -> tuple[ErrorKind, ...]:
+def _errors_without_outage(plan: Plan, verdict: PairTestVerdict) -> tuple[ErrorKind, ...]:
     """Return the `OUTAGES` that cannot be outages, if they come while `plan` loads its snapshot."""
     if not plan.megatron.holders:
         # No test covers the storage.

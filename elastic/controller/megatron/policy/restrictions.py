@@ -7,11 +7,11 @@ from dataclasses import replace
 from typing import Final
 
 from everstep.elastic.controller.job import Job
-from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
+from everstep.elastic.planning.megatron.planner import Restart, plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.bans import Ban, Source, Subject
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 
@@ -21,7 +21,7 @@ SUSPECTS_TRAIN: Final = "GPUs with wrong results are in use, and guests skip Meg
 class Restrictions:
     """Keeps the plans of `job` from what is banned, except for the GPUs that it needs."""
 
-    def __init__(self, job: Job[MegatronPlan]) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
         self._chosen_for: object = None
         self._spared: Sequence[Ban] = ()
@@ -29,7 +29,7 @@ class Restrictions:
     def applied_to(self, situation: PlannerInput, bans: Sequence[Ban]) -> PlannerInput:
         """Return `situation` with the `bans`."""
         job = self._job
-        rules = rules_of(job.shape)
+        rules = job.shape.megatron
         if job.step_in_flight() <= rules.first_step:
             bans = (*rules.wrong_layouts, *bans)
         situation = _without_features(situation, bans, job.shape.replicas)
@@ -66,14 +66,12 @@ class Restrictions:
         return spared
 
 
-def can_spare(job: Job[MegatronPlan], situation: PlannerInput, devices: Set[DeviceId]) -> bool:
+def can_spare(job: Job, situation: PlannerInput, devices: Set[DeviceId]) -> bool:
     """Return whether the job can train without `devices`, once its new workers are ready."""
     return throughput_without(job, situation, devices) > 0
 
 
-def throughput_without(
-    job: Job[MegatronPlan], situation: PlannerInput, devices: Set[DeviceId]
-) -> float:
+def throughput_without(job: Job, situation: PlannerInput, devices: Set[DeviceId]) -> float:
     """Return the job's relative throughput without `devices`, or 0 if it could not train."""
     members = job.members
     every = {**members.workers(), **{gpu: Member(gpu, 0) for gpu in members.starting()}}
@@ -81,7 +79,7 @@ def throughput_without(
     workers = {gpu: member for gpu, member in every.items() if gpu not in gone}
     restart = Restart(RestorePoint(-1), -1, members.agents)
     plan = plan_restart(job.shape, replace(situation, workers=workers), restart)
-    return plan.throughput if isinstance(plan, MegatronPlan) else 0.0
+    return plan.throughput if isinstance(plan, Plan) else 0.0
 
 
 def _without_features(situation: PlannerInput, bans: Sequence[Ban], replicas: int) -> PlannerInput:

@@ -224,7 +224,7 @@ def test_a_node_whose_gpus_have_all_failed_does_not_report_that_workers_are_star
 
 def test_an_order_to_stop_that_arrives_twice_loses_no_answer() -> None:
     machine, order = serving(), Quiesce(2, True, (), "a test")
-    first, second = (Quiesced(2, Member(it, 1), None, False, 0.0) for it in (DEVICE, OTHER))
+    first, second = (Quiesced(2, Member(it, 1), 0.0) for it in (DEVICE, OTHER))
     for answer in first, second:
         machine.handle(events.WorkerWrote(answer.member, Ready(answer.member)))
     for event in order, events.WorkerWrote(first.member, first), order:

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from builders import job_shape, on_megatron
 from clusters import start
+from everstep.trainer.own_loop.worker.machine import WorkerMachine
 from msgspec.structs import replace
 
 from everstep.elastic.agent import events
@@ -23,7 +24,6 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.elastic.worker.restarts import KillRank, RankEnded, Restarts
 from everstep.health.events import FaultKind
-from everstep.trainer.own_loop.worker.machine import WorkerMachine
 
 HEALTH = HealthConfig()
 PLAN = on_megatron(start(job_shape(), per_node=2).plan)
@@ -38,9 +38,9 @@ def story():
     for number in 2, 3, 4:
         snapshot = SnapshotId(number - 1, number)
         yield m.Quiesce(number, True, (), "a failure", ask_agents=True)
-        yield events.WorkerWrote(FIRST, m.Quiesced(number, FIRST, None, False, 0.0))
+        yield events.WorkerWrote(FIRST, m.Quiesced(number, FIRST, 0.0))
         yield m.Fence(FIRST, FaultKind.HANG, f"did not stop for generation {number}")
-        yield events.WorkerWrote(SECOND, m.Quiesced(number, SECOND, None, False, 0.0))
+        yield events.WorkerWrote(SECOND, m.Quiesced(number, SECOND, 0.0))
         for writers in (0, 1), (0, 0):
             yield m.WriteSnapshot(snapshot, writers, "folder")
             yield m.SnapshotWritten(0, snapshot)

@@ -1,4 +1,4 @@
-"""The commands and the output of transcripts on Megatron's loop.
+"""The commands and the output of transcripts.
 
 A job has the timeouts and limits of `everstep megatron`, a --save folder, and one node for each
 replica. A command stands for all the messages of one happening, and names GPUs, such as node1/0.
@@ -77,16 +77,15 @@ from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked
 from everstep.health.classify import Fenced, ProcessExited, classify
 from everstep.health.error_causes import cause_in
 from everstep.health.events import DeviceId, FaultKind, Severity
-from everstep.health.hangs import StackSnapshot, Wait
-from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
+from everstep.health.hangs import StackSnapshot
 
-SAVES = CheckpointConfig(location="/save", every_steps=1000, **CHECKPOINT)
+SAVES = CheckpointConfig(location="/save", every_steps=1000)
 
 
 def job(line: str) -> MegatronStage:
     """`job SETTINGS [with LIMITS]`, with the options of `_stage` and of the section `health`."""
     settings, _, changes = line.removeprefix("job").partition(" with ")
-    limits = HealthConfig(**(HEALTH | settings_of(changes)))
+    limits = HealthConfig(**settings_of(changes))
     return _stage(limits, **settings_of(settings))
 
 
@@ -116,7 +115,7 @@ def _stage(
         shape = shape.with_megatron(only_restarts=True, fewest_replicas=replicas)
     elif in_place:
         shape = shape.with_megatron(why_new_processes="")
-    saves = NO_SAVES.model_copy(update=CHECKPOINT) if only_restarts else SAVES
+    saves = NO_SAVES if only_restarts else SAVES
     return MegatronStage(shape, spares, saves, runs=False, limits=limits)
 
 
@@ -227,7 +226,6 @@ def _deadlock(stage: MegatronStage, step: int, absent: Sequence[Member] = ()) ->
         else StackSnapshot(
             it.device,
             rank=rank,
-            wait=Wait("world", 1, "all_reduce"),
             begun={"world": 1},
             is_waiting=True,
         )
@@ -479,7 +477,6 @@ SILENT_EVENTS = {
     "halt",
     "ranks_kept",
     "stalled",
-    "checkpoint_interval",
 }
 """The journal entries that are routine, or repeat another line."""
 SHOWN_FIELDS = {

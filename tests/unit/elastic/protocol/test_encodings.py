@@ -11,6 +11,7 @@ which is a message too.
 import os
 from pathlib import Path
 
+from everstep.trainer.own_loop.model.stage_record import StageRecord
 from msgspec import inspect
 
 from everstep.elastic.allocation.node_membership import NodeInfo, NodeMembership
@@ -18,14 +19,13 @@ from everstep.elastic.checkpoint.manifest import Manifest, ShardIndex
 from everstep.elastic.checkpoint.served_files import Answer
 from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
 from everstep.elastic.protocol.frozen_plan_delta import OwnLoopChange
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import AgentMessage, StepDone, StoreMessage, WorkerMessage
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import MegatronPart
 from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.megatron_loop.state.snapshot_layout import Entry, Index
-from everstep.trainer.own_loop.model.stage_record import StageRecord
 from everstep.trainer.script.code_archive import CodeSnapshot
 
 PINNED = Path(__file__).with_name("encodings.txt")
@@ -71,7 +71,7 @@ def nested(kind):
 def test_messages_and_stored_records_keep_their_encodings():
     unions = inspect.multi_type_info([StoreMessage, WorkerMessage, AgentMessage, Answer])
     messages = [message for union in unions for message in union.types]
-    messages += inspect.multi_type_info([MegatronPlan, MegatronPart, OwnLoopPlan, OwnLoopChange])
+    messages += inspect.multi_type_info([Plan, MegatronPart, OwnLoopPlan, OwnLoopChange])
     snapshot_messages = inspect.multi_type_info(channel.Message.__subclasses__())
     lines = {
         *(f"message {message.tag}: {encoding(message)}" for message in messages),

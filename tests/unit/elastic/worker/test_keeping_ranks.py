@@ -42,7 +42,7 @@ from everstep.health.events import DeviceId
 from everstep.trainer.config.megatron_defaults import HEALTH
 
 ME = Member(DeviceId(0, 0), 1)
-PAUSED = Quiesced(1, ME, None, False, 0.0)
+PAUSED = Quiesced(1, ME, 0.0)
 
 
 def plan(generation, *, in_place=True, member=ME):
@@ -82,7 +82,7 @@ def spare():
 def test_the_worker_answers_once_its_rank_rests_and_keeps_the_store_until_the_plan(worker):
     assert worker.handle(stop(), 1) == [StopRank(stop())]
     assert worker.handle(WorkerHeartbeat(Mock()), 2) == []
-    assert worker.handle(Left(), 3) == [Quiesced(2, ME, None, False, 3, Origin.KEPT)]
+    assert worker.handle(Left(), 3) == [Quiesced(2, ME, 3, Origin.KEPT)]
     assert worker.needs_store
     assert worker.handle(plan(2, member=None), 4) == [RestAsSpare()]
     assert not worker.needs_store

@@ -32,7 +32,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Action, StateSource
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId, FaultKind
-from everstep.health.hangs import StackSnapshot, Wait
+from everstep.health.hangs import StackSnapshot
 
 GPU = DeviceId(1, 0)
 RIGID = shape_of(fewest_replicas=3, why_not_fewer="its loader is external")
@@ -357,7 +357,7 @@ def test_a_rank_for_which_all_wait_while_they_start_is_fenced():
         workers = tuple(
             StackSnapshot(d, begun={"world": 0})
             if d == GPU
-            else StackSnapshot(d, wait=Wait("world", 1, "barrier"), begun={"world": 1})
+            else StackSnapshot(d, begun={"world": 1})
             for d in stage.devices
             if d.node == node
         )

@@ -23,7 +23,7 @@ from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.run_files.journal import Recorder
 from everstep.health.events import DeviceId, Severity
-from everstep.health.hangs import StackSnapshot, Wait
+from everstep.health.hangs import StackSnapshot
 from everstep.trainer.launch.megatron.history import History
 
 SNAPSHOT, CHECKPOINT = SnapshotId(1, 46), CheckpointId(39, 1)
@@ -73,7 +73,7 @@ def load_changes_state(stage):
 
 def load_hangs(stage, ranks=None):
     finish_phase(stage, ranks=ranks)
-    waiting = {"wait": Wait("world", 1, "broadcast"), "begun": {"world": 1}, "is_waiting": True}
+    waiting = {"begun": {"world": 1}, "is_waiting": True}
     stacks = [StackSnapshot(it.device, rank=rank, **waiting) for rank, it in enumerate(stage.ranks)]
     for node in sorted({it.device.node for it in stacks}):
         workers = tuple(it for it in stacks if it.device.node == node)

@@ -8,12 +8,9 @@ from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.megatron.planner import (
-    MegatronPlanner,
-    buddy_ring,
-    fallback_for,
-    states_in_memory,
-)
+from everstep.elastic.planning.megatron.buddies import buddy_ring
+from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron.restore_points import fallback_for, states_in_memory
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.plan_delta import changed, difference

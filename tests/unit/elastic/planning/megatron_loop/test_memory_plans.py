@@ -9,7 +9,6 @@ from megatron_jobs import MegatronJob, llama
 
 from benchmarks.lib.megatron_losses import PublishedJob
 from everstep.elastic.planning.megatron.forecast import outcome_of_loss
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import (
     STAGING_BYTES,
     allocations,
@@ -66,7 +65,7 @@ def test_frozen_weights_have_no_optimizer_shards_that_could_grow():
 
 
 def test_fp8_parameter_gather_costs_a_guest_two_more_bytes_per_weight():
-    gathered = SHAPE.with_megatron(model=replace(rules_of(SHAPE).model, fp8_weights=True))
+    gathered = SHAPE.with_megatron(model=replace(SHAPE.megatron.model, fp8_weights=True))
     size = GuestSize(1, 7, 8)
     weights = (guest_bytes(SHAPE, size) - STAGING_BYTES) / (2 + 4)
     assert guest_peak(gathered, size) - guest_peak(SHAPE, size) == pytest.approx(2 * weights)

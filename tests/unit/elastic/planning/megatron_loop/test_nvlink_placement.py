@@ -9,8 +9,8 @@ from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
 from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
+from everstep.elastic.planning.megatron.buddies import buddy_ring
 from everstep.elastic.planning.megatron.locality import needs_spares
-from everstep.elastic.planning.megatron.planner import buddy_ring
 from everstep.elastic.planning.module_grids import LANGUAGE, ModuleGrid
 from everstep.elastic.protocol.plan import Action, NoPlan
 
