@@ -26,7 +26,7 @@ def is_of_frozen_loop(settings: Mapping[str, Any]) -> bool:
         case {"script": {"loop": loop}}:
             return bool(loop == "everstep")
         case {"model": dict(model)}:
-            return bool(model.keys() - {"peak_flops"})
+            return bool(model.keys() & {"num_layers", "hf", "provider"})
     return False
 
 

@@ -53,7 +53,7 @@ def test_every_command_takes_h_for_help(name, capsys):
     assert f"Usage: everstep {name}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", ["megatron", "verify", "script"])
+@pytest.mark.parametrize("name", ["megatron", "verify"])
 @pytest.mark.parametrize("options", [[], ["--standalone"]])
 def test_h_after_the_script_belongs_to_the_script(name, options):
     assert list(parsed(name, *options, "train.py", "-h", "8")["arguments"]) == ["-h", "8"]

@@ -10,7 +10,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-from builders import CONFIGS, DEMO
+from builders import DEMO
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -55,8 +55,7 @@ def test_help_labels_values_and_leaves_flags_bare() -> None:
 def test_the_help_of_run_has_an_example_that_works() -> None:
     example = re.search(r"`everstep run (.*?)`", COMMANDS["run"].help)
     assert example is not None
-    config, *options = example[1].split()
-    assert config == str(next(each.default for each in COMMANDS["init"].params))
+    _, *options = example[1].split()
     assert set(options[::2]) <= {name for each in COMMANDS["run"].params for name in each.opts}
 
 
@@ -78,8 +77,6 @@ def test_stop_and_drain_read_a_run_directory(words: list[str], said: str, tmp_pa
 
 
 def test_a_command_whose_reader_left_ends_quietly() -> None:
-    # Else it may say that it measures the model.
-    CliRunner().invoke(app, ["plan", str(DEMO)])
     reading, writing = os.pipe()
     os.close(reading)
     command = [sys.executable, "-m", "everstep", "plan", str(DEMO), "--fail", "1.2"]
@@ -92,8 +89,10 @@ def test_a_command_whose_reader_left_ends_quietly() -> None:
 def test_faults_for_a_job_on_an_etcd_of_others_are_refused(
     command: list[str], tmp_path: Path
 ) -> None:
-    faults = f"--faults={CONFIGS / 'demo-faults.yaml'}"
-    options = [faults, f"--run-dir={tmp_path / 'run'}", "--set=store.endpoints=[10.0.0.1:2379]"]
+    faults = tmp_path / "faults.yaml"
+    faults.write_text("- {at_step: 2, target: {node: 1}, kind: sigkill}")
+    options = [f"--faults={faults}", f"--run-dir={tmp_path / 'run'}"]
+    options.append("--set=store.endpoints=[10.0.0.1:2379]")
     ended = CliRunner().invoke(app, [*command, str(DEMO), *options])
     assert ended.exit_code == ExitCode.REFUSED
     assert "set faults.allowed: true in the job file" in ended.stderr
@@ -131,5 +130,3 @@ def test_help_leads_with_megatron_and_fits_each_command_on_one_line() -> None:
     assert "Replace torchrun with everstep megatron" in opening
     rows = re.findall(r"^│ (\S*)", groups, re.MULTILINE)
     assert rows == [*COMMANDS] and rows[0] == "megatron"
-    own_loop = groups.partition("Only for everstep's own training loop")[2]
-    assert re.findall(r"^│ (\S*)", own_loop, re.MULTILINE) == ["init", "script", "model"]

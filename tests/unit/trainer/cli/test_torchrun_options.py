@@ -41,8 +41,8 @@ def read(monkeypatch):
     return read
 
 
-@pytest.mark.parametrize("command", ["megatron", "script"])
-def test_options_of_both_are_mixed_and_the_script_keeps_its_own(read, command):
+def test_options_of_both_are_mixed_and_the_script_keeps_its_own(read):
+    command = "megatron"
     own, theirs = read(
         "--set a=1 --nproc_per_node 8 --nnode=1:1 --node_rank 0 --dry-run --master_addr localhost "
         "--master_port 6000 --standalone --set=b=2 --tee 3 gpt.py --nnodes 5 --set c -m",

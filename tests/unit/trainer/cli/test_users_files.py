@@ -3,28 +3,28 @@
 from pathlib import Path
 
 import pytest
+from builders import DEMO
 from typer.testing import CliRunner
 
 from everstep.elastic.run_files.ownership import GPU_CHECK, ForeignFile, check_output
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
+from everstep.trainer.launch import preflight, run_spec
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
-from everstep.trainer.selftest.commands import DEMO_CONFIG
 from everstep.trainer.selftest.demo.jobs import run_and_compare
 from everstep.trainer.selftest.gpu_check.results import Results
 from everstep.trainer.verify.jobs import Node
 
 RUN = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run"
 REPORT = "report", RUN, "--output"
-PLAN = "plan", DEMO_CONFIG, "--fail", "1.2", "--svg"
 
 
 def everstep(*words):
     return CliRunner().invoke(app, list(map(str, words)))
 
 
-@pytest.mark.parametrize("command", [REPORT, PLAN, ("gpu-check", "--output")])
+@pytest.mark.parametrize("command", [REPORT, ("gpu-check", "--output")])
 def test_users_file_is_refused_as_output(tmp_path, monkeypatch, command):
     monkeypatch.setattr("signal.signal", lambda *_: None)
     (tmp_path / "out").write_text("<!doctype html>mine")
@@ -33,11 +33,10 @@ def test_users_file_is_refused_as_output(tmp_path, monkeypatch, command):
     assert (tmp_path / "out").read_text() == "<!doctype html>mine"
 
 
-@pytest.mark.parametrize("command", [REPORT, PLAN])
-def test_earlier_output_is_replaced_even_through_a_link(tmp_path, command):
+def test_earlier_output_is_replaced_even_through_a_link(tmp_path):
     (tmp_path / "link").symlink_to("out")
     for _ in range(2):
-        assert everstep(*command, tmp_path / "link").exit_code == 0
+        assert everstep(*REPORT, tmp_path / "link").exit_code == 0
     assert (tmp_path / "link").is_symlink() and (tmp_path / "out").stat().st_size
 
 
@@ -69,7 +68,9 @@ def test_demo_refuses_a_users_folder_for_its_script(tmp_path):
     ],
     ids=["one host", "--new", "a node of several", "Kubernetes"],
 )
-def test_every_kind_of_start_refuses_a_users_config(tmp_path, role):
+def test_every_kind_of_start_refuses_a_users_config(tmp_path, monkeypatch, role):
+    monkeypatch.setattr(preflight, "count_accelerators", lambda: 8)
+    monkeypatch.setattr(run_spec, "_code", lambda *_: None)
     (tmp_path / "config.yaml").write_text("model: mine\n")
     with pytest.raises(RunRefused, match=f"--run-dir {tmp_path}/run"):
-        prepare(load(DEMO_CONFIG, ["data.kind=mock"]), (), tmp_path, role)
+        prepare(load(DEMO), (), tmp_path, role)

@@ -72,7 +72,7 @@ def changed(name):
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name in FROM_FLAGS])
 def test_setting_that_contradicts_the_flags_is_refused(name):
-    (problem,) = disagreements(changed(name), job())
+    (problem,) = disagreements(job(), changed(name))
     assert problem.startswith(f"{name}: ") and FROM_FLAGS[name] in problem
 
 
@@ -81,9 +81,10 @@ def test_users_setting_contradicts_no_flags(name):
     assert not any(disagreements(changed(name), job()))
 
 
-def test_job_file_without_the_nvlink_neighbors_that_the_script_needs_is_refused():
-    (problem,) = disagreements(job(), with_value(job(), "megatron.neighbors", 8))
-    assert "needs NVLink among every 8 ranks" in problem
+@pytest.mark.parametrize(("written", "is_refused"), [(0, True), (4, True), (8, False), (16, False)])
+def test_job_file_with_too_few_nvlink_neighbors_is_refused(written, is_refused):
+    given, meant = (with_value(job(), "megatron.neighbors", n) for n in (written, 8))
+    assert ("NVLink among every 8 ranks" in "".join(disagreements(given, meant))) == is_refused
 
 
 def test_resume_arguments_must_be_well_formed_and_are_refused_with_hooks():

@@ -81,10 +81,10 @@ def test_a_job_is_given_up_only_if_most_nodes_keep_refusing_it(store, nodes, err
 def test_an_agent_with_an_invalid_job_file_reports_it(store, option, codes, tmp_path, monkeypatch):
     monkeypatch.setattr("everstep.trainer.launch.roles.outlive_terminal", lambda: None)
     path = tmp_path / "job.yaml"
-    path.write_text(yaml.safe_dump({"job": "run1", "store": STORE, "helth": {}}))
+    path.write_text(yaml.safe_dump({"job": "run1", "store": STORE, "script": {"pth": "a.py"}}))
     command = ["agent", str(path), "--node=0", option]
     assert [CliRunner().invoke(app, command).exit_code for _ in codes] == codes
-    assert "helth" in describe_refusals(asyncio.run(read_refusals(store, "run1")))
+    assert "script.pth" in describe_refusals(asyncio.run(read_refusals(store, "run1")))
 
 
 def test_refused_nodes_never_end_a_job_that_has_an_agent(store):

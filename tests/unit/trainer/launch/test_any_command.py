@@ -3,17 +3,20 @@
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from typer.testing import CliRunner
 
 from everstep.elastic.faults.parsing import fault_of
+from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Form, Script
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron.command_form import as_python_file, script_of
+from everstep.trainer.launch.megatron.faults import check_injectable
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
+from everstep.trainer.launch.read_job import load_job_file
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
-from everstep.trainer.launch.written_job import Use, load_for
 from everstep.trainer.script import code_archive, user_files
 
 PROGRAM = Form(is_program=True)
@@ -103,10 +106,10 @@ def test_a_program_is_a_script_only_if_our_python_runs_it(monkeypatch, first_lin
     assert as_python_file(program) == (script if is_ours else program)
 
 
-def test_a_python_program_is_never_given_the_frozen_loop_or_unwanted_hooks(monkeypatch):
+def test_a_python_program_is_never_given_unwanted_hooks(monkeypatch):
     install(monkeypatch, f"#!{sys.executable}")
     launch = Launch("train", [], form=PROGRAM)
-    assert not launch.script.is_program and launch.needs_megatron()
+    assert not launch.script.is_program
     resumed = ["megatron.resume_arguments=--resume"]
     assert Launch("train", [], form=PROGRAM, overrides=resumed).script.is_program
 
@@ -141,19 +144,20 @@ def test_the_source_shows_whether_a_script_may_reach_megatron(monkeypatch, tmp_p
 )
 def test_the_dry_run_writes_a_job_file_for_restarts_without_running_anything(target, options, why):
     launch = Launch(target, ["--fast"], 4, is_dry_run=True, **options)
-    Path("job.yaml").write_text(text := job_file(launch.job(), launch))
+    Path("job.yaml").write_text(text := job_file(launch.job()))
     assert "# Level of protection: restarts" in text and f"not higher because {why}" in text
-    config = load_for(Use(trains=True), Path("job.yaml"), [])
+    config = load_job_file(Path("job.yaml"))
     assert config == launch.job().config and not config.checkpoint.is_on
 
 
-def test_updates_and_faults_at_a_step_are_refused():
-    loop = loop_of(Launch("train.py", [], 2).job().config)
-    with pytest.raises(ValueError, match="only restarts"):
-        loop.checked_update(None, None, Path("run"))
+def test_updates_and_faults_at_a_step_are_refused(monkeypatch):
+    config = Launch("train.py", [], 2).job().config
+    running = "everstep.trainer.operations.running_job.RunningJob"
+    monkeypatch.setattr(running, lambda _: SimpleNamespace(config=config))
+    assert "only restarts" in CliRunner().invoke(app, ["update", "run"]).stderr
     kill = {"kind": "sigkill", "target": {"replica": 1, "slot": 0}}
     with pytest.raises(ValueError, match="does not see its steps"):
-        loop.check_faults([fault_of(1, kill | {"at_step": 3, "phase": "forward"})])
+        check_injectable([fault_of(1, kill | {"at_step": 3, "phase": "forward"})], config)
 
 
 @pytest.mark.parametrize(
@@ -180,17 +184,17 @@ def test_reading_a_script_with_its_own_loop_neither_trains_nor_saves(training, f
 
 def test_a_script_that_picks_its_gpu_by_the_device_count_is_read_to_its_end():
     Path("train.py").write_text("import torch, everstep\n1 % torch.cuda.device_count()")
-    job = Launch("train.py", [], 2, loop="megatron").job()
+    job = Launch("train.py", [], 2).job()
     assert "ended without calling pretrain" in job.config.megatron.why_no_hooks
 
 
 def test_a_script_whose_read_fails_gets_restarts_but_a_syntax_error_is_refused():
     Path("train.py").write_text("import torch, everstep\ntorch.zeros(1).cuda()")
-    launch = Launch("train.py", [], 2, loop="megatron")
+    launch = Launch("train.py", [], 2)
     assert "without a GPU" in launch.job().config.megatron.why_no_hooks
     Path("broken.py").write_text("import everstep\nraise ValueError('CUDA graphs need X')")
-    launch = Launch("broken.py", [], 2, loop="megatron")
+    launch = Launch("broken.py", [], 2)
     assert "graphs need X" in launch.job().config.megatron.why_no_hooks
     Path("typo.py").write_text("import everstep\n(")
     with pytest.raises(ValueError, match="SyntaxError"):
-        Launch("typo.py", [], 2, loop="megatron").job()
+        Launch("typo.py", [], 2).job()

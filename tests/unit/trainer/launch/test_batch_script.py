@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from builders import DEMO
 
 from everstep.elastic.allocation import slurm
 from everstep.trainer.launch.batch_script import batch_script, planned
@@ -20,7 +21,7 @@ STAND_INS = {
 def start(tmp_path, monkeypatch):
     """Runs the script with an srun that runs shell code. Returns its exit code and whether the job
     was requeued."""
-    config = planned(Path("configs/job.yaml"), [], ["-N2"])
+    config = planned(DEMO, [], ["-N2"])
     monkeypatch.chdir(tmp_path)
     for name, code in STAND_INS.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{code}\n")

@@ -1,4 +1,4 @@
-"""A job on Megatron's loop: its settings, its preflight checks, and where a start of it begins.
+"""A job's settings, its preflight checks, and where a start of it begins.
 
 The script's flags are given as the launcher has read them, so Megatron is not needed.
 """
@@ -36,10 +36,7 @@ from everstep.elastic.launch.run_spec import record_restart
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.protocol.messages import CheckpointRefused
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.elastic.run_files.job_stats import JobStats
-from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.rollbacks import roll_back
-from everstep.elastic.run_files.summary import summarize
 from everstep.elastic.snapshots.checksums import checksums_of
 from everstep.elastic.snapshots.files import shard_name, write_shard
 from everstep.elastic.store.job_clock import HostClocks, JobClock
@@ -49,13 +46,14 @@ from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.parallel_sizes import unfollowed_changes
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch import gpu_count, preflight
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.flags import read_flags
 from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.megatron.resume import look_at_save
 from everstep.trainer.launch.megatron.saved_states import SavedStates
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.script_job_file import dry_run_notes
 from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.megatron_loop.state.snapshot_layout import Index
 from everstep.trainer.model.job_shape import job_shape
@@ -97,7 +95,7 @@ def refuse(stage):
     stage.answer()
 
 
-def test_the_run_has_the_workers_of_megatrons_loop_and_the_users_code(job, monkeypatch):
+def test_the_run_has_its_workers_entry_and_the_users_code(job, monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS")
     run = job.prepare().run
     assert run.worker_main.args[1].__module__ == "everstep.trainer.megatron_loop.entry"
@@ -150,18 +148,7 @@ def test_a_run_that_has_saved_resumes_from_there_whatever_the_flags_say(job):
     found = job.prepare(**flags).found
     assert f"resumes after iteration 20, from {job.save}" in found.describe(job.run_dir)
     assert found.restart({}).entry.checkpoint == "iter_0000020"
-    assert loop_of(job.config()).newest_saved(job.run_dir).step == 19
-
-
-def test_a_relaunched_job_is_still_shown_on_megatrons_loop(job):
-    job.has_run(5)
-    saved(job.save, 5)
-    record_restart(job.prepare().run, JobClock(HostClocks("boot"), 0.0))
-    entries, stats = list(read_journal(job.run_dir)), JobStats()
-    for entry in entries:
-        stats.add(entry)
-    assert entries[-1].checkpoint == "iter_0000005"
-    assert stats.loop == summarize(job.run_dir, "pretrain", "saved").get("loop") == "megatron"
+    assert look_at_save(job.config(), job.run_dir, new=None, seconds=1).newest.step == 19
 
 
 def test_the_journal_tells_which_launches_should_be_equally_fast(job):
@@ -814,7 +801,7 @@ def test_an_older_job_file_of_an_evaluation_may_have_a_save(job):
     job.settings["checkpoint"] = {"every_seconds": None}
     job.settings["megatron"]["why_no_snapshots"] = TRAINS_NOTHING
     megatron_flags.check_against_flags(older, job.script, job.flags())
-    assert "No snapshots are taken" not in "".join(loop_of(job.config()).dry_run_notes())
+    assert "No snapshots are taken" not in "".join(dry_run_notes(job.config()))
 
 
 def test_a_finished_run_whose_save_was_deleted_is_refused(job):
@@ -852,12 +839,6 @@ def test_a_run_that_was_moved_with_its_save_resumes(job):
     assert job.start() == (20, True)
 
 
-def test_a_save_with_checkpoints_of_eversteps_loop_is_refused(job):
-    (job.save / CheckpointId(9, 1).folder).mkdir(parents=True)
-    with pytest.raises(RunRefused, match=r"checkpoints of everstep's loop.* --loop everstep"):
-        job.prepare()
-
-
 def test_a_checkpoint_that_the_user_brought_in_save_is_loaded_as_the_flags_say(job):
     flags = {"folder": saved(job.save, 50), "finetune": True}
     assert job.start(**flags) == (0, False)
@@ -883,7 +864,7 @@ def test_a_snapshot_on_disk_is_loaded_if_it_is_newer_than_the_checkpoint(job, st
     job.has_run(step + 1, "checkpoint")
     rules = job.prepare().run.shape.megatron
     assert (rules.snapshot_on_disk, rules.first_step) == (written if is_used else None, step + 1)
-    assert loop_of(job.config()).newest_saved(job.run_dir).step == step
+    assert look_at_save(job.config(), job.run_dir, new=None, seconds=1).newest.step == step
 
 
 def test_the_snapshot_of_another_run_is_refused(job):
@@ -900,14 +881,6 @@ def test_a_complete_run_is_done_until_it_gets_more_iterations(job):
     job.settings["train"] |= {"steps": 150, "global_batch_size": 16}
     config, run, found = job.prepare()
     assert not found.is_done(config) and run.shape.megatron.first_step == 100
-
-
-def test_a_run_that_has_trained_stays_on_its_loop(job):
-    job.has_run(0, loop="everstep")
-    assert job.start() == (0, False)
-    job.has_run(3, loop="everstep")
-    with pytest.raises(RunRefused, match=r"began with --loop everstep, .* another --save"):
-        job.prepare()
 
 
 def test_the_train_state_is_trusted_before_the_tracker_unless_it_is_cut_short(tmp_path):
@@ -927,7 +900,7 @@ def test_a_damaged_tracker_is_named(job):
 @pytest.mark.parametrize(
     ("setting", "words"),
     [
-        ("train.learning_rate=0.1", "train.learning_rate: .* no effect on Megatron's loop"),
+        ("train.learning_rate=0.1", "train.learning_rate: There is no such setting"),
         ("model.num_layers=2", "With Megatron, use `--num-layers`"),
         ("checkpoint.keep=5", "--save-retain-interval"),
         ("checkpoint.local.directory=/fast", "snapshots in host memory"),
@@ -945,13 +918,6 @@ def test_a_setting_that_cannot_work_here_is_refused_with_the_remedy(job, setting
 def test_a_job_file_that_contradicts_its_script_is_refused(job):
     with pytest.raises(RunRefused, match=r"train.steps: .* is 7, .* --train-iters .* be 100"):
         job.prepare("train.steps=7")
-
-
-def test_everstep_s_loop_refuses_the_section():
-    from builders import DEMO
-
-    with pytest.raises(ConfigError, match=r"megatron.network_gbps: Only Megatron's loop has"):
-        load(DEMO, ["megatron.network_gbps=2"])
 
 
 def test_deadlines_that_are_left_out_follow_those_that_are_given(job):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from builders import DEMO
+from builders import CONFIGS, DEMO
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
@@ -20,8 +20,6 @@ from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.preflight import Start, missing
 from everstep.trainer.launch.process_role import LOOPBACK
-
-ENGINE = "model.transformer_impl=transformer_engine"
 
 
 def job(run_dir: Path, *overrides: str) -> Start:
@@ -33,11 +31,12 @@ def node(run_dir: Path, *overrides: str, host: str | None = None) -> Start:
     return Start(load(DEMO, overrides), (), run_dir, range(1, 2), host)
 
 
-@pytest.fixture
-def gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
-    """Makes this machine one with so many GPUs, and with a torch that uses them."""
+@pytest.fixture(autouse=True)
+def gpus(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> Any:
+    """Makes this machine one with so many GPUs, 8 at first, and with a torch that uses them."""
 
     def have(count: int) -> None:
+        tmp_path = tmp_path_factory.mktemp("dev")
         for number in range(count):
             (tmp_path / f"nvidia{number}").touch()
         (tmp_path / "nvidiactl").touch()
@@ -47,6 +46,7 @@ def gpus(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         )
         monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 
+    have(8)
     return have
 
 
@@ -57,14 +57,12 @@ def test_the_demo_lacks_nothing(tmp_path: Path) -> None:
 
 def test_all_that_is_missing_is_refused_at_once_and_nothing_starts(tmp_path: Path) -> None:
     (tmp_path / "steps.jsonl").touch()
-    arguments = ["run", str(DEMO), "--run-dir", str(tmp_path), "--set", ENGINE]
-    result = CliRunner().invoke(
-        app, [*arguments, "--set", "data.kind=text", "--set", f"data.path={tmp_path}/none"]
-    )
+    arguments = ["run", str(DEMO), "--run-dir", str(tmp_path)]
+    result = CliRunner().invoke(app, [*arguments, "--set", "health.extra_checks=[no.such:check]"])
     assert result.exit_code == 2
-    assert "The package transformer_engine is not installed. Set this to local" in result.output
+    assert "no.such:check was not found" in result.output
     assert "already contains a run (steps.jsonl)" in result.output
-    assert "matches no file" in result.output
+    assert "pretrain_gpt.py is not a file" in result.output
     assert [path.name for path in tmp_path.iterdir()] == ["steps.jsonl"]
 
 
@@ -101,7 +99,8 @@ def test_gpus_are_counted_as_cuda_counts_them(
     assert count_accelerators() == counted
 
 
-def test_a_torch_without_cuda_finds_no_gpu() -> None:
+def test_a_torch_without_cuda_finds_no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
     torch = pytest.importorskip("torch")
     assert count_accelerators() == torch.cuda.device_count()
 
@@ -109,36 +108,19 @@ def test_a_torch_without_cuda_finds_no_gpu() -> None:
 def test_each_worker_needs_a_gpu_of_its_own(gpus: Any, tmp_path: Path) -> None:
     gpus(4)
     (problem,) = missing(job(tmp_path / "run"))
-    assert problem.startswith("This machine has 4 GPUs for 8 workers")
+    assert problem.startswith("This machine has 4 GPUs for 8 ranks")
     assert missing(node(tmp_path / "run")) == []
     (problem,) = missing(
-        node(tmp_path / "run", "cluster.devices_per_node=8", "parallel.replicas=4")
+        node(tmp_path / "run", "cluster.devices_per_node=8", "cluster.spare_devices=8")
     )
     assert problem.startswith("This host has 4 GPUs, but cluster.devices_per_node is 8")
 
 
-def test_transformer_engine_needs_a_gpu(gpus: Any, tmp_path: Path) -> None:
-    without = [each for each in missing(job(tmp_path / "run", ENGINE)) if "runs on GPUs" in each]
-    gpus(8)
-    assert len(without) == 1
-    assert not any("runs on GPUs" in each for each in missing(job(tmp_path / "run", ENGINE)))
-
-
-@pytest.mark.parametrize(
-    ("setting", "packages"),
-    [
-        ("hybrid_layer_pattern=M-M-", "causal-conv1d mamba-ssm"),
-        ("experimental_attention_variant=gated_delta_net", "flash-linear-attention"),
-    ],
-)
-def test_recurrent_layers_need_their_kernels_only_on_gpus(
-    gpus: Any, tmp_path: Path, setting: str, packages: str
-) -> None:
-    start = job(tmp_path / "run", f"model.megatron.{setting}")
-    assert missing(start) == []
-    gpus(8)
-    (problem,) = missing(start)
-    assert problem.endswith(f"python -m pip install --no-build-isolation {packages}")
+def test_without_gpus_a_megatron_job_is_told_to_emulate_them(gpus: Any, tmp_path: Path) -> None:
+    gpus(0)
+    (problem,) = missing(job(tmp_path / "run"))
+    assert problem.endswith("everstep emulate --gpus 4 --")
+    assert missing(job(tmp_path / "run", "megatron.why_no_hooks=it has its own loop")) == []
 
 
 def test_the_limit_of_open_files_is_raised_or_refused(
@@ -152,7 +134,7 @@ def test_the_limit_of_open_files_is_raised_or_refused(
         assert limits.pop() == (raised, hard)
     monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind: (32, 48))
     (problem,) = missing(job(tmp_path / "run"))
-    assert "needs about 82 open files, but the limit is 48. Raise the hard limit" in problem
+    assert "needs about 96 open files, but the limit is 48. Raise the hard limit" in problem
     assert limits == []
 
 
@@ -162,7 +144,7 @@ def test_open_files_must_suffice_for_every_connection_to_rank_0(
     gpus(8)
     monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind: (1024, 4096))
     monkeypatch.setattr(preflight.resource, "setrlimit", lambda _kind, _both: None)
-    config = load(DEMO.with_name("llama-3.1-405b.yaml"))
+    config = load(CONFIGS / "llama-3.1-405b.yaml")
     (problem,) = preflight._descriptors(Start(config, (), tmp_path, range(1)))
     assert "needs about 24,648 open files, but the limit is 4,096" in problem
     controller = Start(config, (), tmp_path, range(0))
@@ -208,23 +190,21 @@ def test_an_etcd_that_cannot_be_used_is_refused(
     )
 
 
-def test_a_checkpoint_location_is_tried(tmp_path: Path) -> None:
+def test_the_save_directory_is_tried(tmp_path: Path) -> None:
+    def problems(save: str, run_dir: Path = tmp_path / "run") -> list[str]:
+        return missing(job(run_dir, f"checkpoint.location={save}", "checkpoint.every_steps=5"))
+
     (tmp_path / "file").touch()
-    for location, why in (
+    for save, why in (
         (f"{tmp_path}/file/ckpt", f"Nothing can be written to {tmp_path}/file (Not a directory)"),
-        ("memory://ckpt", "The processes of a job do not share their memory"),
-        (f"file://{tmp_path}/ckpt", None),
-        ("nowhere://ckpt", "Nothing can be written there (Protocol not known: nowhere)"),
+        (f"{tmp_path}/new/../file/ckpt", f"Nothing can be written to {tmp_path}/file"),
+        ("s3://bucket/ckpt", "This is a URL"),
     ):
-        problems = missing(job(tmp_path / "run", f"checkpoint.location={location}"))
-        expected = f"checkpoint.location: {location}: {why}. Choose another location, or set"
-        assert [each.startswith(expected) for each in problems] == [True] * (why is not None)
-    (problem,) = missing(job(tmp_path / "run", "checkpoint.location=../file/ckpt"))
-    assert f"Nothing can be written to {tmp_path}/file (Not a directory)" in problem
-    (problem,) = missing(job(Path("/proc/run")))
+        (problem,) = problems(save)
+        assert problem.startswith(f"--save {save}: {why}")
+    assert problems(f"{tmp_path}/ckpt") == []
+    (problem,) = problems("/proc/ckpt", Path("/proc/run"))
     assert problem.startswith("--run-dir")
-    off = ("checkpoint.location=/proc/ckpt", "checkpoint.every_seconds=null")
-    assert missing(job(tmp_path / "run", *off)) == []
     assert [each.name for each in tmp_path.iterdir()] == ["file"]
 
 

@@ -151,7 +151,7 @@ def test_a_folder_that_another_program_needs_is_created_only_for_an_update(monke
     assert f"has created {Path('out').absolute()}," in note and Path("old/deep/data").exists()
 
 
-def test_a_script_that_both_loops_refuse_changes_no_file():
+def test_a_script_that_is_refused_changes_no_file():
     before, broken = files(), script("import everstep\nshutil.rmtree('old')\nmistake")
     with pytest.raises(ValueError, match="NameError"):
         Launch(broken.path, [], 2, is_dry_run=True).job()

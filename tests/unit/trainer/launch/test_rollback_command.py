@@ -23,8 +23,8 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import RunRefused
+from everstep.trainer.launch.stored_run import may_have_saved_after
 from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.script.torchrun_flags import skip_flags
 from tests.unit.trainer.launch.starting_job import (
@@ -140,7 +140,7 @@ def test_the_next_start_or_the_leader_finishes_what_rank_0_did_not(run):
 
 
 def test_slurm_requeues_a_job_that_has_rolled_back_behind_its_start(run):
-    is_progress = partial(loop_of(run.config()).may_have_saved_after, 29, run.run_dir)
+    is_progress = partial(may_have_saved_after, 29, run.config(), run.run_dir)
     rollback(run, "--to 10")
     assert is_progress(ExitCode.SAVED) and not is_progress(ExitCode.HALTED)
     run.controlled()

@@ -18,13 +18,12 @@ from everstep.trainer.config.file import with_overrides
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_file import JobFile
-from everstep.trainer.launch.megatron.loop import MegatronLoop
 from everstep.trainer.operations.running_job import RunningJob
 
 upgrade = pytest.importorskip("everstep.trainer.operations.upgrade")
 SETTINGS = {
     "job": "run1",
-    "script": {"path": __file__, "loop": "megatron", "arguments": "--lr 1e-3"},
+    "script": {"path": __file__, "arguments": "--lr 1e-3"},
     "train": {"batch_tolerance": 0.1},
     "store": {"kind": "etcd", "endpoints": ["127.0.0.1:1"]},
 }
@@ -48,7 +47,7 @@ class Cluster:
             checkpoint=SimpleNamespace(is_on=True),
             train=RunConfig.model_fields["train"].annotation.model_construct(),
         )
-        self.stats, self.loop = JobStats(), MegatronLoop(self.config)
+        self.stats = JobStats()
         for module in upgrade, serve:
             monkeypatch.setattr(module, "reached", lambda *_: nullcontext(self.store))
         monkeypatch.setattr(upgrade, "RunningJob", lambda _: self)

@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from everstep.elastic.run_files.run_dir import CODE_FILE
+from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.script import ScriptConfig
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.megatron import flags
-from everstep.trainer.launch.megatron.loop import MegatronLoop
 from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.run_spec import _code
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive, code_changes
 
@@ -40,8 +41,8 @@ def join(stored, read, monkeypatch):
     """Return the code that the workers of a joining node get."""
     monkeypatch.setattr(flags, "read_flags", read)
     code_archive.hold(stored)
-    loop = MegatronLoop(SimpleNamespace(script=ScriptConfig(path="/a.py")))
-    return code_archive.read_archive(loop._code(Role(range(1))).archive)
+    config = SimpleNamespace(script=ScriptConfig(path="/a.py"), megatron=MegatronConfig())
+    return code_archive.read_archive(_code(config, Role(range(1))).archive)
 
 
 def test_workers_get_all_values_and_the_run_directory_only_harmless_ones(tmp_path):

@@ -4,12 +4,9 @@ from argparse import Namespace
 
 import pytest
 
-from everstep.elastic.config.differences import differing
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import (
-    check_against_flags,
-    config_of_flags,
     job_settings,
     without_hooks,
 )
@@ -54,25 +51,8 @@ def test_neighbors_follow_from_the_communication_libraries(flags, environment, e
 )
 def test_a_command_without_hooks_moves_by_whole_nodes(ranks, across, given, neighbors):
     script = Script("/train.py", (), ranks)
-    settings = job_settings(script, without_hooks(script, "it has its own loop"), {})
+    settings = job_settings(script, without_hooks(script, "it has its own loop"))
     settings["cluster"] = {"nodes": 3, "spare_devices": 24 - ranks, "tensor_across_nodes": across}
     settings["megatron"]["neighbors"] = given
     shape = job_shape(RunConfig.model_validate(settings))
     assert (shape.megatron.neighbors, shape.rules.tensor_across_nodes) == (neighbors, bool(across))
-
-
-@pytest.mark.parametrize(("now", "differs"), [(None, False), (False, True)])
-def test_an_upgraded_process_may_join_a_job_with_the_former_default(now, differs):
-    old, new = ({"cluster": {"tensor_across_nodes": value}} for value in (True, now))
-    assert any(differing(old, new)) == differs
-
-
-@pytest.mark.parametrize(("written", "warns"), [(0, True), (4, True), (8, False), (16, False)])
-def test_a_job_file_with_too_few_neighbors_starts_with_a_warning(capsys, written, warns):
-    script = Script("/train.py", (), 16)
-    flags = without_hooks(script, "it has its own loop")
-    flags.settings["megatron"]["neighbors"] = written
-    config = config_of_flags(script, flags)
-    flags.settings["megatron"]["neighbors"] = 8
-    check_against_flags(config, script, flags)
-    assert ("NVLink among every 8 ranks" in capsys.readouterr().err) == warns

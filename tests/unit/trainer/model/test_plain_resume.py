@@ -28,5 +28,5 @@ def test_only_a_plain_load_of_the_save_folder_resumes(load, why):
         "train": {"steps": 9, "global_batch_size": 2, "micro_batch_size": 1, "seq_length": 8},
         "checkpoint": {"location": "/save", "every_steps": 3},
     }
-    tree = job_settings(Script(__file__, (), 2), Flags(settings, [], (), ()), {})
+    tree = job_settings(Script(__file__, (), 2), Flags(settings, [], (), ()))
     assert job_shape(RunConfig.model_validate(tree)).megatron.why_no_plain_resume == why

@@ -39,9 +39,7 @@ def test_first_read_uses_the_early_process_and_gives_it_the_code(processes, monk
     assert len(processes) == 1
 
 
-@pytest.mark.parametrize(
-    "change", ["variable", "path", "folder", "death", "age", "wrapper", "function"]
-)
+@pytest.mark.parametrize("change", ["variable", "path", "folder", "death", "age", "wrapper"])
 def test_early_process_is_replaced_after_a_change(processes, monkeypatch, tmp_path, change):
     monkeypatch.delenv("PYTEST_CURRENT_TEST")
     match change:
@@ -55,8 +53,7 @@ def test_early_process_is_replaced_after_a_change(processes, monkeypatch, tmp_pa
             monkeypatch.setattr(reader, "MAX_SECONDS", 0)
         case "death":
             processes[0].kill()
-    function = "other:read" if change == "function" else READ
-    assert reader.ask(function, b"?", {}, ["env"] * (change == "wrapper")).stdout.endswith(b"?")
+    assert reader.ask(READ, b"?", {}, ["env"] * (change == "wrapper")).stdout.endswith(b"?")
     assert len(processes) == 2
 
 

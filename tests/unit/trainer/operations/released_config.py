@@ -1,4 +1,4 @@
-"""The configuration of a released run on Megatron's loop."""
+"""The configuration of a released Megatron run."""
 
 from pathlib import Path
 

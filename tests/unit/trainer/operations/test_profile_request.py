@@ -8,7 +8,7 @@ from everstep.elastic.run_files.job_stats import JobStats
 from everstep.trainer.operations.profile import profile_request
 
 
-def test_ranks_begin_after_the_steps_that_megatrons_loop_has_not_committed_yet():
+def test_ranks_begin_after_the_steps_that_are_not_committed_yet():
     stats = JobStats(
         active=4, plan=entry_of("plan", {"generation": 1}), line={"step": 99, "seconds": 5.0}
     )

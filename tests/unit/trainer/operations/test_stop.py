@@ -29,12 +29,6 @@ def test_a_job_of_an_earlier_release_saves_at_a_plain_stop(codec):
     )
 
 
-@pytest.mark.parametrize("save", [False, True])
-def test_the_command_of_an_earlier_release_keeps_its_meaning(save):
-    sent = msgspec.json.encode(EarlierRequest(ASKED, "interrupted", save, True))
-    assert msgspec.json.decode(sent, type=StopRequested) == StopRequested.by_command(save=save)
-
-
 def test_stop_does_not_wait_for_the_launcher_that_follows_at_once(tmp_path, monkeypatch):
     def write(**fields):
         with (tmp_path / JOURNAL).open("a") as journal:
