@@ -43,7 +43,7 @@ VENDOR_STAMP := $(VENDOR)/.python-$(VENDOR_PYTHON)-torch-$(VENDOR_TORCH)-megatro
 export TESTED_COMMIT := $(or $(TESTED_COMMIT),$(shell git rev-parse --short HEAD 2>/dev/null))
 COMMIT_STAMP := $(CONDA)/.commit-$(TESTED_COMMIT)
 
-# Megatron's loop runs in .venv with this directory on PYTHONPATH.
+# Megatron runs in .venv with this directory on PYTHONPATH.
 MEGATRON := $(VENV)/packages/megatron
 OLDEST := $(CONDA)/packages/oldest-megatron
 MUON := $(CONDA)/packages/megatron19 $(CONDA)/packages/muon
@@ -80,14 +80,14 @@ help:
 ## Start here
 
 # The GPU emulator needs a CPU build of torch. If the environment has a CUDA build but too few GPUs, the
-# demo gets one as an add-on. Should that download fail, the demo says what it runs instead.
+# demo gets one as an add-on. Should that download fail, the demo says what it lacks.
 CPU_TORCH := $(VENV)/packages/cpu-torch
 NEEDS_CPU_TORCH := from everstep.trainer.selftest.demo.machine import *; exit(Machine.here().missing != [CPU_TORCH])
 demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its return, and compare with torchrun
 	@packages=$(abspath $(MEGATRON)); \
 	if $(BIN)/python -c '$(NEEDS_CPU_TORCH)' && make $(CPU_TORCH); \
 		then packages=$(abspath $(CPU_TORCH)):$$packages; fi; \
-	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m everstep demo $(if $(CI),--loop megatron)
+	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m everstep demo
 
 test: $(MEGATRON) $(VENV)/packages/engine ## Run the fast unit tests, a sample of the simulation and real Megatron recoveries (5 to 10 minutes)
 	@$(PYTHON) -m tests.suites test-unit --background test-megatron-recovery
@@ -97,7 +97,7 @@ check: $(DEV_STAMP) ## Check formatting, lint, types and the direction of import
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/hadolint deploy/Dockerfile deploy/Dockerfile.cuda
+	$(BIN)/hadolint deploy/Dockerfile.cuda
 
 docs: $(DEV_STAMP) ## Build the manual as a searchable site in build/site, and fail on broken links
 	$(BIN)/mkdocs build --strict
@@ -138,7 +138,7 @@ $(WHEELS)/unpacked:
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the simulation takes whatever time is still idle.
 SUITES := test-megatron-failures test-megatron-loop test-cluster test-kubernetes test-conformance test-real-nccl \
-	test-services test-slurm test-rest test-own-loop test-bridge-and-verify test-other-units
+	test-services test-slurm test-rest test-bridge-and-verify test-other-units
 CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-installed test-wheel
 SUITES += $(if $(CONDA_SUITES_HAVE_RUN),,$(CONDA_SUITES)) check-workflows
 IDLE_SUITES := test-simulation test-planted-bugs
@@ -191,8 +191,7 @@ verify-megatron: $(if $(PRETRAIN_GPT),conda-install engine-install) ## Run evers
 	@! grep -qE '"result":"(skipped|not_verified)"' runs/$@/verify.json \
 		|| { echo "Not every recovery could be verified with this Megatron. The table says why."; exit 1; }
 
-PEERS := $(VENV)-peers
-bench: $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run the benchmarks of docs/benchmarks.md (needs micromamba and `make system-tools`)
+bench: conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run the benchmarks of docs/benchmarks.md (needs micromamba and `make system-tools`)
 	$(BIN)/python -m benchmarks.cost_of_loss
 	$(call path) $(CONDA)/bin/python -m benchmarks.guest_cost
 	$(call path) $(CONDA)/bin/python -m benchmarks.recipes
@@ -200,39 +199,27 @@ bench: $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/
 	$(BIN)/python -m benchmarks.published
 	$(BIN)/python -m benchmarks.goodput
 	$(BIN)/python -m benchmarks.time_limits
-	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)
-	$(call path) $(CONDA)/bin/python -m benchmarks.recovery --loop megatron --runs $(RUNS)
+	$(call path) $(CONDA)/bin/python -m benchmarks.recovery --runs $(RUNS)
 	$(if $(PRETRAIN_GPT),$(SUDO) env $(call path) $(CONDA)/bin/python -m benchmarks.launch --megatron-lm $(MEGATRON_LM) --runs $(RUNS), \
 		@echo "benchmarks.launch is skipped. It needs a checkout in MEGATRON_LM.")
 	$(BIN)/python -m benchmarks.age
 	$(call path) $(CONDA)/bin/python -m benchmarks.host_time
 	$(BIN)/python -m benchmarks.scale
-	$(BIN)/python -m benchmarks.overhead
 	$(SUDO) env $(call path,$(MEGATRON)) $(BIN)/python -m benchmarks.measured_goodput --folder $$(mktemp -d)
-
-image: $(STAMP) ## Build the image without a registry, and run the demo in it (Debian, as root)
-	$(APT_INSTALL) buildah debootstrap
-	$(SUDO) deploy/build-image.sh build/image
-	$(SUDO) env EVERSTEP_IMAGE=build/image/root $(PYTEST) tests/integration/images/test_built_image.py
 
 # The suites of `make test`.
 
 # These unit tests are left to `make test-all`. Most of them generate weeks of history or thousands of
 # inputs, or start an interpreter for each case.
-OWN_LOOP_UNITS := tests/own_loop/unit
 OTHER_UNIT_TESTS := $(addprefix tests/unit/, \
 	trainer/data elastic/run_files/test_age.py trainer/simulation ntp/layout trainer/process/test_profiler.py \
 	trainer/config/test_any_value.py trainer/config/test_input_limits.py \
 	trainer/launch/test_any_command.py trainer/launch/test_reading_effects.py test_requirements.py \
-	trainer/megatron_loop/test_script_runs.py trainer/numerics/test_spike.py) \
-	$(addprefix $(OWN_LOOP_UNITS)/,controller data weights launch/test_resume.py)
-# The slow ones of the frozen loop are left to `make chaos`.
-FROZEN_UNIT_TESTS := $(addprefix $(OWN_LOOP_UNITS)/, \
-	planning uneven checkpoint rerun step views launch/test_new_stage.py model/test_metadata.py)
+	trainer/megatron_loop/test_script_runs.py trainer/numerics/test_spike.py)
 SIMULATION_SAMPLE := tests/simulated/jobs/test_in_place_simulation.py
 test-unit: $(STAMP)
-	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit $(OWN_LOOP_UNITS) \
-		$(addprefix --ignore ,$(OTHER_UNIT_TESTS) $(FROZEN_UNIT_TESTS))
+	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit \
+		$(addprefix --ignore ,$(OTHER_UNIT_TESTS))
 
 # Recoveries from another node's snapshot, and at reduced TP.
 MEGATRON_RECOVERY_TESTS := $(addprefix tests/megatron/, \
@@ -242,7 +229,7 @@ MEGATRON_RECOVERY_TESTS := $(addprefix tests/megatron/, \
 IS_FOR_GPUS := from torch import version; print(version.cuda or version.hip or "")
 EMULATORS_TORCH = $(if $(shell $(BIN)/python -I -c '$(IS_FOR_GPUS)'),$(CPU_TORCH))
 emulators-torch: $(STAMP)
-	@$(if $(EMULATORS_TORCH),make $(CPU_TORCH),true) || { echo "The tests of Megatron's loop need a CPU build of torch." \
+	@$(if $(EMULATORS_TORCH),make $(CPU_TORCH),true) || { echo "The tests with real jobs need a CPU build of torch." \
 		"Name an index that has one in CPU_INDEX, or run make test-real-nccl, which needs only PyPI."; exit 1; }
 
 test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine emulators-torch
@@ -257,12 +244,6 @@ SERVICE_TESTS := $(addprefix tests/integration/,store processes helm images)
 test-services: kube-install $(VENV)/packages/oldest-protobuf
 	$(PYTEST) $(SERVICE_TESTS)
 	$(call path,$(VENV)/packages/oldest-protobuf) $(PYTEST) tests/integration/store/test_conformance.py -k etcd
-
-# One job that tests everstep's own loop, those that test the shared control plane through that loop,
-# and what the releases have stored.
-OWN_LOOP_TESTS := tests/own_loop tests/released
-test-own-loop: setup-all emulators-torch
-	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS) --ignore $(OWN_LOOP_UNITS)
 
 test-kubernetes: kube-test
 
@@ -284,12 +265,12 @@ check-workflows: $(WORKFLOW_LINTER)
 # Whatever no other suite names runs here, so that a new directory of tests cannot be forgotten.
 test-rest: setup-all emulators-torch
 	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) tests \
-		$(addprefix --ignore ,tests/unit tests/simulated/jobs $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
+		$(addprefix --ignore ,tests/unit tests/simulated/jobs $(SERVICE_TESTS) \
 		tests/cluster tests/e2e/kubernetes tests/e2e/slurm tests/e2e/weights tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
 
-# These share no imports with the other jobs on Megatron's loop, whose suite would otherwise end last.
+# These share no imports with the other Megatron jobs, whose suite would otherwise end last.
 UNSHARED_TESTS := $(addprefix tests/megatron/,scripts/test_bridge.py scripts/test_bridge_mimo.py operations/test_verify.py)
 test-bridge-and-verify: conda-setup
 	$(call conda-pytest) $(UNSHARED_TESTS)
@@ -309,12 +290,12 @@ test-conformance: $(STAMP) conda-setup
 
 # The runs of stock Megatron, and the other tests that need its scripts.
 test-stock-megatron: conda-setup
-	$(call conda-pytest) tests/gpu/stock_megatron tests/e2e/scripts/test_megatron_lm_loop.py tests/released/test_released_megatron_lm.py
+	$(call conda-pytest) tests/gpu/stock_megatron tests/e2e/scripts/test_megatron_lm_loop.py
 
 test-oldest-megatron: conda-setup
 	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/megatron/scripts/test_any_version.py
 
-# One check of Megatron's loop, which must not be skipped, from the installed package alone.
+# One check, which must not be skipped, from the installed package alone.
 test-gpu-check: conda-install
 	folder=$$(mktemp -d) && cd $$folder && unset PYTHONPATH \
 		&& $(abspath $(CONDA))/bin/everstep gpu-check --cpu --only "hangs, NCCL error" \
@@ -492,17 +473,3 @@ $(VENDOR)/packages/%: versions.mk $(VENDOR_STAMP)
 $(WORKFLOW_LINTER): | $(STAMP)
 	$(NEEDS_MICROMAMBA)
 	micromamba create --yes --quiet --prefix $(abspath $(@D)/..) --channel conda-forge actionlint=$(ACTIONLINT)
-
-$(WEED): | $(STAMP)
-	micromamba create --yes --quiet --prefix $(abspath $(@D)/..) --channel conda-forge seaweedfs=$(SEAWEEDFS)
-
-# The baselines of the recovery benchmark. They are no add-on, because pip must resolve their
-# dependencies against our torch, which this environment sees. One that cannot be installed is skipped.
-PURELIB := import sysconfig; print(sysconfig.get_path("purelib"))
-$(PEERS)/.installed: $(STAMP) versions.mk
-	test -x $(PEERS)/bin/pip || $(BIN)/python -m venv --clear $(PEERS)
-	$(BIN)/python -c '$(PURELIB)' > "$$($(PEERS)/bin/python -c '$(PURELIB)')/everstep.pth"
-	echo $(CURDIR)/src >> "$$($(PEERS)/bin/python -c '$(PURELIB)')/everstep.pth"
-	-$(PEERS)/bin/python -m pip install $(TORCHFT)
-	-$(PEERS)/bin/python -m pip install -c constraints.txt nvidia-resiliency-ext
-	touch $@

@@ -13,7 +13,6 @@ HELM := 4.2.0
 CLUSTER_PACKAGES := cni-plugins=1.3.0 coredns=1.8.4 runc=1.4.1
 APPTAINER := 1.4.5
 ACTIONLINT := 1.7.12
-SEAWEEDFS := 4.18
 
 # .venv-vendor has exactly the lower bounds of pyproject.toml, and a click that is as old as its typer.
 VENDOR_PYTHON := 3.12
@@ -29,7 +28,7 @@ LOWER_BOUNDS = click==8.1.7 $(shell \
 #   NAME.with-deps  pip's arguments for packages with their dependencies
 #   NAME.patch      a command to run in the directory afterwards
 
-# Megatron's loop for .venv. megatron-core asks for Python 3.12, but only needs typing.override from
+# Megatron for .venv. megatron-core asks for Python 3.12, but only needs typing.override from
 # it, and enums that are pickled by value. Debian 12's Python 3.11.2 pickles them by name, with which
 # Megatron refuses its own checkpoints. A torch with CUDA has a matching triton, which ours must not hide.
 ENUMS_BY_VALUE := import enum, signal; \

@@ -5,10 +5,10 @@ MEGATRON_AREAS := recoveries guests shrinking state operations scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy \
 	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes cluster slurm mounts simulation properties \
-	weights engine own-loop-units own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
+	weights engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
-# Megatron's loop, with a part for each folder of tests/megatron.
+# Real jobs, with a part for each folder of tests/megatron.
 
 $(MEGATRON_AREAS:%=chaos-%): chaos-%: $(STAMP) conda-setup $(CONDA)/packages/loaders
 	$(call conda-pytest) -m chaos tests/megatron/$*
@@ -63,10 +63,10 @@ chaos-first-day: setup-real-nccl $(CUDA_TORCH)-2.14
 	$(call on-stubs,$(NEWEST_TORCH)) $(PYTEST) -m chaos $(FIRST_DAY)
 	$(call on-stubs,2.14) $(PYTEST) -m chaos $(FIRST_DAY)
 
-# Both loops.
+# Versions, clusters and simulations.
 
 chaos-versions: setup-all conda-setup
-	@$(PYTHON) -m tests.suites test-add-ons test-newest-versions test-vendor test-vendor-all test-s3
+	@$(PYTHON) -m tests.suites test-add-ons test-newest-versions test-vendor test-vendor-all
 
 chaos-gpu-check:
 	$(MAKE) gpu-check CPU=1
@@ -96,42 +96,21 @@ PYTEST_IN_PAIRS = $(PYTEST) -n 2 --dist loadfile
 chaos-weights: setup-all $(VENV)/packages/transformers4
 	$(PYTEST_IN_PAIRS) -m 'chaos or not chaos' tests/e2e/weights
 
-# The kernels of the emulated Transformer Engine.
+# The kernels of the emulated Transformer Engine, and stock Megatron on them.
 chaos-engine: conda-setup
 	$(call conda-pytest) -m 'chaos or not chaos' tests/gpu/transformer_engine
-
-# everstep's own loop.
-
-chaos-own-loop-units: $(STAMP)
-	$(PYTEST_IN_PAIRS) -m 'chaos or not chaos' $(FROZEN_UNIT_TESTS)
-
-chaos-own-loop-jobs: setup-all
-	$(PYTEST_IN_PAIRS) -m chaos tests/own_loop/jobs
-	$(MAKE) test-installed INSTALLED_COMMAND='demo --loop everstep'
-
-NUMERICS_TESTS := tests/own_loop/gloo tests/own_loop/cuda
-chaos-own-loop-numerics: setup-all
-	$(PYTEST_IN_PAIRS) -m chaos $(NUMERICS_TESTS)
-
-# These files of tests/own_loop/jobs run a second time, on emulated GPUs.
-ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
-chaos-own-loop-on-gpus: $(STAMP)
-	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST_IN_PAIRS) -m 'chaos or not chaos' \
-		$(ON_GPUS:%=tests/own_loop/jobs/test_%.py) tests/own_loop/gloo/test_sharded_optimizer.py
-
-chaos-own-loop-engine: conda-setup
-	$(call conda-pytest) -m chaos tests/gpu/stock_megatron tests/own_loop/engine
+	$(call conda-pytest) -m chaos tests/gpu/stock_megatron
 
 # Scripts, torchrun, the emulator and whatever else no other part names.
 chaos-rest: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos tests \
-		$(addprefix --ignore ,tests/own_loop/jobs $(NUMERICS_TESTS) $(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
-		tests/cluster tests/e2e/weights tests/mounts tests/integration/processes $(FROZEN_UNIT_TESTS))
+		$(addprefix --ignore ,$(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
+		tests/cluster tests/e2e/weights tests/mounts tests/integration/processes)
 	$(PYTEST) -m chaos tests/integration/processes
 
 # The suites of chaos-versions.
 
-.PHONY: test-add-ons test-newest-versions test-vendor test-vendor-all test-s3
+.PHONY: test-add-ons test-newest-versions test-vendor test-vendor-all
 
 test-add-ons: conda-setup $(MUON)
 	$(call conda-pytest,$(OLDEST)) -m chaos tests/megatron/scripts/test_any_version.py
@@ -161,7 +140,3 @@ test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
 		--ignore tests/unit/trainer/config/test_input_limits.py \
 		tests/megatron/recoveries/test_on_several_hosts.py
 	$(call vendor-pytest,triton) -m chaos -k rolls_back tests/own_loop/cuda/test_jobs_on_gpus.py
-
-WEED := $(VENV)/packages/seaweedfs-$(SEAWEEDFS)/bin/weed
-test-s3: $(WEED) $(VENV)/packages/s3fs
-	EVERSTEP_WEED=$(abspath $(WEED)) $(call path,$(VENV)/packages/s3fs) $(PYTEST) -m chaos tests/own_loop/jobs/test_s3.py

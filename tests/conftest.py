@@ -36,7 +36,6 @@ SEPARATE_SUITES = {
     "gpu/real_nccl": "test-real-nccl",
     "gpu/stock_megatron": "test-stock-megatron",
     "gpu/transformer_engine": "chaos-engine",
-    "own_loop/engine": "chaos-own-loop-engine",
 }
 """Folders that need megatron-core 0.19 or newer, and the targets of make that run them."""
 collect_ignore = list(SEPARATE_SUITES)

@@ -7,8 +7,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from everstep.elastic.checkpoint.folder import folders
-from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop, needs_migration
 from everstep.trainer.config.megatron import is_same_folder
@@ -20,6 +18,7 @@ from everstep.trainer.launch.megatron.resume import earlier_run, look_at_save, o
 from everstep.trainer.launch.megatron.start import MegatronStart, NotResumable
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.run_dirs import has_steps
+from everstep.trainer.migration.locations import holds_frozen_checkpoints
 
 BRIEF_SECONDS: Final = 2.0
 """The time for which a process retries a read that it can do without."""
@@ -45,11 +44,7 @@ def _refuse_frozen_runs(config: RunConfig, run_dir: Path) -> None:
     load = config.megatron.load
     for folder in filter(None, (config.checkpoint.location, load.folder, load.pretrained)):
         with suppress(OSError):
-            if (
-                Path(folder).is_absolute()
-                and not Path(folder, TRACKER).exists()
-                and folders(folder)
-            ):
+            if Path(folder).is_absolute() and holds_frozen_checkpoints(folder):
                 subject = f"{folder} has checkpoints of the frozen loop"
                 raise NotResumable(needs_migration(subject, folder))
 

@@ -1,7 +1,6 @@
 """A job that is about to start, and its checkpoints."""
 
 import json
-import shutil
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -153,5 +152,5 @@ def goes_back(job, *iterations):
     job.trains(10, 20)
     command(job, ATTEMPT)
     stage = job.trains(*iterations, step=10)
-    shutil.copy(job.folder / "job.yaml", job.run_dir / "config.yaml")
+    write_settings(job.run_dir / "config.yaml", (job.folder / "job.yaml").read_text())
     return stage

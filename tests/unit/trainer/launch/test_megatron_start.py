@@ -101,7 +101,7 @@ def test_the_run_has_its_workers_entry_and_the_users_code(job, monkeypatch):
     assert run.worker_main.args[1].__module__ == "everstep.trainer.megatron_loop.entry"
     assert run.preload[0] == "everstep.trainer.megatron_loop.preload"
     assert list(run.code.digests) == ["pretrain.py"]
-    assert list(run.inputs) == ["config.yaml"] and not run.scalar_logs
+    assert list(run.inputs) == ["config.yaml"]
     assert os.environ["OMP_NUM_THREADS"] == "1", "as under torchrun"
 
 

@@ -1,7 +1,6 @@
 """With a spent --ckpt-step, other data or another model is refused, and moved data is not."""
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
@@ -9,6 +8,7 @@ import pytest
 from everstep.elastic.checkpoint.last_load import LAST_LOAD
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.launch.process_role import Role
+from tests.run_settings import write_settings
 from tests.unit.trainer.launch.starting_job import (
     command,
     job,  # noqa: F401
@@ -30,7 +30,7 @@ def run(job, monkeypatch):  # noqa: F811
     job.trains(10, 20)
     command(job, FIRST)
     job.trains(30, step=10)
-    shutil.copy("job.yaml", job.run_dir / "config.yaml")
+    write_settings(job.run_dir / "config.yaml", Path("job.yaml").read_text())
     return job
 
 
