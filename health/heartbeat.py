@@ -50,14 +50,9 @@ class Activity(StrEnum):
     REBUILD = "rebuild"
     RESHARD = "reshard"
     DATA = "waiting_for_data"
-    CALLBACK = "running_callback"
     SAVING = "saving"
     AWAITING_STEP = "awaiting_step"
     """A reduced-TP guest replica waits for the full-TP replicas, which may evaluate or save."""
-
-
-USER_CODE = (Activity.DATA, Activity.CALLBACK)
-"""The activities whose duration depends on the user's code and says nothing about the GPU."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,11 +84,11 @@ class Heartbeat(msgspec.Struct, frozen=True):
     stack_snapshot: StackSnapshot | None = msgspec.field(default=None, name="whereabouts")
     """The worker's stack, which is sent if no period of activity has ended."""
     patience_seconds: float = 0.0
-    """The time before which the worker never counts as hung, even if it falls silent. A rank on
-    Megatron's loop sets it outside a training step, and for long work on the host within one."""
+    """The time before which the worker never counts as hung, even if it falls silent. A rank sets
+    it outside a training step, and for long work on the host within one."""
     timeout_seconds: float = 0.0
-    """The wait after which a rank on Megatron's loop counts as hung despite its patience, if some
-    rank's collective has timed out. It is 0 for other workers."""
+    """The wait after which a rank counts as hung despite its patience, if some rank's
+    collective has timed out. It is 0 for a worker without a rank."""
     longest_timeout_seconds: float = 0.0
     """The longest timeout of such a rank's process groups, which it reads during a long wait."""
 

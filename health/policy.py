@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from everstep.health.formatting import counted, duration
-from everstep.health.heartbeat import Activity
 
 
 class LivenessSettings(Protocol):
@@ -39,8 +38,6 @@ class LivenessSettings(Protocol):
     def progress_initial_seconds(self) -> float: ...
     @property
     def data_timeout_seconds(self) -> float: ...
-    @property
-    def callback_timeout_seconds(self) -> float: ...
 
 
 class QuarantineSettings(Protocol):
@@ -79,17 +76,6 @@ class Deadline:
 
     seconds: float
     basis: str
-
-
-def user_code_deadline(settings: LivenessSettings, activity: Activity) -> Deadline:
-    """Return the deadline for waiting for data, or for running a callback.
-
-    This deadline is never learned, because a data set may be fast for days and then open a new
-    shard.
-    """
-    if activity is Activity.DATA:
-        return Deadline(settings.data_timeout_seconds, "health.data_timeout_seconds")
-    return Deadline(settings.callback_timeout_seconds, "health.callback_timeout_seconds")
 
 
 def progress_deadline(settings: LivenessSettings, durations: Collection[float]) -> Deadline:

@@ -24,8 +24,6 @@ class Allocation:
     """A host that all nodes can reach."""
     host: str | None = None
     """This node's address, if the user gave one."""
-    is_elastic: bool = False
-    """Whether the user allowed the job to run on fewer nodes than it needs."""
     is_slurm: bool = False
     problem: str = ""
     """An error in the way the job was launched, which prevents it from running."""

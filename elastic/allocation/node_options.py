@@ -72,7 +72,6 @@ class NodeOptions:
             devices=self.nproc_per_node or gpus or None,
             peer=peer,
             host=self.given.get("local_addr"),
-            is_elastic=self._is_elastic,
         )
         if self._is_static:
             return allocation

@@ -129,7 +129,6 @@ def of_torchrun(environment: Mapping[str, str], given: Mapping[str, str]) -> All
         devices=devices if "nproc_per_node" in options or devices > 1 else None,
         peer=environment["MASTER_ADDR"],
         host=options.get("local_addr") or None,
-        is_elastic=":" in options.get("nnodes", ""),
         problem="\n".join(
             f"torchrun --{name}: This option is not supported, because one process starts all "
             f"workers of a node. {remedy}"

@@ -13,7 +13,6 @@ from everstep.elastic.protocol.journal.training import UserCodeReturnedEntry, Us
 from everstep.elastic.protocol.messages import StepDone, UserCodeSlow
 from everstep.health.formatting import duration, step_name
 from everstep.health.heartbeat import Activity
-from everstep.health.policy import user_code_deadline
 
 
 class SlowUserCode:
@@ -36,15 +35,14 @@ class SlowUserCode:
         if (slow.activity, slow.step) in self._journaled:
             return []
         self._journaled.add((slow.activity, slow.step))
-        limit = user_code_deadline(self._limits, slow.activity)
+        limit = self._limits.data_timeout_seconds
         wait = describe_wait(slow)
         return [
             UserCodeSlowEntry(
                 step=slow.step,
-                activity=slow.activity,
                 began_at=slow.at - slow.seconds,
-                limit_seconds=limit.seconds,
-                reason=f"{wait}; {limit.basis} allows {duration(limit.seconds)}",
+                limit_seconds=limit,
+                reason=f"{wait}; health.data_timeout_seconds allows {duration(limit)}",
             )
         ]
 

@@ -27,7 +27,6 @@ from everstep.elastic.protocol.keys import (
     job_prefix,
     leader_key,
 )
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     NodeProgress,
     RecoveryPhase,
@@ -35,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     StepTrained,
     UserCodeSlow,
 )
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import ENDED, Condition
@@ -206,7 +206,7 @@ def _repeated_failure(job: JobSnapshot) -> str | None:
 
 def _condition(
     job: JobSnapshot,
-    plan: MegatronPlan | None,
+    plan: Plan | None,
     is_led: bool,
     last: StepDone | StepTrained | None,
     now: float,
@@ -236,7 +236,7 @@ def _condition(
     return condition, f"{led}{plan.reason}"
 
 
-def _vacant(plan: MegatronPlan) -> tuple[str, ...]:
+def _vacant(plan: Plan) -> tuple[str, ...]:
     """Return the (replica, stage, TP rank) coordinates in the plan's layout that have no worker."""
     return tuple(
         str(Coordinate(replica.replica, stage, slot))

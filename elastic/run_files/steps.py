@@ -22,8 +22,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.speed import speed_of
 
@@ -113,14 +113,14 @@ class StepAssembler:
     """
 
     def __init__(
-        self, plans: Mapping[int, MegatronPlan], after: int = -1, discarded: DiscardedSteps = ()
+        self, plans: Mapping[int, Plan], after: int = -1, discarded: DiscardedSteps = ()
     ) -> None:
         self.discarded = discarded
         self._plans = plans
         self._after = after
         self._reports: dict[int, dict[Member, StepDone]] = {}
         # The controller may forget a plan while a step of its generation waits.
-        self._step_plans: dict[int, dict[int, MegatronPlan]] = {}
+        self._step_plans: dict[int, dict[int, Plan]] = {}
         self._since: dict[int, int] = {}
         # When each rank that reported the last step committed it.
         self._committed_at: dict[Member, float] = {}
@@ -169,7 +169,7 @@ class StepAssembler:
         """Return all remaining steps, when the job has ended."""
         return self._assemble(max(self._reports)) if self._reports else []
 
-    def _plan_of(self, report: StepDone) -> MegatronPlan | None:
+    def _plan_of(self, report: StepDone) -> Plan | None:
         """Return the plan under which a reported step ran.
 
         A step that was restored from a snapshot may name an unknown plan, such as one from an

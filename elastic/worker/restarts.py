@@ -26,7 +26,6 @@ from typing import TypeAlias
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
@@ -56,6 +55,7 @@ from everstep.elastic.protocol.messages import (
     WorkerMessage,
 )
 from everstep.elastic.protocol.pair_tests import RunPairTest
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import OF_NCCL, ErrorCause
@@ -86,7 +86,7 @@ class Tick:
 class StartRank:
     """Give the rank at `place` to the resting process, or to a new one if there is none."""
 
-    plan: MegatronPlan
+    plan: Plan
     place: Coordinate
 
 
@@ -141,7 +141,7 @@ class Stage(Enum):
 class _Run:
     """What a worker knows of its rank in one plan."""
 
-    plan: MegatronPlan
+    plan: Plan
     is_attempt: bool
     listens: bool
     """Whether the process reads messages, which a new one does not while it imports."""
@@ -322,7 +322,7 @@ class Restarts:
             self._enter(Stage.LEAVING, now, self._leave_seconds)
         return []
 
-    def _adopt(self, plan: MegatronPlan, now: float) -> list[Effect]:
+    def _adopt(self, plan: Plan, now: float) -> list[Effect]:
         is_usable = plan.is_in_place and plan.megatron.command == self._command
         self._planned = plan.generation
         self._command = plan.megatron.command
@@ -414,7 +414,7 @@ class Restarts:
                 return self._give_up(error, now) if is_running else []
         return [message]
 
-    def _begin_phase(self, plan: MegatronPlan, now: float) -> None:
+    def _begin_phase(self, plan: Plan, now: float) -> None:
         if plan.is_in_place:
             self._late_at = now + plan.megatron.stage_seconds
 
@@ -523,7 +523,7 @@ def _is_exception(message: RankMessage) -> bool:
     return isinstance(message, ScriptRaised) and message.relaunch is None
 
 
-def _is_expected(anomaly: Anomaly, plan: MegatronPlan) -> bool:
+def _is_expected(anomaly: Anomaly, plan: Plan) -> bool:
     """Return whether an anomaly is in a rerun, next to a bad batch, or part of an older spike."""
     if anomaly.kind is AnomalyKind.WEIGHTS:
         return False

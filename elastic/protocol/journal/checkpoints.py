@@ -16,42 +16,17 @@ class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint")
     generation: int
     """The recovery generation that saved the checkpoint."""
     tier: str = "shared"
-    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    """Always `shared`."""
     bytes: int
     """The size of the checkpoint in bytes."""
     seconds: float | UnsetType = UNSET
     """The duration of the save. Absent if the active controller did not see the save begin."""
-    stall_seconds: float | UnsetType = UNSET
-    """The time for which the save blocked training. Absent if `seconds` is absent."""
     blocked_seconds: float | UnsetType = UNSET
     """The time for which the save blocked training. The next step has it as `save_seconds` too,
     unless a failure comes between them."""
     replaces: tuple[int, ...] | UnsetType = UNSET
     """The earlier steps whose saves failed or were interrupted. This checkpoint is kept for as long
     as theirs would have been."""
-
-
-class CheckpointIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_interval"):
-    """`checkpoint.every_seconds: auto` chose an interval between checkpoints."""
-
-    seconds: float
-    """The chosen time between two checkpoints."""
-    reason: str
-    """The measurements from which the interval was computed."""
-
-
-class CheckpointSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_skipped"):
-    """A checkpoint was skipped because an earlier one was still being written or copied."""
-
-    step: int
-    """The step of the skipped save. If that save was scheduled by time, this is the step of the
-    earlier, unfinished save."""
-    generation: int
-    """The recovery generation that ran `step`."""
-    tier: str = "shared"
-    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
-    reason: str
-    """A description of what the earlier, unfinished save is still doing."""
 
 
 class CheckpointGivenUpEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_given_up"):
@@ -64,7 +39,7 @@ class CheckpointGivenUpEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     generation: int
     """The recovery generation in which the save was attempted."""
     tier: str = "shared"
-    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    """Always `shared`."""
     failures: int
     """The number of saves in a row that have failed."""
     reason: str
@@ -75,7 +50,7 @@ class CheckpointAlarmEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpo
     """`checkpoint.alarm_after` saves in a row have failed. Training continues."""
 
     tier: str = "shared"
-    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    """Always `shared`."""
     failures: int
     """The number of saves in a row that have failed."""
     reason: str
@@ -85,7 +60,7 @@ class CheckpointAlarmEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpo
 class CheckpointLocationFailsEntry(
     JournalEntry, frozen=True, kw_only=True, tag="checkpoint_location_fails"
 ):
-    """An operation on `checkpoint.location` failed, and will be retried."""
+    """A listing of `--save` failed, and will be retried."""
 
     problem: str
     """The error message of the failed operation."""
@@ -101,7 +76,7 @@ class CheckpointRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="check
     generation: int
     """The recovery generation that saved the checkpoint."""
     tier: str = "shared"
-    """`local` for a node-local checkpoint, or `shared` for one in `checkpoint.location`."""
+    """`shared` for a checkpoint, or `local` for a snapshot on disk."""
     member: str | UnsetType = UNSET
     """The worker that could not load the checkpoint. Absent if the controller found the damage."""
     reason: str

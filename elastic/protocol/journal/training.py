@@ -1,6 +1,6 @@
 """Journal entries about numerical faults and the user's code."""
 
-from collections.abc import Mapping
+from typing import Literal
 
 from msgspec import UNSET, UnsetType
 
@@ -9,7 +9,7 @@ from everstep.ntp.layout.ranges import Range
 
 
 class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
-    """A step had a NaN, a spike, silent data corruption or an exception in user code."""
+    """A step had a NaN, a spike or silent data corruption."""
 
     identified_by = ("id",)
 
@@ -20,15 +20,13 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     generation: int
     """The recovery generation that ran the step."""
     kind: str
-    """The kind of anomaly: `nan`, `inf`, `spike` (of the loss), `grad_norm`, `grad_sum`, `weights`,
-    or `user_code` for an exception in a data set, a loss function or a callback."""
+    """The kind of anomaly: `nan`, `inf`, `spike` (of the loss), `grad_norm` or `weights`."""
     diagnosis: str
     """`transient` (a GPU erred once), `persistent` (a GPU keeps erring), `correct` (the data or
     the model is the cause) or `undecided`."""
     action: str
     """The job's response: `redo` (use the rerun's result), `fence` (exclude the GPU), `skip` (the
-    optimizer update), `continue`, `repair` (copy the state from other replicas), `rollback` or
-    `halt`."""
+    optimizer update), `continue`, `rollback` or `halt`."""
     device: str | None
     """The suspected GPU, or null unless exactly one GPU is suspected."""
     began_at: float
@@ -71,29 +69,6 @@ class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):
     """The step whose loss or gradients were not finite."""
     update: str = "skipped"
     """The outcome of the step's optimizer update, which is always `skipped`."""
-
-
-class ReplicasDifferEntry(JournalEntry, frozen=True, kw_only=True, tag="replicas_differ"):
-    """On the frozen loop, the replicas had different weights after a step."""
-
-    identified_by = ("step",)
-
-    step: int
-    """The step after which the replicas' weights differed."""
-    digests: Mapping[str, str]
-    """The digest of each replica's weights, by the replica's number."""
-
-
-class RunsComparedEntry(JournalEntry, frozen=True, kw_only=True, tag="runs_compared"):
-    """On the frozen loop, a step was run twice to measure determinism."""
-
-    identified_by = ("step",)
-
-    step: int
-    """The step that was run twice."""
-    difference: float | None
-    """The relative difference between the results of the step's two runs, or null if it is not
-    finite."""
 
 
 class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
@@ -165,12 +140,12 @@ class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_erro
 
 
 class UserCodeSlowEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_slow"):
-    """A data set or a callback has kept a worker waiting for 10 s."""
+    """The data loader has kept a worker waiting for 10 s."""
 
     step: int
-    """The step that is waiting for the data set or the callback."""
-    activity: str
-    """The cause of the wait: `waiting_for_data` or `running_callback`."""
+    """The step that is waiting for data."""
+    activity: Literal["waiting_for_data"] = "waiting_for_data"
+    """Always `waiting_for_data`."""
     began_at: float
     """The time at which the wait began."""
     limit_seconds: float
@@ -180,18 +155,9 @@ class UserCodeSlowEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_
 
 
 class UserCodeReturnedEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_returned"):
-    """The slow data set or callback of the last `user_code_slow` entry has returned."""
+    """The slow data loader of the last `user_code_slow` entry has returned."""
 
     step: int
-    """The step that waited for the data set or the callback."""
+    """The step that waited for data."""
     ended_at: float
     """The time at which a worker last reported that it was waiting."""
-
-
-class CallbackOutputEntry(JournalEntry, frozen=True, kw_only=True, tag="callback_output"):
-    """On the frozen loop, a callback, its loggers or its child processes printed something."""
-
-    step: int
-    """The step after which the callback ran."""
-    text: str
-    """The callback's output, up to 4,096 bytes per call. The worker's log has the rest."""

@@ -3,8 +3,7 @@
 from unittest.mock import Mock
 
 import pytest
-from builders import job_shape
-from clusters import start
+from builders import first_plan
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -25,7 +24,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
 
-PLAN = start(job_shape(), per_node=2).plan
+PLAN = first_plan()
 RANKS = tuple(assignment.member for assignment in PLAN.placement)
 
 

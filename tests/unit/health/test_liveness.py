@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from everstep.elastic.config.health import HealthConfig
 from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal, Stopped
 from everstep.health.events import DeviceId
-from everstep.health.heartbeat import RECENT_SPANS, USER_CODE, Activity, Heartbeat, Span
+from everstep.health.heartbeat import RECENT_SPANS, Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness, Stalled
 from everstep.health.policy import Deadline, look_seconds
 
@@ -26,9 +26,8 @@ SETTINGS = HealthConfig(
     progress_floor_seconds=10.0,
     progress_factor=4.0,
     progress_initial_seconds=60.0,
-    callback_timeout_seconds=900.0,
 )
-LEARNED = [each for each in Activity if each not in (*USER_CODE, Activity.AWAITING_STEP)]
+LEARNED = [each for each in Activity if each not in (Activity.DATA, Activity.AWAITING_STEP)]
 DEVICES = (DeviceId(0, 0), DeviceId(0, 1), DeviceId(0, 2))
 FIRST = DEVICES[0]
 TICK = 1 / 16
@@ -344,7 +343,7 @@ def test_progress_and_stalls_are_judged_as_by_a_model_that_keeps_everything(
             assert placed[stall.device].waiting_seconds == max(waits)
 
 
-@pytest.mark.parametrize(("activity", "limit"), [(Activity.DATA, 600), (Activity.CALLBACK, 900)])
+@pytest.mark.parametrize(("activity", "limit"), [(Activity.DATA, 600)])
 def test_user_code_has_its_own_deadline_however_fast_it_was_before(activity, limit):
     liveness = watch(*DEVICES[:2])
     slow = heartbeat(activity=activity, own=limit + 10, finished=[span(0.1, activity)])

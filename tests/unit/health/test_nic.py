@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.elastic.config.device_rules import load_rules, retired_rules
+from everstep.elastic.config.device_rules import load_rules
 from everstep.health.events import DeviceId
 from everstep.health.hardware import QUIET_SECONDS, HardwareHealth
 from everstep.health.probes.base import ProbeAbsent
@@ -179,15 +179,6 @@ def test_only_known_ethernet_speeds_count(tree: Tree, cards: NetworkCards, unkno
     for speed, lost in ("10000", 0), ("25000", 0), (unknown, 0), ("25000", 0), ("10000", 15):
         (interface / "speed").write_text(f"{speed}\n")
         assert down(cards, "nic_rate_lost") == {SECOND: lost}
-
-
-def test_policy_with_a_rule_for_missing_cards_loads_with_a_warning(tmp_path: Path) -> None:
-    policy = tmp_path / "policy.yaml"
-    policy.write_text("conditions: {nic_missing: {name: gone, severity: fatal, scope: device}}")
-    assert load_rules(str(policy)).readings == load_rules().readings
-    (warning,) = retired_rules(str(policy))
-    assert "readings.nic_down" in warning
-    assert not list(retired_rules(None))
 
 
 @pytest.mark.parametrize("tree", [AzureTree], indirect=True)

@@ -4,16 +4,13 @@ from random import Random
 
 import pytest
 from builders import job_shape, step_done
-from clusters import start
-from msgspec.structs import replace
+from megatron_cluster import Cluster
 
 from everstep.elastic.controller.slow_devices import SlowDevices
-from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.health.events import DeviceId
 from everstep.health.signals import Reading
 from everstep.health.stragglers import Stragglers
 from everstep.health.throttle_reasons import ThrottleReasons
-from everstep.trainer.own_loop.planning.planner import OwnLoopPlanner
 
 DEVICES = [DeviceId(node, index) for node in range(2) for index in range(4)]
 ONE = DEVICES[5]
@@ -77,28 +74,15 @@ def test_readings_say_why_while_it_lasts():
         assert dict(throttle_reasons.by_device()).get(ONE) == why
 
 
-def test_one_that_heals_unseen_while_it_is_relieved_is_tried_again():
-    shape = job_shape(tensor=1, replicas=2, split_batch_by=SplitBatchBy.SPEED)
-    even, found = start(shape).history[1], SlowDevices(OwnLoopPlanner(shape), 60.0)
-    relieved = replace(even, generation=2, batch_split=(sum(even.batch_split) - 1, 1))
-    for step in range(1, 60):
-        plan = even if step < 20 else relieved
-        for place, member in plan.placement:
-            own = plan.batch_split[place.replica] * (3 if place.replica and step < 20 else 1)
-            found.add(step_done(plan.generation, member, step, 0.0, own_seconds=own), plan, 0.0)
-    assert found.slowness and not found.release(60, 599.0)
-    assert found.release(60, 600.0) and not found.slowness
-
-
 def test_one_that_loses_its_place_for_another_reason_is_slow_no_more():
-    cluster = start(job_shape(tensor=1, replicas=3), per_node=1)
+    cluster = Cluster(job_shape(tensor=1, replicas=3, global_batch_size=12))
     found, without = (
-        SlowDevices(OwnLoopPlanner(cluster.shape), 60.0),
-        cluster.without_places((1, 0, 0)).next_plan(),
+        SlowDevices(cluster.shape, 60.0),
+        cluster.plan(1),
     )
     for step in range(1, 21):
         assert step < 20 or found.overdue() == {DeviceId(1, 0)}
-        plan = cluster.plan if step < 20 else without
+        plan = cluster.plans[1] if step < 20 else without
         for place, member in plan.placement:
             own = 3.0 if place.replica == 1 and step > 10 else 1.0
             found.add(
@@ -111,9 +95,9 @@ def test_one_that_loses_its_place_for_another_reason_is_slow_no_more():
 def test_a_gpu_is_slow_for_as_long_as_its_steps_show_however_late_they_are_committed(
     step_seconds, is_overdue
 ):
-    cluster = start(job_shape(tensor=1, replicas=3), per_node=1)
-    found = SlowDevices(OwnLoopPlanner(cluster.shape), 60.0)
-    plan = cluster.plan
+    cluster = Cluster(job_shape(tensor=1, replicas=3, global_batch_size=12))
+    found = SlowDevices(cluster.shape, 60.0)
+    plan = cluster.plans[1]
     for step in range(1, 30):
         for place, member in plan.placement:
             own = 3.0 if place.replica == 1 and step > 10 else 1.0

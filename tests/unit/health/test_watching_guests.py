@@ -1,18 +1,15 @@
 """Hangs and slow GPUs are found in a job with guests, and nobody who only waits is blamed."""
 
-import dataclasses
 from dataclasses import replace
 
 import pytest
-from builders import job_shape, on_megatron, step_done
-from clusters import start
+from builders import step_done
+from megatron_cluster import Cluster
+from megatron_stage import shape_of
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.stalls import Stalls
-from everstep.elastic.planning.job_shape import MegatronRules
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
-from everstep.elastic.protocol.snapshots import Guest
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
@@ -121,11 +118,10 @@ def test_a_guest_that_is_too_busy_for_heartbeats_has_not_ignored_its_order():
 
 def slow_slots(seconds):
     """Which places are found slow at TP4 x DP2, where replica 1 is a guest without slot 0."""
-    cluster = start(job_shape(tensor=4, replicas=2))
-    plan = on_megatron(cluster.without_places((1, 0, 0)).next_plan(), guests=(Guest((1,), 2),))
-    found = SlowDevices(
-        MegatronPlanner(dataclasses.replace(cluster.shape, megatron=MegatronRules())), 60.0
-    )
+    cluster = Cluster(shape_of(tensor=4, replicas=2, batch=24))
+    plan = cluster.plan(4)
+    assert plan.guests
+    found = SlowDevices(cluster.shape, 60.0)
     for step in range(plan.resume_step, plan.resume_step + 30):
         for at, member in plan.placement:
             own = seconds(at.replica, at.slot)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, SaveRequested
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest, MegatronPart
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink, Assigned
@@ -38,7 +38,7 @@ class RankContext:
 
     spec: WorkerSpec
     config: RunConfig
-    plan: MegatronPlan
+    plan: Plan
     place: Coordinate
     save_request: SaveRequested | None = None
     """A checkpoint request that the worker received before the rank started."""

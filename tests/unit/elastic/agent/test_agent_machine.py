@@ -8,15 +8,12 @@ from builders import step_done
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
 from everstep.elastic.agent.machine import AgentMachine, State
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.device_rules import load_rules
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import (
     BurnInVerdict,
     FaultFired,
     FaultFiredNotice,
-    Finalized,
     ForkServerLost,
     HealRequested,
     NodeProgress,
@@ -24,7 +21,6 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     Quiesced,
     Ready,
-    RemoveOld,
     Stop,
 )
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
@@ -149,7 +145,9 @@ def test_an_agent_that_drains_before_it_can_start_processes_starts_none() -> Non
     assert machine.handle(events.AskedToLeave(0.0))[1:] == [events.StartTimer(Timer.DRAIN, 25.0)]
     assert machine.record.draining
     assert machine.handle(Notice.FORK_SERVER_READY) == []
-    assert machine.handle(events.TimerExpired(Timer.DRAIN)) == [events.EndLife(Departure.UNDRAINED)]
+    assert machine.handle(events.TimerExpired(Timer.DRAIN)) == [
+        events.EndLife(Departure.UNDRAINED, saves=True)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -170,23 +168,6 @@ def test_nothing_happens_after_the_end_of_a_life(event: Event, departure: Depart
 def test_an_event_out_of_order_names_itself_and_the_state() -> None:
     with pytest.raises(AssertionError, match=r"Recorded\(.*\) in the state serving"):
         serving().handle(events.Recorded(()))
-
-
-def test_the_record_has_what_the_disk_has_once_a_part_is_finalized_or_removed() -> None:
-    machine = serving()
-    worker, saved = Member(DEVICE, 1), CheckpointId(4, 1)
-    part = LocalCheckpoint(saved, "node0/it", ("share",), 2, 100)
-    finalized = events.WorkerWrote(worker, Finalized(saved, worker, 100, Tier.LOCAL))
-    assert machine.handle(finalized) == [events.LookAtDisk()]
-    assert machine.record.parts == ()
-    assert machine.handle(events.DiskListed((part,))) == [events.Write(machine.record)]
-    assert machine.record.parts == (part,)
-    assert machine.handle(events.DiskListed((part,))) == []
-    order = RemoveOld((), CheckpointId(9, 1))
-    assert machine.handle(order) == [events.LookAtDisk(order)]
-    # The common location is no business of the node.
-    shared = events.WorkerWrote(worker, Finalized(saved, worker, 100))
-    assert machine.handle(shared) == [events.WriteProgress()]
 
 
 @pytest.mark.parametrize("has_ended", [True, False])
@@ -230,7 +211,7 @@ def test_an_order_to_stop_that_arrives_twice_loses_no_answer() -> None:
     for event in order, events.WorkerWrote(first.member, first), order:
         machine.handle(event)
     effects = machine.handle(events.WorkerWrote(second.member, second))
-    assert effects == [events.Write(NodeReport(2, 0, (first, second)))]
+    assert effects == [events.ReportWithSnapshots(NodeReport(2, 0, (first, second)))]
 
 
 def test_page_faults_in_a_recovery_in_place_do_not_degrade_the_gpu() -> None:

@@ -2,17 +2,13 @@
 
 from random import Random
 from typing import get_args
-from unittest.mock import Mock
 
 import pytest
-from builders import job_shape, on_megatron
-from clusters import start
-from everstep.trainer.own_loop.worker.machine import WorkerMachine
+from builders import first_plan
 from msgspec.structs import replace
 
 from everstep.elastic.agent import events
 from everstep.elastic.agent.machine import AgentMachine
-from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol import messages as m
 from everstep.elastic.protocol.attempts import FailureRecord
@@ -26,7 +22,7 @@ from everstep.elastic.worker.restarts import KillRank, RankEnded, Restarts
 from everstep.health.events import FaultKind
 
 HEALTH = HealthConfig()
-PLAN = on_megatron(start(job_shape(), per_node=2).plan)
+PLAN = first_plan()
 FIRST, SECOND = WORKERS = tuple(assignment.member for assignment in PLAN.placement[:2])
 ORDERS = m.Order | m.AgentMessage
 
@@ -64,8 +60,6 @@ def story():
         yield from (m.NewFault(number, ""), m.FaultFiredNotice(number), m.HealRequested(number))
         for step in 1, 2:
             yield m.SaveRequested(number, step, "it is due", last=step == 2)
-            yield m.Finalize(CheckpointId(step, number), 0)
-            yield m.RemoveOld((), CheckpointId(step, number))
     yield m.Stop("done", "completed")
 
 
@@ -73,7 +67,7 @@ STORY = list(story())
 
 
 class Node:
-    """An agent whose first worker runs the state machines of both loops."""
+    """An agent whose first worker runs the state machine of its restarts."""
 
     def __init__(self):
         self.agent = AgentMachine(0, 1, (FIRST.device, SECOND.device), "", (), HEALTH)
@@ -82,19 +76,20 @@ class Node:
         for worker in WORKERS:
             self.agent.handle(events.WorkerWrote(worker, m.Ready(worker)))
         self.plans = PlanHistory()
+        self.save_request = None
         self.restarts = Restarts(FIRST, HEALTH, may_stay=False)
-        self.own_loop = WorkerMachine(FIRST, Mock(), 10)
 
     def handle(self, event):
         """Return the effects of the agent, and those of the worker."""
         effects, of_worker = self.agent.handle(event), []
         for order in (it.message for it in effects if isinstance(it, events.SendToWorkers)):
-            of_worker += self.own_loop.receive(order)
             if isinstance(order, m.Adopt | PlanChange):
                 self.plans.add(order)
                 of_worker += self.restarts.handle(m.Adopt(self.plans.newest()), 0.0)
             elif isinstance(order, m.Quiesce | m.WarmSpares):
                 of_worker += self.restarts.handle(order, 0.0)
+            elif isinstance(order, m.SaveRequested):
+                self.save_request = order
             elif isinstance(order, RunPairTest) and self.restarts.admit_test(order):
                 of_worker.append(order)
         if KillRank() in of_worker:
@@ -109,8 +104,6 @@ def may_be_carried_out(copy, past):
     match copy:
         case RunPairTest():
             return True  # The agent passes it on, and the worker ignores it.
-        case m.Finalize():
-            return copy == past[last]
         case m.Fence():
             return copy == past[last] and m.Quiesce not in since
         case CheckUpdate():
@@ -121,7 +114,7 @@ def may_be_carried_out(copy, past):
             return True
     return isinstance(
         copy,
-        m.RemoveOld | m.WarmSpares | m.SnapshotRequested | m.FaultFiredNotice | m.HealRequested,
+        m.WarmSpares | m.SnapshotRequested | m.FaultFiredNotice | m.HealRequested,
     )
 
 
@@ -140,7 +133,7 @@ def test_orders_that_arrive_again_at_any_later_time_change_nothing(seed):
             effects, of_worker = disturbed.handle(copy)
             assert not of_worker and not any(isinstance(it, events.Kill) for it in effects), copy
             assert not effects or may_be_carried_out(copy, past), copy
-        assert disturbed.own_loop.save_requests == calm.own_loop.save_requests
+        assert disturbed.save_request == calm.save_request
         for node in calm, disturbed:
             node.agent.flush_progress()
 

@@ -4,9 +4,9 @@ import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
+from builders import DEMO
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -28,7 +28,8 @@ from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.launch import upgrade
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.linux.addresses import interface_of, own_address
-from everstep.elastic.protocol.keys import agent_key, protocol_key, settings_key
+from everstep.elastic.protocol.keys import protocol_key
+from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.node_signals import NodeState
 from everstep.trainer.launch.batch_script import planned
@@ -49,15 +50,15 @@ def test_what_a_job_does_not_need_is_spare_and_what_it_leaves_out_is_filled():
     assert fit({}, {}) == (34, 8, 0, 34)
 
 
-def test_a_job_begins_with_less_only_if_that_is_allowed():
+def test_a_job_keeps_its_size_on_too_few_nodes_or_is_refused():
     with pytest.raises(
         ValueError, match=r"needs 40 nodes with 8 GPUs each, but job 7 has 34.*start_t"
     ):
         fit({"nodes": 40}, {})
-    assert fit({"nodes": 40, "start_timeout_seconds": 9}, {}) == (34, 8, 0, 34)
-    assert fit({"nodes": 40}, {"pipeline": 4}, is_elastic=True) == (34, 8, 16, 8)
+    assert fit({"nodes": 40, "start_timeout_seconds": 9}, {}) == (40, 8, 0, 40)
+    assert fit({"nodes": 40}, {}, may_resume=True) == (40, 8, 0, 40)
     with pytest.raises(ValueError, match=r"Request more nodes\.$"):
-        fit({}, {"pipeline": 35}, is_elastic=True)
+        fit({"start_timeout_seconds": 9}, {"pipeline": 35})
     with pytest.raises(ValueError, match="Pass --gpus-per-node 4"):
         fit({"devices_per_node": 4}, {})
 
@@ -66,10 +67,10 @@ def test_options_of_torchrun_and_variables_of_pods():
     numbers = {"GROUP_WORLD_SIZE": "3", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": "2"}
     environment = numbers | {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "h"}
     plain = of_torchrun(environment, {"module": "True"})
-    assert (plain.node, plain.devices, plain.is_elastic, plain.problem) == (2, None, False, "")
+    assert (plain.node, plain.devices, plain.problem) == (2, None, "")
     given = {"nproc_per_node": "1", "virtual_local_rank": "True"}
     other = of_torchrun(environment | {"PET_NNODES": "2:3"}, given)
-    assert (other.devices, other.is_elastic) == (1, True) and "--virtual-local" in other.problem
+    assert other.devices == 1 and "--virtual-local" in other.problem
     with pytest.raises(ValueError, match="set PET_MASTER_ADDR"):
         of_variables({}, 8)
 
@@ -122,7 +123,7 @@ def test_only_a_job_that_has_run_blames_its_absent_or_unfit_nodes():
 
 
 def test_a_batch_script_is_held_against_its_options():
-    job, large = Path("configs/job.yaml"), ["parallel.replicas=8", "parallel.tensor=2"]
+    job, large = DEMO, ["parallel.replicas=8", "parallel.tensor=2", "script.world_size=16"]
     assert planned(job, large, ["-N", "4-5", "--gres=gpu:h100:4"]).cluster.spare_devices == 4
     with pytest.raises(ValueError, match="needs 4 nodes with 4 GPUs"):
         planned(job, large, ["-N3", "--gpus-per-node", "4"])
@@ -200,27 +201,15 @@ def test_a_rank_stays_with_its_node_if_the_round_has_it(comings):
         last = found
 
 
-def test_newer_processes_wait_for_older_ones_and_then_take_the_job_over(monkeypatch):
-    monkeypatch.setattr(upgrade, "LOOK_SECONDS", 0.0)
-
+@pytest.mark.parametrize("theirs", [PROTOCOL - 1, PROTOCOL + 1])
+def test_a_process_joins_only_a_job_of_its_own_protocol(theirs):
     async def main():
-        store, said = MemoryStore(), asyncio.Queue()
-        await store.put(settings_key("a"), b"{}")
-        await store.put(agent_key("a", 3), b"")
-
-        async def newer(node):
-            await upgrade.await_own_protocol(store, "a", 5.0, said.put_nowait)
-            await store.put(agent_key("a", node), b"")
-
-        coming = asyncio.gather(newer(0), newer(1))
-        assert "to leave (processes: the agent of node3" in await said.get()
-        assert await store.get(agent_key("a", 0)) is None
-        await store.delete(agent_key("a", 3))
-        await coming
-        keys = {agent_key("a", 0), agent_key("a", 1), protocol_key("a")}
-        assert (await store.get_prefix("/")).values.keys() == keys
-        await store.put(protocol_key("a"), b"99")
-        with pytest.raises(OtherJob, match="runs with protocol 99"):
-            await newer(2)
+        store = MemoryStore()
+        for _ in range(2):
+            await upgrade.join_protocol(store, "a")
+        assert await store.get(protocol_key("a")) == b"%d" % PROTOCOL
+        await store.put(protocol_key("a"), b"%d" % theirs)
+        with pytest.raises(OtherJob, match=f"runs with protocol {theirs}.*everstep stop --save"):
+            await upgrade.join_protocol(store, "a")
 
     asyncio.run(main())

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 import yaml
-from builders import CONFIGS, fault
+from builders import CONFIGS, DEMO, fault
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.config.faults import FaultsConfig
 from everstep.elastic.config.store import StoreConfig
@@ -32,21 +30,18 @@ from everstep.elastic.faults.schema import (
     NodeTarget,
     SlotTarget,
 )
-from everstep.trainer.launch.megatron import faults as megatron_faults
-from everstep.trainer.own_loop.launch import faults as own_faults
+from everstep.trainer.config.file import load
+from everstep.trainer.launch.megatron.faults import check_injectable
 
 GOOD = {"at_step": 3, "kind": "sigkill", "target": {"replica": 1, "slot": 2}}
 SLOW, EXIT = GOOD | {"kind": "slow"}, GOOD | {"kind": "exit"}
 CUT = {"at_step": 3, "kind": "partition", "target": {"node": 1}}
-WRITER = {"at_step": 3, "target": {"component": "writer"}}
-SAVES = CheckpointConfig()
+FILES = {"at_step": 3, "target": {"component": "checkpoints"}}
 Reader = Callable[[object], tuple[Fault, ...]]
 
 
-def own_loop(
-    parallel: ParallelConfig, checkpoint: CheckpointConfig
-) -> Callable[[Fault], Iterable[str]]:
-    return partial(own_faults.unsupported, parallel=parallel, checkpoint=checkpoint)
+def no_obstacles(_fault: Fault) -> Iterable[str]:
+    return ()
 
 
 @pytest.fixture
@@ -66,7 +61,7 @@ def test_the_demo_file_reads_and_fits_its_configuration() -> None:
         ParallelConfig(tensor=4, replicas=2),
         ClusterConfig(nodes=2, devices_per_node=4),
     )
-    check_faults(faults, parallel, cluster, 60, 8, StoreConfig(), own_loop(parallel, SAVES))
+    check_faults(faults, parallel, cluster, 60, StoreConfig(), no_obstacles)
 
 
 def test_every_field_is_read(read: Reader) -> None:
@@ -97,8 +92,7 @@ def test_faults_are_handed_on_as_they_were_read(read: Reader) -> None:
             GOOD | {"target": {"component": "store"}},
             GOOD | {"target": {"component": "agent", "node": 0}, "heal_at_step": 7},
             GOOD | {"phase": "checkpoint", "args": {"during": "writing"}},
-            WRITER | {"kind": "sigstop", "args": {"during": "sealing"}},
-            WRITER | {"kind": "torn_file", "args": {"file": "manifest.json"}},
+            FILES | {"kind": "disk_full", "args": {"count": 2, "pattern": "*.distcp"}},
             GOOD | {"target": {"component": "job"}},
         ]
     )
@@ -146,9 +140,8 @@ def test_faults_encode_as_json(
         },
         EXIT | {"phase": "checkpoint", "args": {"code": 3, "during": "sealing"}},
         SLOW | {"phase": "checkpoint", "args": {"during": "staging", "seconds": 3}},
-        WRITER | {"kind": "disk_slow", "args": {"seconds": 3}},
-        WRITER | {"kind": "torn_file", "args": {"file": "s0-r0-t1.distcp"}},
-        WRITER | {"kind": "bitflip", "args": {"tensor": "master.decoder.final_layernorm.weight"}},
+        FILES | {"kind": "disk_slow", "args": {"seconds": 3}},
+        GOOD | {"kind": "bitflip", "args": {"state": "master", "bit": 3}},
     ],
 )
 def test_arguments_that_have_a_meaning_are_read(read: Reader, entry: dict[str, Any]) -> None:
@@ -290,40 +283,14 @@ def without(name: str) -> dict[str, Any]:
         ),
         (
             GOOD | {"kind": "disk_full"},
-            "target: The kind disk_full affects checkpoint files. Use {component: writer}",
+            "target: The kind disk_full affects files. Use {component: checkpoints}",
         ),
+        (FILES | {"kind": "disk_slow", "args": {"count": 1}}, "args: The kind disk_slow needs a"),
+        (CUT | {"kind": "bitflip"}, "target: The kind bitflip targets a GPU. Use {replica, slot}"),
+        (CUT | {"kind": "nan_loss"}, "target: The kind nan_loss targets a GPU"),
         (
-            WRITER | {"kind": "exit"},
-            "kind: The kind exit cannot target the writer. Use one of sigkill, sigstop, "
-            "disk_full, ",
-        ),
-        (WRITER | {"kind": "disk_slow"}, "args: The kind disk_slow needs a duration"),
-        (
-            WRITER | {"kind": "sigkill", "phase": "vote"},
-            "phase: The writer does not take part in a step",
-        ),
-        (
-            WRITER | {"kind": "sigkill", "heal_at_step": 0},
-            "heal_at_step: A failed writer is replaced",
-        ),
-        (
-            WRITER | {"kind": "sigkill", "args": {"during": "staging"}},
-            "args.during: The writer does not stage state",
-        ),
-        (
-            WRITER | {"kind": "torn_file", "args": {"file": "weights.bin"}},
-            "args.file: The value is 'weights.bin', but it must be a checkpoint file, "
-            "such as manifest.json",
-        ),
-        (
-            WRITER | {"kind": "bitflip", "args": {"tensor": "decoder.weight"}},
-            "args.tensor: The value is 'decoder.weight', but it must be a checkpoint "
-            "tensor: one of master, ",
-        ),
-        (
-            WRITER | {"kind": "bitflip", "args": {"tier": 2}},
-            "args.tier: The kind bitflip has no such argument for the writer. It accepts "
-            "file, tensor",
+            GOOD | {"kind": "bitflip", "args": {"state": "gradient"}},
+            "args.state: The value is 'gradient', but it must be one of master, product",
         ),
         (
             GOOD | {"kind": "sigstop", "target": {"component": "job"}},
@@ -404,24 +371,19 @@ def test_faults_outside_the_run_are_refused(wrong: Fault, message: str) -> None:
         fault(at_step=None, at_seconds=1e9, heal_at_step=2),
     )
     parallel = ParallelConfig(tensor=4, replicas=2)
-    check_faults(inside, parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES))
+    check_faults(inside, parallel, cluster, 10, StoreConfig(), no_obstacles)
     with pytest.raises(FaultsError, match=f"^fault 1: {message}"):
-        check_faults(
-            (*inside, wrong), parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES)
-        )
+        check_faults((*inside, wrong), parallel, cluster, 10, StoreConfig(), no_obstacles)
 
 
-def test_a_fault_in_a_save_needs_saves_and_no_etcd(read: Reader) -> None:
-    cluster = ClusterConfig(nodes=2, devices_per_node=4)
-    parallel = ParallelConfig(tensor=4, replicas=2)
-    off = CheckpointConfig(every_seconds=None)
-    for entry in (GOOD | {"phase": "checkpoint"}, WRITER | {"kind": "disk_full"}):
-        faults = read([entry])
-        check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES))
-        with pytest.raises(FaultsError, match=r"phase: .* Set checkpoint\.every_steps"):
-            check_faults(faults, parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, off))
-    job = fault(target=ComponentTarget(Component.JOB))
-    check_faults((job,), parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, off))
+@pytest.mark.parametrize(
+    "entry", [GOOD | {"phase": "checkpoint"}, FILES | {"kind": "disk_full", "args": {"count": 1}}]
+)
+def test_a_fault_in_a_save_needs_saves_and_no_etcd(read: Reader, entry: object) -> None:
+    faults = read([entry])
+    check_injectable(faults, load(DEMO, ["checkpoint.location=/save", "checkpoint.every_steps=5"]))
+    with pytest.raises(FaultsError, match="Pass --save to the script"):
+        check_injectable(faults, load(DEMO, ["checkpoint.every_seconds=null"]))
 
 
 def test_a_job_on_an_etcd_of_others_takes_faults_only_if_it_is_configured_to() -> None:
@@ -438,9 +400,9 @@ def test_what_the_launcher_cannot_carry_out_is_refused(monkeypatch: pytest.Monke
     cluster, parallel = ClusterConfig(nodes=2, devices_per_node=2), ParallelConfig(tensor=4)
     cut = fault(kind=FaultInjection.PARTITION, target=NodeTarget(1))
     with pytest.raises(FaultsError, match="fault 1: kind: With the memory store, all agents"):
-        check_faults((cut,), parallel, cluster, 10, 8, StoreConfig(), own_loop(parallel, SAVES))
+        check_faults((cut,), parallel, cluster, 10, StoreConfig(), no_obstacles)
     elsewhere = StoreConfig(kind="etcd", endpoints=("10.0.0.1:2379",))
-    check_faults((cut,), parallel, cluster, 10, 8, elsewhere, own_loop(parallel, SAVES))
+    check_faults((cut,), parallel, cluster, 10, elsewhere, no_obstacles)
     of_store = fault(target=ComponentTarget(Component.STORE))
     for each in (cut, of_store):
         with pytest.raises(FaultsError, match=r"fault 1: The store at 10\.0\.0\.1:2379 does not"):
@@ -449,31 +411,3 @@ def test_what_the_launcher_cannot_carry_out_is_refused(monkeypatch: pytest.Monke
     monkeypatch.setenv("PATH", "")
     with pytest.raises(NetworkRefused, match=r"the program ip is missing\. Install iproute2"):
         check_launcher((cut,), StoreConfig(kind="etcd"))
-
-
-@pytest.mark.parametrize(
-    ("entry", "refused_on_megatron_loop", "message"),
-    [
-        (GOOD | {"phase": "evaluation"}, False, "Only Megatron's loop has the phase evaluation"),
-        (GOOD | {"phase": "checkpoint", "args": {"during": "sealed"}}, False, "has sealed"),
-        (GOOD | {"kind": "nan_loss", "args": {"probability": 0.5}}, False, "has this argument"),
-        (GOOD | {"phase": "gather"}, True, "Megatron's loop has no phase gather. Use forward"),
-        (GOOD | {"kind": "skip_collective"}, True, "To cause a hang, use stuck"),
-        (GOOD | {"kind": "bitflip", "args": {"state": "gradient"}}, True, "Use master"),
-        (GOOD | {"kind": "nan_loss", "target": {"samples": [1]}}, True, "--error-injection-rate"),
-        (WRITER | {"kind": "disk_full"}, True, "the ranks write the checkpoints"),
-    ],
-)
-def test_each_loop_refuses_what_only_the_other_can_do(
-    read: Reader, entry: dict[str, object], refused_on_megatron_loop: bool, message: str
-) -> None:
-    cluster = ClusterConfig(nodes=2, devices_per_node=4)
-    parallel = ParallelConfig(tensor=4, replicas=2)
-    job = read([entry]), parallel, cluster, 10, 8, StoreConfig()
-    own, megatron = (
-        own_loop(parallel, SAVES),
-        partial(megatron_faults.unsupported, checkpoint=SAVES),
-    )
-    check_faults(*job, own if refused_on_megatron_loop else megatron)
-    with pytest.raises(FaultsError, match=message):
-        check_faults(*job, megatron if refused_on_megatron_loop else own)

@@ -10,10 +10,8 @@ import builders
 import pytest
 
 from everstep.elastic.faults import in_worker
-from everstep.elastic.faults.in_worker import WAITING_PHASES, FaultHook, InjectedFault, carry_out
+from everstep.elastic.faults.in_worker import WAITING_PHASES, FaultHook, InjectedFault
 from everstep.elastic.faults.schema import (
-    Component,
-    ComponentTarget,
     Fault,
     FaultInjection,
     FaultPhase,
@@ -184,22 +182,6 @@ def test_a_fault_in_a_save_strikes_at_its_moment(record: Record, moment: SaveMom
         one = hook(record, fault(phase=FaultPhase.CHECKPOINT, args=args))
         fired = one.due(HERE, 5, FaultPhase.CHECKPOINT, 100.0, moment)
         assert (fired is not None) is (moment is wanted)
-
-
-def test_a_fault_of_a_writer_is_announced_and_handed_out_once(record: Record) -> None:
-    writer, phase = ComponentTarget(Component.WRITER), FaultPhase.CHECKPOINT
-    full = fault(phase=phase, target=writer, kind=FaultInjection.DISK_FULL)
-    torn = fault(id=2, phase=phase, target=writer, kind=FaultInjection.TORN_FILE)
-    one = hook(record, full, torn)
-    one.fire(HERE, 3, phase, 100.0, SaveMoment.WRITING)
-    assert one.take_for_writer(2, SaveMoment.WRITING, 100.0) is None
-    assert one.take_for_writer(7, SaveMoment.WRITING, 100.0) == full
-    assert one.take_for_writer(7, SaveMoment.WRITING, 100.0) is None
-    assert one.take_for_writer(7, SaveMoment.FINALIZED, 100.0, lambda _: False) is None
-    assert one.take_for_writer(9, SaveMoment.FINALIZED, 100.0) == torn
-    assert record.seen == [(1, 7, phase), (2, 9, phase)] and one.is_empty
-    with pytest.raises(OSError, match="No space left on device: 'share'"):
-        carry_out(full, "share")
 
 
 def test_a_worker_ends_with_its_node_without_reaching_the_phase(record: Record) -> None:

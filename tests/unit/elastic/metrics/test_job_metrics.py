@@ -217,7 +217,7 @@ ANY = st.one_of(
     st.builds(lambda at, phase: done(at, 1, phase), TIMES, PHASES),
     st.builds(lambda at, n: step(n, at), TIMES, STEPS),
     st.builds(lambda at, n: entry("taken_back", at, step=n, steps=3, generation=2), TIMES, STEPS),
-    st.builds(lambda at, n: entry("checkpoint", at, step=n, stall_seconds=0.5), TIMES, STEPS),
+    st.builds(lambda at, n: entry("checkpoint", at, step=n, blocked_seconds=0.5), TIMES, STEPS),
 )
 
 

@@ -40,7 +40,7 @@ def test_the_next_run_on_a_port_does_not_answer_for_the_earlier_one(tmp_path):
 
     async def serve(run_dir, scraped):
         metrics = MetricsConfig(address=HERE)
-        run = SimpleNamespace(run_dir=run_dir, logs=run_dir, scalar_logs=(), metrics=metrics)
+        run = SimpleNamespace(run_dir=run_dir, logs=run_dir, metrics=metrics)
         async with ProcessMetrics(run, port, "agent0").served(lambda: 0.0):
             return await asyncio.to_thread(scrape, scraped)
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.protocol.journal.earlier_releases import RetiredEntry
 from everstep.elastic.protocol.journal.encoding import (
     EVENTS,
     encode_entry,
@@ -13,12 +14,27 @@ from everstep.elastic.protocol.journal.encoding import (
 from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
 from everstep.elastic.protocol.journal.job import DamagedFileEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import RunningEntry
-from everstep.elastic.protocol.journal.training import RunsComparedEntry
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_journal
 from everstep.elastic.run_files.tail import Tail
 
 TESTS = Path(__file__).parents[3]
 STORED = sorted(TESTS.rglob("journal.jsonl"))
+RETIRED_FIELDS = {
+    "start": {"settings"},
+    "restart": {"stages"},
+    "plan": {"holders", "teams", "team_slots"},
+    "checkpoint": {"stall_seconds"},
+    "calibrated": {"throughput"},
+}
+
+
+def has_values_of(entry, line):
+    """Whether an entry has all values of a line, except those that only the frozen loop wrote."""
+    if isinstance(entry, RetiredEntry):
+        return (entry.name, entry.at) == (line["event"], line["at"])
+    read = json.loads(encode_entry(entry))
+    lost = {name for name, value in line.items() if read.get(name, ...) != value}
+    return lost <= RETIRED_FIELDS.get(line["event"], set())
 
 
 def test_there_are_stored_journals():
@@ -26,9 +42,10 @@ def test_there_are_stored_journals():
 
 
 @pytest.mark.parametrize("path", STORED, ids=lambda path: str(path.parent.relative_to(TESTS)))
-def test_every_stored_line_is_encoded_as_it_was_written(path):
+def test_every_stored_line_is_read_with_its_values(path):
     entries = list(read_journal(path.parent))
-    assert list(map(encode_entry, entries)) == path.read_bytes().splitlines(keepends=True)
+    for entry, line in zip(entries, map(json.loads, path.read_text().splitlines()), strict=True):
+        assert has_values_of(entry, line)
     assert Tail(path, kind=JournalEntry).read() == entries
 
 
@@ -73,6 +90,10 @@ RELEASED_FORMS = {
     "0.2.0 difference that is not finite": {
         "event": "runs_compared", "step": 3, "difference": None,
     },
+    "0.3.0 slow callback": {
+        "event": "user_code_slow", "step": 3, "activity": "running_callback", "began_at": 1.0,
+        "limit_seconds": 600.0, "reason": "slow",
+    },
     "0.3.0 plan": PLAN | {"first_sample": None, "teams": [3], "team_slots": 4},
     "0.3.0 calibration": {
         "event": "calibrated", "generation": 2, "paces": {"TP1": 1.1}, "throughput": 0.7,
@@ -82,10 +103,10 @@ RELEASED_FORMS = {
 
 
 @pytest.mark.parametrize("fields", RELEASED_FORMS.values(), ids=RELEASED_FORMS)
-def test_the_lines_of_released_versions_are_read_unchanged(fields):
+def test_the_lines_of_released_versions_are_read_with_their_values(fields):
     line = {"at": 2.0, **fields}
     entry = parse(json.dumps(line).encode(), JournalEntry, "")
-    assert json.loads(encode_entry(entry)) == line
+    assert has_values_of(entry, line)
 
 
 def test_the_start_of_the_first_release_has_the_first_format():
@@ -122,11 +143,6 @@ def test_unknown_events_and_fields_do_not_hide_their_neighbors(tmp_path):
 def test_a_damaged_line_is_named(line):
     with pytest.raises(DamagedFile, match=r"^line 7: "):
         parse(line, JournalEntry, "line 7")
-
-
-def test_a_difference_that_is_not_finite_can_be_read():
-    line = encode_entry(RunsComparedEntry(step=3, difference=float("inf")))
-    assert parse(line, JournalEntry, "") == RunsComparedEntry(step=3, difference=None)
 
 
 @pytest.mark.parametrize("kind", EVENTS.values())

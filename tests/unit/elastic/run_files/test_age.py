@@ -17,7 +17,6 @@ from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.processes import _read_end
 from everstep.elastic.leader import background_writes
 from everstep.elastic.metrics.job_metrics import JobMetrics
-from everstep.elastic.metrics.scalar_log import ScalarLog
 from everstep.elastic.run_files import brief_journal, journal, lines, step_seconds
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.cached_stats import CachedStats
@@ -56,13 +55,7 @@ def takeover_after_a_torn_line(run_dir):
     age.takeover(run_dir)
 
 
-def start_of_tensorboard(run_dir):
-    ScalarLog("tensorboard", run_dir, lambda: True)
-
-
-@pytest.mark.parametrize(
-    "operation", [*age.OPERATIONS, takeover_after_a_torn_line, start_of_tensorboard]
-)
+@pytest.mark.parametrize("operation", [*age.OPERATIONS, takeover_after_a_torn_line])
 def test_bytes_read_do_not_grow_with_the_run(runs, operation):
     young, old = (bytes_read(operation, run_dir) for run_dir in runs)
     assert 0 < old < 1.1 * young

@@ -123,7 +123,7 @@ def test_the_leader_writes_it(tmp_path, monkeypatch):
     asked = threading.Semaphore(0)
 
     async def lead():
-        run = SimpleNamespace(run_dir=tmp_path, logs=tmp_path, scalar_logs=(), is_launched=False)
+        run = SimpleNamespace(run_dir=tmp_path, logs=tmp_path, is_launched=False)
         async with metrics.ProcessMetrics(run, 0).served(lambda: NOW, lambda: not asked.release()):
             assert asked.acquire(timeout=60) and asked.acquire(timeout=60)
 

@@ -7,19 +7,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from builders import step_done
+from builders import first_plan, step_done
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from journals import entry_of
 from msgspec.structs import replace
-from stage import running
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import NodeProgress
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.journal import Recorder
 
-PLAN = running().plan
+PLAN = first_plan()
 FIRST, LAST = PLAN.placement[0].member, PLAN.placement[-1].member
 
 

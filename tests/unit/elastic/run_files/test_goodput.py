@@ -56,14 +56,19 @@ def test_a_scaled_job_is_judged_against_each_of_its_sizes(goodput):
     assert goodput(run) == (40 + 80 + 80 + 30) / (10 + 40 + 80 + 160 + 40 + 3)
 
 
-@pytest.mark.parametrize("longer", [{"stage": 1}, {"samples": 400}], ids=str)
-def test_steps_with_more_work_are_not_slow(goodput, longer):
-    run = Run().steps(60, 1.0).steps(20, 4.0, **longer).plan(0.5).steps(20, 8.0, **longer)
+def test_steps_with_more_work_are_not_slow(goodput):
+    run = Run().steps(60, 1.0).steps(20, 4.0, samples=400).plan(0.5).steps(20, 8.0, samples=400)
     assert goodput(run) == (60 + 40 * 4) / (10 + 60 + 80 + 1 + 160)
 
 
-def test_a_stage_with_shorter_steps_hides_no_missing_gpus(goodput):
-    run = Run().steps(20, 4.0, stage=0).plan(0.5).steps(10, 8.0, stage=0).steps(50, 2.0, stage=1)
+def test_a_smaller_batch_hides_no_missing_gpus(goodput):
+    run = (
+        Run()
+        .steps(20, 4.0, samples=400)
+        .plan(0.5)
+        .steps(10, 8.0, samples=400)
+        .steps(50, 2.0, samples=100)
+    )
     assert goodput(run) == (30 * 4 + 50) / (10 + 80 + 1 + 80 + 100)
 
 
@@ -107,8 +112,8 @@ def test_steps_that_a_rollback_took_back_do_not_count(goodput, lines_are_gone):
 
 
 def test_the_stall_of_a_save_is_subtracted_once(goodput):
-    run = Run().steps(10, 2.0).steps(1, 12.0).steps(9, 2.0)
-    run.entry("checkpoint", step=9, stall_seconds=10.0)
+    run = Run().steps(10, 2.0).steps(1, 12.0, save_seconds=10.0).steps(9, 2.0)
+    run.entry("checkpoint", step=9, generation=1, blocked_seconds=10.0)
     assert goodput(run) == 40 / 60
     assert run.summary()["ledger"]["checkpoint"] == pytest.approx(10.0)
 

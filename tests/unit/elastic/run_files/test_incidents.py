@@ -177,7 +177,7 @@ def test_a_lost_node_is_told_once_and_is_urgent_if_the_job_waits():
     assert rows["action"].startswith("Needed now. Bring back or replace node1 on host dgx1. ")
     headline = f"{WHERE[:-1]} or later: node1 was lost with all its GPUs: no lease."
     assert rows["incident"] == f"{headline} The job had to wait for GPUs." and "earlier" not in rows
-    assert [*filter(None, map(Narrator("megatron").tell, lost))] == [headline]
+    assert [*filter(None, map(Narrator().tell, lost))] == [headline]
 
 
 def test_a_drained_node_is_named_while_the_job_lacks_it():
@@ -200,7 +200,7 @@ def test_the_console_gives_a_hang_one_time_and_one_diagnosis():
         event("stalled", 103, reason="node0/0 has waited for 31 s; rank 1 is stuck"),
         failure(103, "node1/0", "hang", "rank 1 is stuck"),
     )
-    output = "\n".join(map(Narrator("megatron").tell, entries))
+    output = "\n".join(map(Narrator().tell, entries))
     assert output.count("UTC") == output.count("is stuck") == output.count("31 s") == 1
 
 

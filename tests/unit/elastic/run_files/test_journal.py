@@ -10,10 +10,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from builders import STEP_METRICS, committed, failed, step_done
+from builders import STEP_METRICS, failed, step_done
 from journals import entry_of, event_of
+from megatron_stage import MegatronStage, shape_of
 from msgspec.structs import astuple, replace
-from stage import Stage, running
 
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.journal_entries import failure_entry
@@ -38,13 +38,13 @@ STEP_FIELDS = [
     "valid_loss",
     "loss_scale",
     "learning_rate",
-    "weights_digest",
     "seconds",
     "samples_per_second",
-    "data_seconds",
     "degrees",
     "at",
     "valid_seconds",
+    "weights_digest",
+    "data_seconds",
     "slowest",
 ]
 PAGE = Path(__file__).parents[4] / "docs" / "run-directory.md"
@@ -62,13 +62,14 @@ SUMMARY_FIELDS = [
     "failures",
     "hangs",
     "final_loss",
-    "final_weights_digest",
-    "replicas_bitwise_equal",
     "goodput",
     "steadiness",
     "ledger_goodput",
     "ledger",
     "outcome",
+    "loop",
+    "first_step",
+    "script_errors",
 ]
 FAILURE_FIELDS = [
     "id",
@@ -103,8 +104,8 @@ def written(recorder: Recorder, name: str) -> list[dict[str, Any]]:
 
 
 @pytest.fixture
-def stage() -> Stage:
-    return running()
+def stage() -> MegatronStage:
+    return MegatronStage(shape_of(replicas=2))
 
 
 @pytest.fixture
@@ -113,23 +114,25 @@ def heard() -> Heard:
 
 
 @pytest.fixture
-def recorder(tmp_path: Path, stage: Stage, heard: Heard) -> Recorder:
+def recorder(tmp_path: Path, stage: MegatronStage, heard: Heard) -> Recorder:
     return Recorder(tmp_path, "job", stage.controller.plans, heard)
 
 
-def commit(recorder: Recorder, stage: Stage, step: int, generation: int = 1, **fields: Any) -> None:
-    for member in stage.placed:
+def commit(
+    recorder: Recorder, stage: MegatronStage, step: int, generation: int = 1, **fields: Any
+) -> None:
+    for member in stage.ranks:
         report = step_done(generation, member, step, 10.0 + step, **fields)
         recorder.record(10.0, NodeProgress(0, (report,)))
 
 
 def test_a_line_of_steps_has_the_contract_s_fields_in_order(
-    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage, heard: Heard
 ) -> None:
-    commit(recorder, stage, 0, sharded_digest=1, replicated_digest=2)
+    commit(recorder, stage, 0)
     (line,) = written(recorder, "steps.jsonl")
     assert list(line) == STEP_FIELDS
-    assert line["degrees"] == [[2], [2]] and line["weights_digest"] == f"{4:016x}"
+    assert line["degrees"] == [[2], [2]]
     assert [event for event, _ in heard.events] == ["resumed", "step"]
 
 
@@ -140,12 +143,14 @@ class LongerFigures(StepMetrics, frozen=True, array_like=True, kw_only=True):
 
 
 def test_a_new_figure_is_a_field_of_the_line_by_itself(
-    tmp_path: Path, recorder: Recorder, stage: Stage
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage
 ) -> None:
     commit(recorder, stage, 0, step_metrics=LongerFigures(*astuple(STEP_METRICS), temperature=31.5))
     (line,) = written(recorder, "steps.jsonl")
     step_metrics = [
-        each for each in StepMetrics.__struct_fields__ if each not in (*OPTIONAL, "metrics")
+        each
+        for each in StepMetrics.__struct_fields__
+        if each not in (*OPTIONAL, "metrics", "stage")
     ]
     end = STEP_FIELDS.index(step_metrics[-1]) + 1
     assert STEP_FIELDS[end - len(step_metrics) : end] == step_metrics
@@ -180,9 +185,9 @@ def test_the_journal_takes_notes_and_the_end_with_time_and_name(
 
 
 def test_workers_are_noted_when_they_change_only(
-    tmp_path: Path, recorder: Recorder, stage: Stage
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage
 ) -> None:
-    record = AgentRecord(0, 1, stage.devices[:2], tuple(stage.placed[:1]), "node0:7")
+    record = AgentRecord(0, 1, stage.devices[:2], tuple(stage.ranks[:1]), "node0:7")
     recorder.record(1.0, record)
     recorder.record(2.0, record)
     recorder.record(3.0, AgentRecord(0, 1, stage.devices[:2], (), "node0:7"))
@@ -194,7 +199,7 @@ def test_workers_are_noted_when_they_change_only(
 
 
 def test_a_gpu_is_noted_when_it_degrades_and_when_it_recovers(
-    recorder: Recorder, stage: Stage
+    recorder: Recorder, stage: MegatronStage
 ) -> None:
     gpus = tuple(stage.devices[:1])
     for degraded in ((), gpus, gpus, ()):
@@ -203,38 +208,23 @@ def test_a_gpu_is_noted_when_it_degrades_and_when_it_recovers(
     assert [entry.get("degraded") for entry in entries] == [None, ["node0/0"], None]
 
 
-def test_replicas_that_differ_and_figures_that_are_no_numbers_are_noted(
-    tmp_path: Path, recorder: Recorder, stage: Stage
-) -> None:
-    for digest, member in enumerate(stage.placed):
-        report = step_done(
-            1,
-            member,
-            0,
-            10.0,
-            sharded_digest=digest,
-            replicated_digest=0,
-            step_metrics=NO_NUMBER,
-        )
-        recorder.record(10.0, NodeProgress(0, (report,)))
-    _, differ, non_finite = written(recorder, "journal.jsonl")
-    assert (differ["event"], differ["step"]) == ("replicas_differ", 0)
-    assert differ["digests"] == {"0": f"{1:016x}", "1": f"{5:016x}"}
+def test_figures_that_are_no_numbers_are_noted(recorder: Recorder, stage: MegatronStage) -> None:
+    commit(recorder, stage, 0, step_metrics=NO_NUMBER)
+    _, non_finite = written(recorder, "journal.jsonl")
     assert (non_finite["event"], non_finite["step"]) == ("non_finite", 0)
     assert written(recorder, "steps.jsonl")[0]["grad_norm"] is None
 
 
 def test_the_summary_has_the_contract_s_fields_and_follows_from_the_files(
-    tmp_path: Path, recorder: Recorder, stage: Stage
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage
 ) -> None:
-    for effect in [entry_of("plan", plan_fields(1)), *stage.failed(stage.member(0, 1))]:
-        if isinstance(effect, JournalEntry):
-            recorder.record(2.0, effect)
-    stage.answers({m: committed(-1) for m in stage.placed if m != stage.member(0, 1)})
+    stage.commit(0)
+    stage.kill(stage.ranks[1].device)
+    stage.answer()
     for effect in stage.effects:
         if isinstance(effect, JournalEntry):
             recorder.record(3.0, effect)
-    commit(recorder, stage, 0, generation=2)
+    commit(recorder, stage, 1, generation=2)
     recorder.record(20.0, Finish("completed", "done"))
     recorder.conclude()
     summary = json.loads((tmp_path / "summary.json").read_text())
@@ -242,7 +232,7 @@ def test_the_summary_has_the_contract_s_fields_and_follows_from_the_files(
     assert [list(entry) for entry in summary["failures"]] == [
         [*FAILURE_FIELDS, "log", "after", "line"]
     ]
-    assert summary["failures"][0]["action"] == "REDUCE_TP"
+    assert summary["failures"][0]["action"] == stage.plan.action
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         "journal.jsonl",
         "steps.jsonl",
@@ -251,9 +241,9 @@ def test_the_summary_has_the_contract_s_fields_and_follows_from_the_files(
 
 
 def test_the_end_writes_the_steps_that_were_still_awaited(
-    tmp_path: Path, recorder: Recorder, stage: Stage
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage
 ) -> None:
-    report = step_done(1, stage.placed[0], 0, 10.0)
+    report = step_done(1, stage.ranks[0], 0, 10.0)
     recorder.record(10.0, NodeProgress(0, (report,)))
     assert written(recorder, "steps.jsonl") == []
     recorder.record(11.0, Finish("interrupted", "enough"))
@@ -274,7 +264,7 @@ def plan_fields(generation: int) -> dict[str, Any]:
 
 
 def test_a_leader_lost_before_the_line_of_a_step_loses_nothing_of_it(
-    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage, heard: Heard
 ) -> None:
     commit(recorder, stage, 0, step_metrics=NO_NUMBER)
     recorder.write()
@@ -294,7 +284,7 @@ def test_late_report_of_a_lost_node_counts_only_if_hardware_failed(
     recorder, stage, kind, severity, counts
 ):
     late = failure_entry(
-        failed(stage.placed[0], 400.0),
+        failed(stage.ranks[0], 400.0),
         phase=Phase.RUNNING,
         step_in_flight=5,
         placed=False,
@@ -307,9 +297,9 @@ def test_late_report_of_a_lost_node_counts_only_if_hardware_failed(
 
 
 def test_a_fault_of_a_node_is_noted_for_each_worker_whoever_leads(
-    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage, heard: Heard
 ) -> None:
-    first, second = (FaultFired(1, member, 4, "vote", 9.0) for member in stage.placed[:2])
+    first, second = (FaultFired(1, member, 4, "vote", 9.0) for member in stage.ranks[:2])
     recorder.record_missed_faults(9.0, NodeProgress(0, (first,)))
     recorder.write()
     successor = Recorder(tmp_path, "job", stage.controller.plans, heard, faults=(1, 2))
@@ -325,7 +315,7 @@ def test_a_fault_of_a_node_is_noted_for_each_worker_whoever_leads(
 
 
 def test_a_successor_drops_what_is_torn_and_names_what_is_damaged(
-    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage, heard: Heard
 ) -> None:
     for step in range(3):
         commit(recorder, stage, step)
@@ -357,10 +347,10 @@ def test_a_successor_drops_what_is_torn_and_names_what_is_damaged(
 
 
 def test_reports_are_needed_until_their_line_is_written_and_another_behind_it(
-    recorder: Recorder, stage: Stage
+    recorder: Recorder, stage: MegatronStage
 ) -> None:
     def report(step: int, revision: int) -> None:
-        reports = tuple(step_done(1, member, step, 10.0) for member in stage.placed)
+        reports = tuple(step_done(1, member, step, 10.0) for member in stage.ranks)
         recorder.record(10.0, NodeProgress(0, reports), revision)
 
     recorder.write()
@@ -375,7 +365,7 @@ def test_reports_are_needed_until_their_line_is_written_and_another_behind_it(
     assert recorder.waits_since == 9
 
 
-def test_the_inputs_of_a_run_stay_in_its_directory(tmp_path: Path, stage: Stage) -> None:
+def test_the_inputs_of_a_run_stay_in_its_directory(tmp_path: Path, stage: MegatronStage) -> None:
     run_dir = tmp_path / "run"
     inputs = {"config.yaml": signed(b"job: x\n")}
     recorder = Recorder(run_dir, "job", stage.controller.plans, Heard(), inputs=inputs)
@@ -386,9 +376,9 @@ def test_the_inputs_of_a_run_stay_in_its_directory(tmp_path: Path, stage: Stage)
 
 
 def test_a_job_that_begins_again_takes_all_steps_back(
-    tmp_path: Path, recorder: Recorder, stage: Stage, heard: Heard
+    tmp_path: Path, recorder: Recorder, stage: MegatronStage, heard: Heard
 ) -> None:
-    fired = NodeProgress(0, (FaultFired(1, stage.placed[0], 2, "vote", 9.0),))
+    fired = NodeProgress(0, (FaultFired(1, stage.ranks[0], 2, "vote", 9.0),))
     recorder.add_entry(1.0, entry_of("plan", {**plan_fields(1), "resume_step": 0}))
     for step in range(3):
         commit(recorder, stage, step)

@@ -1,4 +1,4 @@
-"""The statistics of a job on Megatron's loop that begins at iteration 50,000.
+"""The statistics of a job that begins at iteration 50,000.
 
 Its steps are reported late, some only after the recovery that followed them.
 """
@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from builders import STEP_METRICS, on_megatron, step_done
+from builders import STEP_METRICS, first_plan, step_done
 from journals import entry_of, typed
 from msgspec.structs import replace
 from rich.console import Console
-from stage import running
 
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.metrics.job_metrics import JobMetrics
@@ -136,14 +135,12 @@ def test_steps_that_a_snapshot_brings_from_an_earlier_start_do_not_end_the_start
 
 
 def test_such_steps_get_their_lines_though_their_plan_is_unknown() -> None:
-    stage = running()
-    (known,) = stage.controller.plans.values()
-    loads = replace(known, generation=9, resume_step=5)
-    reports = [step_done(3, member, 4, 10.0) for member in stage.placed]
-    for plan, lines in (on_megatron(loads), [(4, 3, None)]), (loads, []):
-        log = StepAssembler({9: plan})
+    plan = first_plan()
+    reports = [step_done(3, member, 4, 10.0) for _, member in plan.placement]
+    for resume_step, lines in (5, [(4, 3)]), (4, []):
+        log = StepAssembler({9: replace(plan, generation=9, resume_step=resume_step)})
         due = [each.line for report in reports for each in log.add_report(report)]
-        assert [(line.step, line.generation, line.slowest) for line in due] == lines
+        assert [(line.step, line.generation) for line in due] == lines
 
 
 def test_status_says_where_snapshots_are_and_what_is_left_out() -> None:
@@ -273,7 +270,7 @@ def test_the_view_shows_a_traceback_once_and_leaves_steps_to_megatron(is_termina
         "error": "KeyError: 'x'", "traceback": "Traceback:\n  File {train.py}\nKeyError: 'x'",
     }  # fmt: skip
     console = Console(file=(text := io.StringIO()), force_terminal=is_terminal, _environ={})
-    with view(console, "gpt", ParallelConfig(replicas=2), FIRST + 100, "megatron") as listen:
+    with view(console, "gpt", ParallelConfig(replicas=2), FIRST + 100) as listen:
         for entry in (*BEGUN, error):
             listen(typed(entry))
     assert text.getvalue().count("File {train.py}") == 1
@@ -297,7 +294,7 @@ def test_the_loss_chart_begins_where_the_run_did() -> None:
     losses = Series()
     for number in range(10):
         losses.add(FIRST + number, 2.0)
-    chart = step_chart("the loss", "iteration", losses)
+    chart = step_chart("the loss", losses)
     assert ">50000<" in chart and ">0<" not in chart
 
 

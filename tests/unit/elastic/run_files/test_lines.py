@@ -180,10 +180,10 @@ def test_a_journal_line_with_a_lone_surrogate_in_a_key_is_skipped(tmp_path: Path
 
 
 def test_a_setting_wider_than_64_bits_is_read(tmp_path: Path) -> None:
-    start = {"event": "start", "at": 1, "settings": {"seed": 2**70}}
+    start = {"event": "restart", "at": 1, "changed": {"seed": 2**70}}
     (tmp_path / "journal.jsonl").write_text(json.dumps(start) + "\n")
     (entry,) = RunReader(tmp_path).read()
-    assert entry.settings == start["settings"]
+    assert entry.changed == start["changed"]
 
 
 def test_a_reader_that_follows_a_file_bears_damage_and_removal(tmp_path: Path) -> None:

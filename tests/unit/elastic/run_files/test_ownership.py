@@ -165,19 +165,16 @@ def test_demo_refuses_a_users_run_in_a_directory_that_was_emptied_after_a_demo(t
         clear_for_demo(tmp_path)
 
 
-def test_demo_replaces_an_earlier_releases_demo_and_its_own(tmp_path):
-    runs = tmp_path / "demo", tmp_path / "demo-reference"
+def test_demo_replaces_its_own_run_and_keeps_the_users_files(tmp_path):
+    run = tmp_path / "demo"
+    run.mkdir()
+    clear_for_demo(run)
     mine = {"checkpoints/notes.txt", "logs/mine.log"}
-    for job in "demo", "with-a-job-file":
-        for run in runs:
-            plant(shutil.copytree(FROZEN, run, dirs_exist_ok=True), *mine)
-            (run / "checkpoints/iter_0000006/tokenizer").mkdir(parents=True)
-            config = run / "config.yaml"
-            config.write_text(config.read_text().replace("released-frozen", job))
-        for run in runs:
-            clear_for_demo(run)
-            assert contents(run).keys() == mine | {ownership.DEMO_MARK}
-            assert not (run / "checkpoints/iter_0000006").exists()
+    plant(shutil.copytree(FROZEN, run, dirs_exist_ok=True), *mine)
+    (run / "checkpoints/iter_0000006/tokenizer").mkdir(parents=True)
+    clear_for_demo(run)
+    assert contents(run).keys() == mine | {ownership.DEMO_MARK}
+    assert not (run / "checkpoints/iter_0000006").exists()
 
 
 def test_settings_that_a_script_dumps_at_every_start_are_kept_once(tmp_path):

@@ -6,9 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from builders import STEP_METRICS, step_done
+from builders import DEMO, STEP_METRICS, first_plan, step_done
 from msgspec.structs import replace
-from stage import running
 
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.speed import Speed, speed_of
@@ -19,12 +18,10 @@ from everstep.trainer.process.gpu_metrics import (
     gpus_of,
     listed_peak,
     peak_flops,
-    peak_memory,
 )
 from everstep.trainer.views.progress_text import progress_rows
 
 ROOT = Path(__file__).parents[4]
-DEMO = ROOT / "configs/demo.yaml"
 LINE = {"seconds": 2.0, "tokens": 64_000, "gpus": 8, "flops": 6.4e15, "peak_flops": 1e15}
 
 
@@ -43,8 +40,9 @@ def test_what_a_line_does_not_tell_is_unknown_and_lowers_no_mean():
 
 
 def test_a_line_has_its_rates_and_the_memory_of_a_rank_that_reports_late():
-    stage = running()
-    log, (first, late, _, last) = StepAssembler(stage.controller.plans), stage.placed
+    plan = first_plan()
+    log = StepAssembler({1: plan})
+    first, late, _, last = (member for _, member in plan.placement)
     step_metrics = replace(STEP_METRICS, tokens=4000, gpus=4, flops=2e12, peak_flops=1e12)
 
     def line_of(step):
@@ -96,14 +94,13 @@ def test_the_peak_follows_from_the_name_and_the_precision(name, precision, tflop
     assert listed_peak(name, precision) == (tflops and tflops * 1e12)
 
 
-def test_the_setting_overrides_the_table_and_a_cpu_has_only_that(monkeypatch):
+def test_the_setting_overrides_the_table(monkeypatch):
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: "NVIDIA H200")
-    gpu, cpu, fp8 = torch.device("cuda", 0), torch.device("cpu"), SimpleNamespace(fp8="hybrid")
+    gpu, fp8 = torch.device("cuda", 0), SimpleNamespace(fp8="hybrid")
     config = load(DEMO, ["train.dtype=bfloat16"])
     assert (peak_flops(config, gpu, None), peak_flops(config, gpu, fp8)) == (989e12, 1979e12)
-    assert peak_flops(config, cpu, None) is None and peak_memory(cpu) is None
     given = load(DEMO, ["model.peak_flops=5e14"])
-    assert peak_flops(given, gpu, fp8) == peak_flops(given, cpu, None) == 5e14
+    assert peak_flops(given, gpu, fp8) == 5e14
 
 
 def test_a_scaled_job_counts_the_gpus_of_its_new_size():

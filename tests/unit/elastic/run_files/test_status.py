@@ -209,7 +209,7 @@ def test_status_and_report_have_the_same_figures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("everstep.elastic.run_files.status.SILENT_SECONDS", float("inf"))
-    more = {"tokens": 4096, "learning_rate": 3e-4, "grad_norm": 0.75, "slowest": [1, 1.25]}
+    more = {"tokens": 4096, "learning_rate": 3e-4, "grad_norm": 0.75}
     lines = [line | more for line in steps(*range(104, 124))]
     for step in (0, 10):
         lines[step] |= {"valid_loss": 2.25, "valid_seconds": 5.0, "seconds": 6.0}
@@ -217,7 +217,7 @@ def test_status_and_report_have_the_same_figures(
     write_settings(tmp_path / "config.yaml", "train: {steps: 80}")
     printed = CliRunner().invoke(app, ["status", "-v", str(tmp_path)], env={"COLUMNS": "80"}).output
     # 60 steps of a second are left, and 6 validations of 5.
-    stats = ("19/79", "4,096", "90 s", "3.00e-04", "2.2500 (step 10)", "replica 1 (node1)")
+    stats = ("20/80", "4,096", "90 s", "3.00e-04", "2.2500 (iteration 11)")
     for text in (printed, report(tmp_path)):
         assert [each for each in stats if each not in text] == []
 
@@ -240,8 +240,8 @@ def test_watching_prints_what_changes_and_ends_with_the_job(
     last = status_of([*BEGUN, finish("halted")], steps(104.0, 105.0), 110.0)
     assert list(watched(first, iter([first, last]).__next__)) == [first, first, last]
     assert capsys.readouterr().out.splitlines() == [
-        "[demo] stepping  step 0  loss 2.0000",
-        "[demo] halted  step 1  loss 2.0000  so it ended",
+        "[demo] stepping  iteration 1  loss 2.0000",
+        "[demo] halted  iteration 2  loss 2.0000  so it ended",
     ]
 
 
@@ -259,7 +259,9 @@ def test_batches_give_the_time_breakdown_of_single_lines(tmp_path: Path, seed: i
             }
             journal += [plan(at + 0.1, generation, draw.choice([1.0, 0.875])), resumed]
         if draw.random() < 0.02:
-            journal += [{"event": "checkpoint", "at": at + 0.3, "step": step, "stall_seconds": 0.1}]
+            journal += [
+                {"event": "checkpoint", "at": at + 0.3, "step": step, "blocked_seconds": 0.1}
+            ]
         at += draw.uniform(0.5, 2.0)
         more = {"step": step, "generation": generation, "valid_seconds": 0.2 * (step % 70 == 0)}
         if draw.random() < 0.99:
@@ -270,8 +272,8 @@ def test_batches_give_the_time_breakdown_of_single_lines(tmp_path: Path, seed: i
     assert StatusReader(tmp_path).read().time_breakdown == pytest.approx(expected, abs=1e-3)
 
 
-@pytest.mark.parametrize("activity", ["waiting_for_data", "running_callback"])
-def test_slow_user_code_has_its_own_condition_and_its_own_time(activity):
+def test_a_wait_for_data_has_its_own_condition_and_its_own_time():
+    activity = "waiting_for_data"
     slow = {"event": "user_code_slow", "at": 115.0, "step": 2, "activity": activity}
     slow |= {"began_at": 105.0, "limit_seconds": 600.0, "reason": "node0/0 waits"}
     returned = {"event": "user_code_returned", "at": 406.0, "step": 2, "ended_at": 405.0}

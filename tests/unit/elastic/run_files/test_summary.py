@@ -76,13 +76,14 @@ def test_an_empty_run_has_a_summary_that_claims_nothing() -> None:
         "failures": [],
         "hangs": [],
         "final_loss": None,
-        "final_weights_digest": None,
-        "replicas_bitwise_equal": None,
         "goodput": None,
         "steadiness": None,
         "ledger_goodput": None,
         "ledger": dict.fromkeys(State, 0.0),
         "outcome": "interrupted",
+        "loop": "megatron",
+        "first_step": None,
+        "script_errors": [],
     }
 
 
@@ -142,16 +143,9 @@ def test_a_failure_that_nothing_answered_or_nobody_missed_has_no_recovery(
     assert entry["recover_seconds"] is None and entry["reason"] == reason
 
 
-@pytest.mark.parametrize(
-    ("fields", "tier"),
-    [
-        ({"checkpoint": "step-3-g1", "tier": "local"}, "local"),
-        ({"checkpoint": "step-3-g1"}, "shared"),
-        ({"checkpoint": None}, "initial"),
-    ],
-)
-def test_a_return_to_a_checkpoint_says_where_that_was(fields: dict[str, Any], tier: str) -> None:
-    restored = {"event": "restored", "generation": 2, "step": 4, "at": 12.0, **fields}
+@pytest.mark.parametrize("tier", ["shared", "memory", "initial"])
+def test_a_return_to_an_older_state_says_where_that_was(tier: str) -> None:
+    restored = {"event": "restored", "generation": 2, "step": 4, "at": 12.0, "tier": tier}
     summary = summary_of("job", [plan(2, at=10.5), restored], [step(4)], "completed")
     assert summary["restores"] == [{"step": 3, "tier": tier, "seconds": 1.5, "reason": "start"}]
 
@@ -160,24 +154,6 @@ def test_an_overtaken_generation_does_not_end_the_recovery() -> None:
     journal = [plan(1), failure(), plan(2), failure(id="node0/2#1", generation=2), plan(3)]
     summary = summary_of("job", [*journal, resumed(3, 15.0)], [step(2)], "completed")
     assert [entry["recover_seconds"] for entry in summary["failures"]] == [3.0, 3.0]
-
-
-@pytest.mark.parametrize(
-    ("digests", "differ", "expected"),
-    [([None, None], [], None), (["aa", None], [], True), (["aa", "bb"], [1], False)],
-)
-def test_replicas_are_equal_where_every_known_comparison_says_so(
-    digests: list[str | None], differ: list[int], expected: bool | None
-) -> None:
-    steps = [step(i, weights_digest=each) for i, each in enumerate(digests)]
-    journal = [{"event": "replicas_differ", "at": 12.0, "step": number} for number in differ]
-    summary = summary_of("job", journal, steps, "completed")
-    assert summary["replicas_bitwise_equal"] is expected
-
-
-def test_the_last_digest_known_is_the_final_one() -> None:
-    steps = [step(0, weights_digest="aa"), step(1)]
-    assert summary_of("job", [], steps, "completed")["final_weights_digest"] == "aa"
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ Entries = list[dict[str, Any]]
 
 
 def plan(at: float, generation: int, **kwargs: Any) -> dict[str, Any]:
-    fields = {"redone": False, "kept_samples": 0, "redone_samples": 0, "throughput": 1.0}
+    fields = {"redone": False, "redone_samples": 0, "throughput": 1.0}
     return {"event": "plan", "at": at, "generation": generation, **fields, **kwargs}
 
 
@@ -73,7 +73,7 @@ RECOVERY = [
     failure(106.5, 106.6),
     {"event": "quiesce", "at": 106.7, "urgent": True},
     *phases(2, quiesce=107.0),
-    plan(107.1, 2, redone=True, kept_samples=6, redone_samples=2, throughput=0.875),
+    plan(107.1, 2, redone=True, redone_samples=8, throughput=0.875),
     *phases(2, rebuild=107.4, reshard=107.6, resume=107.7),
 ]
 
@@ -86,15 +86,15 @@ def test_a_recovery_is_divided_into_its_parts() -> None:
     }
     assert found == {
         State.STARTUP: 3.0,
-        # Three of four samples of half a second's work were kept.
-        State.REDO: 0.12,
+        # The failure came half a second into a step.
+        State.REDO: 0.5,
         State.DETECT: 0.1,
         State.QUIESCE: 0.4,
         State.PLAN: 0.1,
         State.REBUILD: 0.3,
         State.RESHARD: 0.2,
         State.RESUME: 0.1,
-        State.PRODUCTIVE: pytest.approx(4.87, abs=0.05),
+        State.PRODUCTIVE: pytest.approx(4.5, abs=0.05),
         State.DEGRADED: pytest.approx(0.2, abs=0.05),
     }
     (recovery,) = time_breakdown.recoveries
@@ -126,15 +126,16 @@ def test_steps_that_were_discarded_are_redone() -> None:
     time_breakdown = time_breakdown_of([], [])
     for entry in sorted([*lost, *live], key=lambda entry: entry["at"]):
         time_breakdown.add(typed(entry))
-    assert time_breakdown.seconds()[State.REDO] == pytest.approx(2.0 + 0.125, abs=0.05)
+    assert time_breakdown.seconds()[State.REDO] == pytest.approx(2.0 + 0.5, abs=0.05)
 
 
 def test_a_save_that_training_waits_for_is_its_own() -> None:
-    save = {"event": "checkpoint", "at": 106.0, "step": 1, "stall_seconds": 0.25}
-    lines = steps(1, 0, 104.0, 105.0, 106.0)
-    found = spent([*START, save, finish(106.0)], lines)
+    save = {"event": "checkpoint", "at": 106.0, "step": 1, "generation": 1, "blocked_seconds": 0.25}
+    lines = steps(1, 0, 104.0, 105.0, 106.25)
+    lines[2]["save_seconds"] = 0.25
+    found = spent([*START, save, finish(106.25)], lines)
     assert found[State.CHECKPOINT] == 0.25
-    assert found[State.PRODUCTIVE] == pytest.approx(2.75, rel=0.01)
+    assert found[State.PRODUCTIVE] == pytest.approx(3.0, rel=0.01)
 
 
 def test_between_an_end_and_the_next_start_the_job_is_halted() -> None:
@@ -166,7 +167,7 @@ ANY = st.one_of(
         lambda at, step: {"event": "taken_back", "at": at, "step": step}, TIMES, st.integers(0, 30)
     ),
     st.builds(
-        lambda at, step: {"event": "checkpoint", "at": at, "step": step, "stall_seconds": 0.5},
+        lambda at, step: {"event": "checkpoint", "at": at, "step": step, "blocked_seconds": 0.5},
         TIMES,
         st.integers(0, 30),
     ),

@@ -39,7 +39,6 @@ from everstep.elastic.worker.restarts import (
     Tick,
 )
 from everstep.health.events import DeviceId
-from everstep.trainer.config.megatron_defaults import HEALTH
 
 ME = Member(DeviceId(0, 0), 1)
 PAUSED = Quiesced(1, ME, 0.0)
@@ -56,7 +55,7 @@ def stop(generation=2, *, urgent=True, in_place=True, **kwargs):
 
 
 def started(first=None, **options):
-    worker = Restarts(ME, HealthConfig(**HEALTH), may_stay=True, **options)
+    worker = Restarts(ME, HealthConfig(), may_stay=True, **options)
     worker.handle(first or plan(1, in_place=False), 0)
     return worker
 

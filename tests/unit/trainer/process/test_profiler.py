@@ -16,7 +16,7 @@ class Rank:
         self.logs, self.notes = logs, queue.SimpleQueue()
         self.link = SimpleNamespace(send=self.notes.put)
         spec = SimpleNamespace(member="node0/0#1", error_file=logs / "error")
-        self.profiler = Profiler(spec, self.link, has_gpu=False)
+        self.profiler = Profiler(spec, self.link)
 
     def ask(self, id=1, generation=1):
         self.link.on_profile(ProfileRequested(id, generation, (0,), 2, 2))

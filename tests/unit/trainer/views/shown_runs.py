@@ -38,7 +38,7 @@ def shown(entries):
     """The rows of status, what the panel showed, and the metrics without labels."""
     step_metrics, metrics, output = JobStats(), JobMetrics("1"), io.StringIO()
     terminal = Console(file=output, width=160, force_terminal=True, _environ={"TERM": "xterm"})
-    with view(terminal, "gpt", ParallelConfig(tensor=3, replicas=3), 1000, "megatron") as listen:
+    with view(terminal, "gpt", ParallelConfig(tensor=3, replicas=3), 1000) as listen:
         for entry in entries:
             for add in (step_metrics.add, metrics.add, listen):
                 add(typed(entry))

@@ -56,7 +56,6 @@ def test_the_same_run_is_equal(first: Path) -> None:
     assert comparison.equal
     assert (comparison.steps_a, comparison.steps_b) == (5, 5)
     assert (comparison.max_loss_difference, comparison.max_loss_step) == (0.0, 0)
-    assert comparison.weights_compared == 5
     assert comparison.outcome_a == comparison.outcome_b == "completed"
     assert "The runs are equal" in printed(comparison)
 
@@ -72,7 +71,7 @@ def test_losses_within_the_tolerance_are_equal_and_beyond_are_not(first: Path) -
     assert comparison.first_loss_step == 4
     assert compare_runs(first, first.parent / "b", 0.6).equal
     assert compare_runs(first, first.parent / "b", 0.1).first_loss_step == 2
-    assert "first above 0.3 at step 4" in printed(comparison)
+    assert "first above 0.3 at iteration 5" in printed(comparison)
 
 
 def test_another_sample_decides(first: Path) -> None:
@@ -81,18 +80,7 @@ def test_another_sample_decides(first: Path) -> None:
     comparison = against(first, steps)
     assert not comparison.equal
     assert comparison.first_sample_step == 3
-    assert "different, first at step 3" in printed(comparison)
-
-
-def test_weights_inform_but_do_not_decide(first: Path) -> None:
-    steps = step_lines()
-    steps[1]["weights_digest"] = None
-    steps[2]["weights_digest"] = "other"
-    del steps[4]["weights_digest"]
-    comparison = against(first, steps)
-    assert comparison.equal
-    assert comparison.weights_compared == 3
-    assert comparison.first_weights_step == 2
+    assert "different, first at iteration 4" in printed(comparison)
 
 
 def test_a_missing_step_decides(first: Path) -> None:
@@ -105,7 +93,7 @@ def test_a_missing_step_decides(first: Path) -> None:
 def test_other_steps_of_the_same_count_decide(first: Path) -> None:
     comparison = against(first, step_lines(6)[1:])
     assert (comparison.steps_a, comparison.steps_b) == (5, 5)
-    assert comparison.first_missing_step == 0
+    assert (comparison.from_step, comparison.first_missing_step) == (1, 5)
     assert not comparison.equal
 
 

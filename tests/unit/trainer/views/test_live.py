@@ -43,16 +43,16 @@ def test_the_panel_counts_the_workers_that_are_ready() -> None:
 def test_the_panel_shows_the_newest_checkpoint_and_only_failures_have_lines() -> None:
     panel = _Panel("job", PARALLEL, 60)
     assert "checkpoint" not in "\n".join(shown(panel, 100))
-    step_metrics = {"bytes": 7, "seconds": 0.5, "stall_seconds": 0.1}
+    step_metrics = {"bytes": 7, "seconds": 0.5}
     saved = {"step": 39, "generation": 1, "tier": "shared", **step_metrics}
     panel.listen(entry_of("checkpoint", saved))
-    assert "checkpoint\N{NO-BREAK SPACE}step 39" in "\n".join(shown(panel, 100))
-    panel.listen(entry_of("checkpoint", {**saved, "step": 41, "tier": "local"}))
+    assert "checkpoint\N{NO-BREAK SPACE}iteration 40" in "\n".join(shown(panel, 100))
+    panel.listen(entry_of("checkpoint", {**saved, "step": 41}))
     panel.listen(
         entry_of("checkpoint_alarm", {"tier": "shared", "failures": 3, "reason": "disk full"})
     )
     text = "\n".join(shown(panel, 100))
-    assert "checkpoint\N{NO-BREAK SPACE}step 41 (node-local)" in text
+    assert "checkpoint\N{NO-BREAK SPACE}iteration 42" in text
     assert "3 saves in a row failed" in text and describe(entry_of("checkpoint", saved)) is None
 
 
@@ -69,22 +69,21 @@ def test_the_panel_fits_the_terminal(columns: int, parallel: ParallelConfig) -> 
     assert {len(line) for line in lines} == {columns}
     assert columns < 60 or len(lines) <= 24
     # Nothing of a figure is cut off, or separated from its name.
-    assert any("step\N{NO-BREAK SPACE}99998/99999" in line for line in lines) or columns < 40
+    assert any("iteration\N{NO-BREAK SPACE}99999/100000" in line for line in lines) or columns < 40
 
 
 def test_the_vacant_slot_is_seen_at_any_width() -> None:
     panel = _Panel("job", PARALLEL, 60)
     panel.listen(entry_of("plan", plan({**SLOTS, "replica 1 slot 2": None})))
-    assert any("replica 1  ■■□■  TP3" in line for line in shown(panel, 40))
-    assert any("■ 0  ■ 1  □ 2  ■ 3  TP3" in line for line in shown(panel, 60))
+    assert any("replica 1  ■■□■  stopped" in line for line in shown(panel, 40))
+    assert any("■ 0  ■ 1  □ 2  ■ 3  stopped" in line for line in shown(panel, 60))
 
 
-def test_a_loss_that_is_not_finite_is_shown() -> None:
-    output = io.StringIO()
-    with view(Console(file=output), "job", PARALLEL, 20) as listen:
-        listen(entry_of("step", {"step": 10, "loss": None}))
-        listen(entry_of("step", {"step": 19, "loss": float("nan"), "seconds": 1.0}))
-    assert output.getvalue().count("loss not finite") == 2
+@pytest.mark.parametrize("loss", [None, float("nan")])
+def test_a_loss_that_is_not_finite_is_shown(loss: float | None) -> None:
+    panel = _Panel("job", PARALLEL, 20)
+    panel.listen(entry_of("step", {"step": 10, "loss": loss, "seconds": 1.0}))
+    assert "loss\N{NO-BREAK SPACE}not finite" in "\n".join(shown(panel, 80))
 
 
 def test_how_the_job_ended_is_left_to_the_last_line() -> None:
@@ -112,7 +111,7 @@ def test_a_reader_that_does_not_read_holds_nobody_up() -> None:
     assert "lines were dropped" in last
 
 
-def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest() -> None:
+def test_eighty_columns_have_speed_time_left_validation_and_failure() -> None:
     panel = _Panel("job", PARALLEL, 60)
     panel.listen(entry_of("plan", plan(dict(SLOTS))))
     panel.listen(
@@ -121,18 +120,14 @@ def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest(
             {"member": MEMBERS[6], "device": "x", "evidence": "hot", "at_step": 3, "generation": 1},
         )
     )
-    line = {"loss": 2.0, "seconds": 0.5, "tokens": 1000, "slowest": (1, 1.5)}
+    line = {"loss": 2.0, "seconds": 0.5, "tokens": 1000}
     for step in range(10):
         panel.listen(entry_of("step", {"step": step, "valid_loss": None if step else 2.5, **line}))
         panel.listen(entry_of("running", {"generation": 1}))
     text = "\n".join(shown(panel, 80)).replace("\N{NO-BREAK SPACE}", " ")
-    assert "step 9/59   loss 2.0000   tokens/s 2,000   time left 25 s" in text
-    assert "validation loss 2.5000 (step 0)" in text
-    assert "last incident  1970-01-01 00:00:00 UTC, step 3: x failed: hot" in text
-    assert "slowest  replica 1 in 100% of recent steps, taking 1.50 x as long" in text
-    for step in range(10, 16):
-        panel.listen(entry_of("step", {"step": step, **line, "slowest": (0, 1.5)}))
-    assert "slowest" not in "".join(shown(panel, 80)), "replicas that take turns are not named"
+    assert "iteration 10/60   loss 2.0000   tokens/s 2,000   time left 25 s" in text
+    assert "validation loss 2.5000 (iteration 1)" in text
+    assert "last incident  1970-01-01 00:00:00 UTC, iteration 4: x failed: hot" in text
 
 
 @pytest.mark.parametrize("has_warning", [False, True])
@@ -141,4 +136,4 @@ def test_a_plan_with_a_warning_is_printed_above_the_panel(has_warning: bool) -> 
     console = Console(file=output, force_terminal=True, color_system=None, _environ={})
     with view(console, "job", PARALLEL, 20) as tell:
         tell(entry_of("plan", plan(SLOTS) | {"has_warning": has_warning}))
-    assert (f"[job] Generation 1: START, {LONG}." in output.getvalue()) == has_warning
+    assert (f"Plan: {LONG}." in output.getvalue()) == has_warning

@@ -52,13 +52,13 @@ def test_only_the_warnings_of_eversteps_loggers_get_the_prefix(monkeypatch):
 
 def test_a_rollback_names_the_last_iteration_that_it_keeps():
     entry = typed({"event": "taken_back", "at": 1.0, "generation": 2, "step": 30, "steps": 12})
-    assert describe(entry, "megatron") == (
+    assert describe(entry) == (
         "The job rolls back to iteration 30, which undoes 12 committed iterations."
     )
 
 
 def test_an_incident_that_ends_the_job_is_told_with_its_outcome():
-    narrator = Narrator("megatron")
+    narrator = Narrator()
     error = {"member": "node0/0#1", "step": 4, "error": "KeyError: 'x'", "traceback": "..."}
     narrator.tell(typed({"event": "script_error", "at": 1.0, "generation": 0, **error}))
     told = narrator.tell(typed({"event": "finish", "at": 2.0, "outcome": "halted", "reason": ""}))

@@ -67,7 +67,7 @@ def test_a_page_is_whole_and_asks_for_nothing(tmp_path: Path) -> None:
     assert tags.open == []
     assert "script" not in tags.seen
     assert not re.search(r'(?:src|href|url)\s*[=(]\s*"?http', page)
-    assert "node0/1" in page and "step 4: nan" in page and "3 more, unchanged" in page
+    assert "node0/1" in page and "iteration 5: nan" in page and "3 more, unchanged" in page
 
 
 def test_the_page_of_a_long_run_is_bounded(tmp_path: Path) -> None:
@@ -94,9 +94,9 @@ def test_thinning_keeps_extremes_and_what_is_near_a_failure(number: int) -> None
 
 
 def test_a_run_without_a_loss_has_no_chart() -> None:
-    assert step_chart("loss", "step", losses()) == ""
-    assert step_chart("loss", "step", losses(Point(0, math.nan))) == ""
-    assert "polyline" in step_chart("loss", "step", losses(Point(0, 1.0), Point(1, 1.0)))
+    assert step_chart("loss", losses()) == ""
+    assert step_chart("loss", losses(Point(0, math.nan))) == ""
+    assert "polyline" in step_chart("loss", losses(Point(0, 1.0), Point(1, 1.0)))
 
 
 def test_steps_that_are_taken_again_are_drawn_once() -> None:
@@ -108,7 +108,7 @@ def test_the_throughput_curve_falls_at_the_failure(tmp_path: Path) -> None:
     gpus = {"gpus": 4, "flops": 8e14, "peak_flops": 2e14}
     run = Run().steps(10, 2.0, **gpus).fail().plan(0.5).steps(10, 4.0, **gpus)
     page = report(run.write(tmp_path))
-    (chart,) = re.findall("tokens per second by step</title>(.*?)</svg>", page, re.S)
+    (chart,) = re.findall("tokens per second by iteration</title>(.*?)</svg>", page, re.S)
     (points,) = re.findall('<polyline class="own" points="(.*?)"', chart)
     xs, ys = zip(*(map(float, each.split(",")) for each in points.split()), strict=True)
     (mark,) = re.findall('class="failed" x1="(.*?)" .* y2="(.*?)"', chart)
