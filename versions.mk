@@ -79,10 +79,3 @@ transformers4.alone = transformers==4.57.6 huggingface-hub==0.36.2 tokenizers==0
 # The wheels are for Python 3.12 and 3.14 with glibc 2.39, but we use none of their compiled modules.
 nvrx.alone = --python-version 3.14 --platform manylinux_2_39_$(shell uname -m) nvidia-resiliency-ext==0.7.1
 nvrx.with-deps = defusedxml httpx nvidia-ml-py
-
-# botocore needs an older python-dateutil than constraints.txt has.
-s3fs.with-deps = $(subst fsspec,s3fs,$(call pinned,fsspec))
-
-# A baseline of `make bench`. torchft allows newer versions of opentelemetry than it can import, and
-# 1.40 needs an older protobuf than constraints.txt has.
-TORCHFT := torchft-nightly==2026.10.26 'opentelemetry-sdk==1.40.*' 'opentelemetry-exporter-otlp-proto-http==1.40.*'
