@@ -22,7 +22,7 @@ MIB: Final = 1 << 20
 MAX_FILE_BYTES: Final = 8 * MIB
 """The size limit of a job, faults, rules or prompts file, a certificate, or another small file."""
 MAX_HF_CONFIG_BYTES: Final = 2 * MIB
-"""The size limit of a config.json. It is lower because a run's config.yaml holds a copy."""
+"""The size limit of a config.json."""
 MAX_INDEX_BYTES: Final = 128 * MIB
 """The size limit of a file with an entry for each tensor or token, such as a safetensors index."""
 MAX_HISTORY_BYTES: Final = 64 * MIB
@@ -44,7 +44,7 @@ MAX_LAYERS: Final = 10_000
 MAX_EXPERTS: Final = 1_000_000
 """The limit on the number of layers times the experts per layer."""
 MAX_DIMENSION: Final = 100_000_000
-"""The limit on any size or count in model.megatron."""
+"""The limit on any other size or count in a config.json."""
 MAX_SAMPLED_TOKENS: Final = 1_000_000
 
 PIPE_WRITER_SECONDS: Final = 5.0

@@ -259,8 +259,6 @@ DATA_PARTS: Final[Files] = {
     r"\d{6}\.json": _has(rb'^\{"made_of":'),
 }
 """The work of an unfinished `everstep data build`, in PREFIX.parts."""
-DATA_SUMS: Final[Files] = {r".+\.sums": _has(rb"^.{0,31}[^ -~\s]")}
-"""A data set's checksums, which are binary, unlike those of sha256sum."""
 REPORT: Final = _has(rb"^<!doctype html>.*<style>\s*:root \{ color-scheme: light dark; --ink:")
 DRAWING: Final = _has(rb'^<svg [^>]* role="img">.*<rect class="canvas"')
 GPU_CHECK: Final = _has(rb'^\{.*\n  "holds": ')

@@ -158,7 +158,6 @@ JOB_PROCESSES = (
 )
 """The packages from which a Megatron job's processes, and the commands that watch it, start."""
 ONLY_FOR_TOOLS = {
-    "everstep.trainer.megatron_loop.adapter.bridge_models",
     "everstep.trainer.views.simulate_text",
 }
 

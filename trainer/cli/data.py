@@ -1,4 +1,4 @@
-"""``everstep data``, which creates and checks datasets, and finds the documents of a batch."""
+"""``everstep data``, which builds and inspects datasets, and finds the documents of a batch."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from everstep.trainer.cli.options import (
     refuse,
     refusing,
 )
-from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
@@ -47,8 +46,8 @@ def build(
         typer.Option(
             "--out",
             metavar="PREFIX",
-            help="Write the dataset to PREFIX.bin, PREFIX.idx, PREFIX.sums and PREFIX.json. "
-            "Existing files are never overwritten.",
+            help="Write the dataset to PREFIX.bin, PREFIX.idx and PREFIX.json. Existing files "
+            "are never overwritten.",
         ),
     ],
     tokenizer: Annotated[
@@ -130,13 +129,10 @@ def build(
 
     Input text must be UTF-8, or UTF-16 or UTF-32 with a byte-order mark. All line endings become
     line feeds. Records with a list of `messages` are rendered with the chat template of an `hf:`
-    tokenizer, and PREFIX.marks.bin marks the assistant's tokens for the loss.
+    tokenizer, and PREFIX.marks.bin marks the assistant's tokens for a script's loss mask.
 
     If the command is interrupted, rerun it to resume from the work in PREFIX.parts. The output is
     the same for any number of workers.
-
-    On the frozen loop, set data.kind=megatron, data.path=PREFIX, and model.vocab_size to the number
-    of IDs that `everstep data inspect` shows.
     """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
 
@@ -200,38 +196,6 @@ def _tokenizer_flags(tokenizer: str, vocabulary: int) -> list[str]:
         return ["--tokenizer-type", "HuggingFaceTokenizer", "--tokenizer-model", model]
     # Megatron cannot load the others, but needs only their size to train on token IDs.
     return ["--tokenizer-type", "NullTokenizer", "--vocab-size", str(vocabulary)]
-
-
-@app.command(rich_help_panel=FROZEN)
-def checksum(
-    prefix: Prefix,
-) -> None:
-    """Write a dataset's checksums to PREFIX.sums, or verify them.
-
-    Write the checksums while the dataset is known to be intact. Jobs then verify all data that they
-    read. If PREFIX.sums already exists, the command verifies the whole dataset instead.
-    """
-    from everstep.trainer.data.checksums import write_sums
-    from everstep.trainer.data.errors import DataError
-    from everstep.trainer.data.marks import open_marks
-    from everstep.trainer.data.token_file import open_tokens
-
-    try:
-        tokens = open_tokens(prefix)
-        for file in filter(None, (tokens, open_marks(tokens))):
-            path = located(f"{file.prefix}.bin")
-            data = file.data
-            sums = path.with_suffix(".sums")
-            written = path.with_suffix(".sums.written")
-            if data.has_sums:
-                for offset in range(0, data.size, 1 << 20):
-                    data.read(offset, min(1 << 20, data.size - offset))
-            else:
-                write_sums(path, written)
-                written.replace(sums)
-            typer.echo(f"All {data.size:,} bytes of {path} match their checksums in {sums}.")
-    except (DataError, OSError) as error:
-        refuse(str(error))
 
 
 @app.command()

@@ -1,4 +1,4 @@
-"""The files that say which samples of which data sets each step on Megatron's loop reads.
+"""The files that say which samples of which data sets each step reads.
 
 steps.jsonl cannot tell, because it lacks the steps that halted the job or were rolled back.
 """
@@ -73,7 +73,7 @@ def find_batch(run_dir: Path, step: int) -> tuple[TrainingData, range]:
     if not positions:
         raise DataError(
             f"{run_dir} has no record of its batches. Give the run directory, as rank 0 sees it, "
-            "of a job that has begun to train on Megatron's loop, above the level `restarts`."
+            "of a job that has begun to train, above the level `restarts`."
         )
     if not (earlier := [it for it in positions if it.step <= step]):
         first = min(it.step for it in positions) + 1

@@ -2,7 +2,7 @@
 
 
 class DataError(ValueError):
-    """A data file cannot be used, or changed while a job read it. The message names the file."""
+    """A data file, or a file of a tokenizer or model, cannot be used. The message names it."""
 
 
 class Unreadable(DataError):

@@ -70,11 +70,6 @@ class InputFile:
     has_bare_returns: bool = False
 
     @property
-    def is_plain(self) -> bool:
-        """Whether the file is uncompressed UTF-8 text."""
-        return (self.kind, self.decompressor, self.encoding) == ("text", None, "utf-8")
-
-    @property
     def can_be_cut(self) -> bool:
         """Whether reading can start at any byte, so that several processes can share the file."""
         has_lines = self.kind == "jsonl" and not self.has_bare_returns

@@ -4,15 +4,12 @@ The index has a header of 34 bytes, then the length of each document in tokens (
 byte offset in PREFIX.bin (int64). It ends with a grouping of the documents, which pretraining does
 not use. Megatron calls a document a sequence in this file.
 
-everstep has its own reader for three reasons. It compares the index with the size of PREFIX.bin
-when both are opened, where megatron-core would fail in the middle of a job. It does not map the
-file into memory, where a file that shrinks would kill the process with a signal. It also does not
-import torch, which the launcher avoids. Tests compare both readers.
+megatron-core's reader needs torch, which a login node may lack, and does not notice a truncated
+PREFIX.bin. Tests compare both readers.
 """
 
 from __future__ import annotations
 
-import hashlib
 import os
 import struct
 from collections.abc import Iterable, Sequence
@@ -24,7 +21,6 @@ import numpy as np
 import numpy.typing as npt
 
 from everstep.elastic.config.paths import located
-from everstep.trainer.data.checksums import CheckedFile
 from everstep.trainer.data.errors import DataError
 
 Tokens = npt.NDArray[Any]
@@ -39,15 +35,9 @@ TYPES: Final = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 """Megatron's codes for integer dtypes. Codes 6 and 7 are floating-point types, which are not
 tokens."""
 LOOKED_AT_BYTES: Final = 64 << 20
-"""The number of bytes scanned for out-of-range tokens in a data set without metadata."""
-
-SAMPLES = 64
-"""The number of pieces of PREFIX.bin that the fingerprint covers."""
-SAMPLE_BYTES = 4096
-MIN_ZEROS = 4096
-"""So many zero bytes count as a hole left by a failed copy, if they cover a whole document."""
-MAX_ZEROS = 1 << 20
-"""So many count as a hole anywhere."""
+"""The number of bytes scanned for the largest token of a data set without metadata."""
+SAMPLES: Final = 64
+"""The number of places in PREFIX.bin over which those bytes are spread."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -58,15 +48,15 @@ class TokenFile:
     dtype: np.dtype[Any]
     lengths: npt.NDArray[np.int32]
     """The length of each document in tokens."""
-    fingerprint: str
-    """A digest of all document lengths and of some of the tokens."""
     index: int
     """The file descriptor of PREFIX.idx."""
-    data: CheckedFile
+    data: int
+    """The file descriptor of PREFIX.bin."""
 
     def __del__(self) -> None:
-        """Close the index."""
+        """Close the files."""
         os.close(self.index)
+        os.close(self.data)
 
     @property
     def tokens(self) -> int:
@@ -83,18 +73,14 @@ class TokenFile:
         places = os.pread(self.index, 16, place)
         begin, end = (int.from_bytes(raw, "little") for raw in (places[:8], places[8:]))
         if document == len(self.lengths) - 1:
-            end = self.data.size
+            end = os.fstat(self.data).st_size
         if end - begin != int(self.lengths[document]) * size:
             raise DataError(
                 f"{self.prefix}.idx has changed or is damaged: document {document} has "
                 f"{self.lengths[document]} tokens, but spans bytes {begin} to {end}. Copy the file "
                 "again."
             )
-        place = begin + offset * size
-        data = self.data.read(place, count * size)
-        if not self.data.has_sums and not any(data):
-            self._refuse_hole(max(begin, place - MAX_ZEROS), min(end, place + MAX_ZEROS))
-        return np.frombuffer(data, self.dtype)
+        return self._read(begin + offset * size, count * size)
 
     def largest_token(self, most_bytes: int) -> int:
         """Return the largest token id in up to `most_bytes` sampled evenly from the file."""
@@ -105,18 +91,14 @@ class TokenFile:
         largest = 0
         for part in range(parts):
             place = part * (total // parts) // size * size
-            found = np.frombuffer(self.data.read(place, length), self.dtype)
+            found = self._read(place, length)
             largest = max(largest, int(found.max(initial=0)))
         return largest
 
-    def _refuse_hole(self, start: int, stop: int) -> None:
-        stop = max(stop, start + MIN_ZEROS)
-        if stop <= self.data.size and not self.data.read(start, stop - start).strip(b"\0"):
-            raise DataError(
-                f"{self.prefix}.bin is damaged: bytes {start} to {stop - 1} are all zero. Copy the "
-                "file again. If the zeros are intended, run `everstep data checksum "
-                f"{self.prefix}`."
-            )
+    def _read(self, place: int, size: int) -> Tokens:
+        if len(data := os.pread(self.data, size, place)) < size:
+            raise DataError(f"{self.prefix}.bin changed while it was read. Run the command again.")
+        return np.frombuffer(data, self.dtype)
 
 
 def open_tokens(prefix: str) -> TokenFile:
@@ -165,12 +147,7 @@ def open_tokens(prefix: str) -> TokenFile:
             f"{prefix}.bin has {found.st_size} bytes, but {name} describes {implied}. Copy both "
             "files again."
         )
-    fingerprint = hashlib.blake2b(dtype.str.encode(), digest_size=16)
-    fingerprint.update(lengths.data)
-    for place in range(SAMPLES):
-        fingerprint.update(os.pread(data, SAMPLE_BYTES, place * implied // SAMPLES))
-    checked = CheckedFile(located(f"{prefix}.bin"), data)
-    return TokenFile(prefix, dtype, lengths, fingerprint.hexdigest(), index, checked)
+    return TokenFile(prefix, dtype, lengths, index, data)
 
 
 def _open(prefix: str, suffix: str) -> int:

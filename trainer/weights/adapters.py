@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.trainer.config.bridged import has_bridge
-from everstep.trainer.config.hub import model_location
+from everstep.trainer.data.hub import model_location
 from everstep.trainer.megatron_loop.adapter.bridge import export as bridge_export
+from everstep.trainer.weights.bridge import has_bridge, hf_source
 from everstep.trainer.weights.megatron_model import read_run_config
 
 ROW_PARALLEL: Final = ("linear_proj", "linear_fc2")
@@ -65,14 +65,3 @@ class Adapters:
                 "normalizes each rank's columns separately, so peft would compute a different "
                 "model. Train at TP1, or remove these layers from target_modules."
             )
-
-
-def hf_source(config: dict[str, Any]) -> str | None:
-    """Return the Hugging Face model that a Bridge run names in its ConfigContainer, if any."""
-    model = config.get("model") or {}
-    checkpoint = config.get("checkpoint") or {}
-    pretrained = checkpoint.get("pretrained_checkpoint")
-    if pretrained and Path(pretrained, "config.json").exists():
-        return str(pretrained)
-    named = (model.get("extra_checkpoint_metadata") or {}) | model
-    return checkpoint.get("hf_source_path") or named.get("hf_model_id")

@@ -11,7 +11,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from everstep.elastic.config.limits import MAX_LAYERS
+from everstep.elastic.config.limits import MAX_DIMENSION, MAX_EXPERTS, MAX_LAYERS
 from everstep.elastic.config.yaml_file import shown
 from everstep.trainer.weights.families.family import ACTIVATIONS, Keys, Ours, Theirs
 from everstep.trainer.weights.families.table import FAMILIES
@@ -36,7 +36,6 @@ _USUAL_POSITIONS: Final = 2048
 """The context length that transformers assumes for a Llama whose config.json has none."""
 _COUNTS: Final = re.compile(r"num_.*|.*_(size|channels|rank|head_dim|topk|groups)(?<!window_size)")
 _NAMES: Final = re.compile(r".*_(type|func|function)|normalization")
-_MAX_COUNT: Final = 10_000_000
 
 
 def text_model(config: Mapping[str, Any]) -> Theirs:
@@ -109,6 +108,10 @@ def _checked(ours: Ours) -> Ours:
             f"num_key_value_heads is {ours['num_query_groups']}, but it must divide "
             f"num_attention_heads, which is {ours['num_attention_heads']}."
         )
+    if (experts := ours["num_layers"] * ours.get("num_moe_experts", 0)) > MAX_EXPERTS:
+        raise ValueError(
+            f"The layers have {experts:,} experts, above the limit of {MAX_EXPERTS:,}."
+        )
     return ours
 
 
@@ -116,7 +119,7 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and 0 <= value < math.inf
 
 
-def _count(name: str, value: Any, most: int = _MAX_COUNT) -> int:
+def _count(name: str, value: Any, most: int = MAX_DIMENSION) -> int:
     if not _is_number(value) or not 1 <= value <= most or value % 1:
         raise ValueError(
             f"{name} is {shown(value)}, but it must be a whole number from 1 to the limit of "

@@ -74,17 +74,16 @@ def weights_of(family: Family, ours: Ours, stored: Shapes) -> Iterator[Weight]:
         yield _same("output_layer.weight", "lm_head.weight", ours["vocab_size"], hidden)
 
 
-def check_shapes(where: object, wanted: Iterable[tuple[str, Shape]], stored: Shapes) -> None:
+def check_shapes(where: object, wanted: Shapes, stored: Shapes) -> None:
     """Raise ValueError unless the checkpoint `where` has exactly the `wanted` tensors."""
     start = f"{where} does not contain the model that its settings describe"
-    left = dict(stored)
-    for name, shape in wanted:
-        if (found := left.pop(name, None)) is None:
+    for name, shape in wanted.items():
+        if (found := stored.get(name)) is None:
             raise ValueError(f"{start}: {name} is missing.")
         if found != shape:
             raise ValueError(f"{start}: {name} has shape {found}, but {shape} in the model.")
-    if left:
-        raise ValueError(f"{start}: {next(iter(left))} is not in the model.")
+    if others := stored.keys() - wanted.keys():
+        raise ValueError(f"{start}: {min(others)} is not in the model.")
 
 
 def bytes_of(weights: Iterable[Weight], dtype: torch.dtype) -> int:

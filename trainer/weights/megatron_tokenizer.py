@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import base64
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -18,11 +17,6 @@ from everstep.trainer.weights.hf_tokenizer import HfTokenizer, read_object, read
 Arguments = Mapping[str, Any]
 """A Megatron script's arguments, by their names in Megatron's parser."""
 
-_SINGLE: Final = (
-    *("tokenizer-type", "tokenizer-model", "vocab-file", "merge-file", "vocab-size"),
-    *("chat-template", "tiktoken-pattern", "tiktoken-num-special-tokens", "null-tokenizer-eod-id"),
-    "max-position-embeddings",
-)
 _SPECIAL: Final = ("tokenizer_special_tokens", "special_tokens", "tiktoken_special_tokens")
 """The names that different Megatron versions give the argument for special tokens."""
 _DATA: Final = ("data_path", "train_data_path")
@@ -34,16 +28,6 @@ _TIKTOKEN_WORDS: Final = {
 }
 """The pre-tokenization pattern for each --tiktoken-pattern. Megatron splits text as OpenAI does,
 but into single digits and without a rule for contractions."""
-
-
-def of_command_line(words: Sequence[str]) -> dict[str, Any]:
-    """Parse the arguments that an export needs from a script's command line, as strings."""
-    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    for name in _SINGLE:
-        parser.add_argument(f"--{name}", nargs="?")
-    for name in (*_SPECIAL, *_DATA):
-        parser.add_argument(f"--{name.replace('_', '-')}", nargs="*")
-    return vars(parser.parse_known_args(words)[0])
 
 
 def of_hf_tokenizer(name: str) -> Arguments:

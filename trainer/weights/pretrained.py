@@ -43,10 +43,9 @@ def export_pretrained(model: str, out: Path, dtype: str | None, tokenizer: str |
     reader = HfReader(model, config)
     for reason, count in Counter(reader.unread.values()).items():
         print(f"Leaving out {count} of the tensors ({reason}).", file=sys.stderr)
-    # An absurd config.json fails this check before its whole table is in memory.
-    parts = (part for weight in weights_of(family, fields, reader.shapes) for part in weight.parts)
-    check_shapes(model, ((part.name, part.shape) for part in parts), reader.shapes)
     weights = [*weights_of(family, fields, reader.shapes)]
+    wanted = {part.name: part.shape for weight in weights for part in weight.parts}
+    check_shapes(model, wanted, reader.shapes)
     dtype = dtype or _own_dtype(reader)
     precision = getattr(torch, dtype)
     length = fields["max_sequence_length"]

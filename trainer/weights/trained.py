@@ -68,7 +68,7 @@ def open_trained(folder: Path) -> Trained:
         stored = {
             name: shape for name, shape in stored.items() if not name.startswith(_MULTI_TOKEN)
         }
-    check_shapes(folder, ((weight.name, weight.shape) for weight in weights), stored)
+    check_shapes(folder, {weight.name: weight.shape for weight in weights}, stored)
     return Trained(reader, weights, config, dtype, fields["max_sequence_length"], arguments)
 
 

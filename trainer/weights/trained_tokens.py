@@ -17,7 +17,7 @@ from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.trainer.config.hub import optional_file
+from everstep.trainer.data.hub import optional_file
 from everstep.trainer.data.marks import open_marks
 from everstep.trainer.data.record import SetRecord, read_record
 from everstep.trainer.data.token_file import open_tokens

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.hub import model_file
+from everstep.trainer.data.hub import model_file
 from tests.chat import lines_of, loss_of_answers
 from tests.examples import run_example
 

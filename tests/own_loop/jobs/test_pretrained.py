@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.hub import model_file
+from everstep.trainer.data.hub import model_file
 
 pytestmark = pytest.mark.chaos
 NAME = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -26,7 +26,7 @@ import msgspec
 import numpy as np
 
 from everstep.elastic.linux.system_calls import end_with
-from everstep.elastic.run_files.ownership import DATA_PARTS, DATA_SUMS, foreign, remove
+from everstep.elastic.run_files.ownership import DATA_PARTS, foreign, remove
 from everstep.trainer.data.builder.chat import read_template
 from everstep.trainer.data.builder.messages import MESSAGES
 from everstep.trainer.data.builder.part import (
@@ -46,16 +46,12 @@ from everstep.trainer.data.builder.tokenizers import (
     open_tokenizer,
     tokenizer_name,
 )
-from everstep.trainer.data.checksums import write_sums
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.marks import MARKS
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.data.token_file import write_index
 
-SUFFIXES: Final = (
-    *(f"{MARKS}.sums", f"{MARKS}.bin", f"{MARKS}.idx"),
-    *(".sums", ".bin", ".idx", ".json"),
-)
+SUFFIXES: Final = (f"{MARKS}.bin", f"{MARKS}.idx", ".bin", ".idx", ".json")
 """The suffixes of the output files, in the order in which the files appear. The loss mask comes
 first, so that chat data never exists without it."""
 JOINING: Final = "joining"
@@ -80,7 +76,7 @@ def build_set(
     workers: int,
     advanced: Callable[[int, int], None] = lambda done, parts: None,
 ) -> Built:
-    """Build PREFIX.bin, PREFIX.idx, PREFIX.sums and PREFIX.json, and for chat data PREFIX.marks.*.
+    """Build PREFIX.bin, PREFIX.idx and PREFIX.json, and for chat data PREFIX.marks.*.
 
     `advanced` is called with the number of finished parts and the total number of parts. Raises
     DataError if an input cannot be read, or if another build is writing the same output. Finished
@@ -108,9 +104,7 @@ def build_set(
     # Existing output files may be from this same build, if it was interrupted while joining.
     joining = folder / JOINING
     is_ours = joining.exists() and joining.read_text() == whole
-    # Checksums without the other files are of no use, and may be replaced.
-    kept = (file for file in _files(prefix) if foreign(file.parent, [file.name], DATA_SUMS))
-    if not is_ours and (there := next(kept, None)):
+    if not is_ours and (there := next(filter(os.path.lexists, _files(prefix)), None)):
         raise DataError(f"{there} already exists. Remove it, or choose another --out.")
     with _locked(folder):
         if others := foreign(folder, sorted(path.name for path in folder.iterdir()), DATA_PARTS):
@@ -290,7 +284,6 @@ def _join(prefix: Path, folder: Path, parts: int, record: SetRecord) -> None:
             for place in range(parts):
                 with Path(f"{_target(folder, place)}{of_part}").open("rb") as part:
                     shutil.copyfileobj(part, whole, 1 << 20)
-        write_sums(files[f"{name}.bin"], files[f"{name}.sums"])
         with files[f"{name}.idx"].open("wb") as index:
             write_index(index, dtype, lengths)
     files[".json"].write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")

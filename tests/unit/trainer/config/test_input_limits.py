@@ -15,8 +15,7 @@ from unittest.mock import patch
 import pytest
 import yaml
 from builders import DEMO
-from everstep.trainer.config.model import ModelConfig
-from hypothesis import example, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from typer.testing import CliRunner
 
@@ -26,27 +25,14 @@ from everstep.elastic.config.limits import LimitExceeded, parse_json, read_limit
 from everstep.elastic.config.yaml_file import YamlTooLarge, parse_yaml, read_yaml
 from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.schema import FaultsError
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.cli.main import app
-from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.data.builder import readers
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import source_of
-from everstep.trainer.weights.hf_files import INDEX
-from everstep.trainer.weights.sources import HuggingFace
 
 PROPERTY = settings(derandomize=True, max_examples=60)
 DEEP = "[" * 50_000 + "]" * 50_000
-MISTRAL = {
-    "model_type": "mistral",
-    "num_hidden_layers": 2,
-    "hidden_size": 32,
-    "num_attention_heads": 4,
-    "intermediate_size": 64,
-    "vocab_size": 257,
-    "rms_norm_eps": 1e-5,
-}
 
 
 def tenfold(first: str, form: str, times: int = 9) -> str:
@@ -82,16 +68,6 @@ def gigabyte(path: Path) -> Path:
     path.touch()
     os.truncate(path, 1 << 30)
     return path
-
-
-def job_of(folder: Path, config: str) -> Path:
-    """A job whose model is that of this config.json."""
-    (folder / "config.json").write_text(config)
-    train = {"steps": 2, "global_batch_size": 2, "micro_batch_size": 2, "seq_length": 32}
-    (job := folder / "job.yaml").write_text(
-        json.dumps({"job": "small", "model": {"hf": str(folder)}, "train": train})
-    )
-    return job
 
 
 @pytest.mark.parametrize("name", ABSURD_YAML)
@@ -158,36 +134,8 @@ def test_a_pipe_is_read_if_it_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         assert "has not ended within" in refusal("plan", pipe)
 
 
-@pytest.mark.parametrize(
-    ("config", "said"),
-    [
-        (DEEP, "config.json: the JSON is nested deeper than the limit of 100 levels"),
-        (" " * (3 << 20), "config.json is larger than the limit of 2 MiB"),
-        (json.dumps(MISTRAL | {"num_hidden_layers": 10**10}), "num_hidden_layers is 10000000000"),
-    ],
-    ids=["deep", "large", "layers"],
-)
-def test_an_absurd_config_json_is_refused(tmp_path: Path, config: str, said: str) -> None:
-    assert said in refusal("plan", job_of(tmp_path, config))
-
-
 def test_an_override_with_an_absurd_name_is_refused() -> None:
     assert "limit of 100 parts" in refusal("plan", DEMO, "--set=data" + ".a" * 5000 + "=1")
-
-
-def test_an_absurd_safetensors_index_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text('{"model_type": "llama"}')
-    for content, said in (
-        (DEEP, "100 levels"),
-        ("[]", "not contain a JSON object"),
-        ("{}", "no valid weight_map"),
-    ):
-        (tmp_path / INDEX).write_text(content)
-        with pytest.raises(ModelRefused, match=said):
-            HuggingFace(str(tmp_path), ModelConfig())
-    gigabyte(tmp_path / INDEX)
-    with pytest.raises(ModelRefused, match="limit of 128 MiB"):
-        HuggingFace(str(tmp_path), ModelConfig())
 
 
 @pytest.mark.parametrize(
@@ -332,31 +280,6 @@ def test_any_bytes_in_a_yaml_file_are_read_or_refused_with_its_name(content: byt
                 read(path)
             except (ConfigError, FaultsError, RulesRefused) as error:
                 assert str(path) in str(error)
-
-
-OF_EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2}
-HF_KEYS = [*MISTRAL, *OF_EXPERTS, "decoder_sparse_step", "mlp_only_layers", "layer_types"]
-HF_KEYS += ["sliding_window", "rope_scaling", "query_pre_attn_scalar", "n_shared_experts"]
-ODD_VALUES = [0, -1, 10**10, 10**400, 1e300, float("nan"), "text", [[1]], {"a": 1}, None, True]
-
-
-@settings(PROPERTY, max_examples=150)
-@given(st.sampled_from(list(FAMILIES)), st.sampled_from(HF_KEYS), st.sampled_from(ODD_VALUES))
-@example("gemma2", "query_pre_attn_scalar", -1)
-@example("qwen3_moe", "decoder_sparse_step", 0)
-def test_any_value_in_a_config_json_gives_a_bounded_model_or_is_refused(
-    family: str, key: str, value: object
-) -> None:
-    experts = OF_EXPERTS if family.endswith(("moe", "mixtral", "oss")) else {}
-    config = MISTRAL | experts | {"model_type": family, key: value}
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            model = load(job_of(Path(folder), json.dumps(config))).model
-        except ConfigError as error:
-            assert "model." in str(error)
-        else:
-            assert model.num_layers <= limits.MAX_LAYERS
-            assert json.loads(json.dumps(model.megatron)).keys() == model.megatron.keys()
 
 
 def test_the_documented_limits_are_those_of_the_code() -> None:

@@ -67,7 +67,7 @@ def texts(folder: Path) -> list[Path]:
 
 
 def content(prefix: Path) -> list[bytes]:
-    return [Path(f"{prefix}{suffix}").read_bytes() for suffix in (".bin", ".idx", ".sums", ".json")]
+    return [Path(f"{prefix}{suffix}").read_bytes() for suffix in (".bin", ".idx", ".json")]
 
 
 def test_five_kills_leave_no_trace(tmp_path: Path) -> None:
@@ -236,18 +236,10 @@ def test_a_build_ends_with_megatrons_flags(tmp_path: Path, tokenizer: str, flags
     assert built.output.endswith(f"--data-path '{out}' --tokenizer-type {flags.format(tmp_path)}\n")
 
 
-@pytest.mark.parametrize("name", ["set.parts/0.jsonl", "set.parts/000000.json", "set.sums"])
+@pytest.mark.parametrize("name", ["set.parts/0.jsonl", "set.parts/000000.json"])
 def test_users_file_under_a_name_of_the_build_is_refused(tmp_path: Path, name: str) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("mine")
     with pytest.raises(DataError, match="another --out"):
         data_set.build_set(texts(tmp_path), tmp_path / "set", RULES, 1)
     assert (tmp_path / name).read_text() == "mine"
-
-
-def test_checksums_of_a_removed_data_set_are_replaced(tmp_path: Path) -> None:
-    for _ in range(2):
-        data_set.build_set(texts(tmp_path), tmp_path / "set", RULES, 1)
-        for suffix in "bin", "idx", "json":
-            (tmp_path / f"set.{suffix}").unlink()
-        assert (tmp_path / "set.sums").exists()

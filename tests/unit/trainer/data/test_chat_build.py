@@ -74,6 +74,14 @@ def test_ids_and_marks_are_those_of_transformers(template):
     ]
 
 
+def test_a_script_reads_the_marks_with_megatrons_reader():
+    from megatron.core.datasets.indexed_dataset import IndexedDataset
+
+    build(RECORDS)
+    tokens, marks = IndexedDataset("chat"), IndexedDataset("chat.marks")
+    assert [(tokens[n].tolist(), marks[n].tolist()) for n in range(len(tokens))] == stored()
+
+
 def test_other_formats_give_the_same():
     import pyarrow.parquet
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import codecs
 import gzip
 import importlib
 import json
@@ -12,18 +11,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from builders import DEMO
 from data_sets import write_set
 
-from everstep.trainer.config.file import load
 from everstep.trainer.data.builder import encoding
 from everstep.trainer.data.builder.part import Rules, Texts, build_part, plan_parts
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import DECOMPRESSORS
-from everstep.trainer.own_loop.data.corpus import ByteCorpus, load_corpus
-from everstep.trainer.own_loop.data.samples import open_samples
-from everstep.trainer.own_loop.launch.stored_text import as_trained
 
 TEXTS = ['né, "so"', "two\nlines"]
 RECORDS = [{"id": 1, "text": text} for text in TEXTS]
@@ -47,27 +41,21 @@ def read(path: Path, kind: str | None = None) -> list[object]:
     return list(filter(None, Texts(plan_parts([path])[0], rules)))
 
 
-def corpus(path: Path) -> bytes:
-    return load_corpus("text", str(path), seq_length=1).data.tobytes()
-
-
 @pytest.mark.parametrize("codec", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("name", FILES)
-def test_records_are_documents_and_no_text(tmp_path: Path, name: str, codec: str) -> None:
+def test_records_are_documents(tmp_path: Path, name: str, codec: str) -> None:
     path, packed = tmp_path / name, tmp_path / f"{name}.gz"
     path.write_text(FILES[name], codec, newline="\r" if name == "a.jsonl" else "\r\n")
     packed.write_bytes(gzip.compress(path.read_bytes()))
     assert read(path) == read(packed) == TEXTS
     assert read(path, "text") == [FILES[name]]
-    with pytest.raises(DataError, match=r"(JSON|table).*everstep data build"):
-        corpus(path)
 
 
 @pytest.mark.parametrize("decompressor", DECOMPRESSORS.values())
 def test_compressed_text_with_a_byte_order_mark(tmp_path: Path, decompressor: str) -> None:
     path = tmp_path / "packed"
     path.write_bytes(importlib.import_module(decompressor).compress("né".encode("utf-8-sig")))
-    assert (read(path), corpus(path)) == (["né"], "né".encode())
+    assert read(path) == ["né"]
     path.write_bytes(path.read_bytes()[:-3])
     with pytest.raises(DataError, match="packed cannot be read"):
         read(path)
@@ -96,21 +84,11 @@ def test_a_table_is_not_guessed_at(tmp_path: Path, content: bytes, problem: str)
 
 
 def test_tokens_are_no_text(tmp_path: Path) -> None:
-    prefix = write_set(tmp_path / "set", [[0x4141] * 9])
-    with pytest.raises(DataError, match=f"megatron and data.path to {prefix},"):
-        corpus(tmp_path / "set.bin")
-
-
-@pytest.mark.parametrize("line", [LINES.encode(), codecs.BOM_UTF8 + b"some words"])
-def test_a_run_that_trained_on_the_very_bytes_goes_on(tmp_path: Path, line: bytes) -> None:
-    content = (line + b"\n") * 100
-    (tmp_path / "text").write_bytes(content)
-    config = load(DEMO, ["data.kind=text", f"data.path={tmp_path}/text"])
-    assert as_trained(config, tmp_path) == config
-    stored = ByteCorpus(np.frombuffer(content, np.uint8)).fingerprint
-    start = {"event": "start", "job": config.job, "settings": {"data": stored}}
-    (tmp_path / "journal.jsonl").write_text(json.dumps(start) + "\n")
-    assert open_samples(as_trained(config, tmp_path)).fingerprint == stored
+    write_set(tmp_path / "set", [[0x4141] * 9])
+    (tmp_path / "array").write_bytes(b"\x93NUMPY\x01\x00")
+    for name in ("set.bin", "set.idx", "array"):
+        with pytest.raises(DataError, match="part of a tokenized data set, is not text"):
+            read(tmp_path / name)
 
 
 def test_a_long_text_is_not_held_in_memory(tmp_path: Path) -> None:
@@ -179,8 +157,6 @@ def test_quotes_in_a_table_without_quoting_join_no_rows(tmp_path: Path) -> None:
     assert read(path, "plain-tsv") == ['"Hello', 'size 5"']
 
 
-@pytest.mark.parametrize("content", [b"\x93NUMPY\x01\x00", b'[{"text": "a"}]'])
-def test_arrays_are_no_text_whatever_their_name(tmp_path: Path, content: bytes) -> None:
-    (tmp_path / "a").write_bytes(content)
-    with pytest.raises(DataError, match=r"tokenized|JSON"):
-        corpus(tmp_path / "a")
+def test_a_json_array_is_recognized_whatever_its_name(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text(FILES["array.json"])
+    assert read(tmp_path / "a") == TEXTS

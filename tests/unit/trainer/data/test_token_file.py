@@ -11,7 +11,7 @@ import pytest
 from data_sets import numbered, write_set
 
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.token_file import open_tokens
+from everstep.trainer.data.token_file import HEADER, open_tokens
 
 
 @pytest.mark.parametrize("dtype", ["u1", "i1", "<i2", "<i4", "<i8", "<u2"])
@@ -81,13 +81,13 @@ def test_a_file_that_shrinks_while_it_is_read_is_named(tmp_path: Path) -> None:
     assert tokens.read(2, 0, 2).tolist() == [7, 8]
     cut(tmp_path / "set.bin", 6)
     with pytest.raises(DataError, match=re.escape(f"{tmp_path}/set.bin changed while")):
-        tokens.read(2, 0, 2)
+        tokens.read(1, 0, 2)
 
 
-def test_fingerprints_tell_data_apart(tmp_path: Path) -> None:
-    one = open_tokens(write_set(tmp_path / "one", [[1, 2], [3, 4, 5]]))
-    other = open_tokens(write_set(tmp_path / "other", [[1, 2, 3], [4, 5]]))
-    changed = open_tokens(write_set(tmp_path / "changed", [[1, 2], [3, 4, 6]]))
-    moved = open_tokens(write_set(tmp_path / "moved", [[1, 2], [3, 4, 5]]))
-    assert len({one.fingerprint, other.fingerprint, changed.fingerprint}) == 3
-    assert one.fingerprint == moved.fingerprint
+def test_a_hole_in_the_index_is_named(tmp_path: Path) -> None:
+    prefix = write_set(tmp_path / "set", numbered([4, 3, 2]))
+    with (tmp_path / "set.idx").open("r+b") as file:
+        file.seek(HEADER.size + 3 * 4 + 8)
+        file.write(bytes(8))
+    with pytest.raises(DataError, match="document 0 has 4 tokens, but spans bytes 0 to 0"):
+        open_tokens(prefix).read(0, 0, 2)

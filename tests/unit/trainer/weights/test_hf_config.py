@@ -144,6 +144,7 @@ def small(family, **keys):
         (LLAMA | {"attention_bias": True}, "mlp_bias False"),
         (LLAMA | {"num_key_value_heads": 3}, "must divide num_attention_heads"),
         (LLAMA | {"num_hidden_layers": 10**9}, "num_hidden_layers is .* the limit"),
+        (DEEPSEEK | {"num_experts": 10**6}, "2,000,000 experts, above the limit"),
         (LLAMA | {"rms_norm_eps": "1 --lr 9"}, "layernorm_epsilon is .* must be a number"),
     ],
 )

@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from everstep.trainer.weights.hf_reader import INDEX, SINGLE, HfReader
+from everstep.trainer.weights.hf_reader import INDEX, SINGLE, HfReader, read_config
 
 TEXT = {"model_type": "llama", "num_hidden_layers": 3}
 
@@ -70,3 +70,10 @@ def test_a_bad_index_is_refused(tmp_path):
     os.truncate(tmp_path / INDEX, 1 << 30)
     with pytest.raises(ValueError, match="limit of 128 MiB"):
         HfReader(str(tmp_path), TEXT)
+
+
+def test_an_absurd_config_json_is_refused(tmp_path):
+    for content, said in (("[" * 200 + "]" * 200, "100 levels"), (" " * (3 << 20), "of 2 MiB")):
+        (tmp_path / "config.json").write_text(content)
+        with pytest.raises(ValueError, match=f"config.json.* {said}"):
+            read_config(str(tmp_path))

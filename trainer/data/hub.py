@@ -16,7 +16,7 @@ from typing import Final
 
 from everstep.elastic.config.paths import located
 from everstep.elastic.run_files.output import say
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.data.errors import DataError
 
 REPORT_SECONDS: Final = (2.0, 15.0)
 """The delay before a download first logs its progress, and the interval after that."""
@@ -34,11 +34,11 @@ def local_path(model: str) -> Path | None:
 
 
 def model_location(model: str) -> str:
-    """Return the model's directory or hub name, for from_pretrained. Raises ModelRefused."""
+    """Return the model's directory or hub name, for from_pretrained. Raises DataError."""
     if path := local_path(model):
         return str(path if path.is_dir() else path.parent)
     if not _HUB_NAME.fullmatch(name := model.removeprefix("hf:")):
-        raise ModelRefused(f"{name} does not exist. Give a directory, a file or a hub name.")
+        raise DataError(f"{name} does not exist. Give a directory, a file or a hub name.")
     return name
 
 
@@ -52,14 +52,14 @@ def main_file(model: str, name: str) -> Path | None:
 
 
 def model_file(model: str, name: str) -> Path | None:
-    """Return a model's file, downloaded if needed, or None if it has none. Raises ModelRefused."""
+    """Return a model's file, downloaded if needed, or None if it has none. Raises DataError."""
     place = model_location(model)
     if local_path(model):
         return path if (path := Path(place, name)).is_file() else None
     try:
         from huggingface_hub import constants, errors, hf_hub_download, try_to_load_from_cache
     except ImportError:
-        raise ModelRefused(
+        raise DataError(
             f"{place} is not a directory. For a hub model, run "
             "python -m pip install 'everstep[data]'."
         ) from None
@@ -73,7 +73,7 @@ def model_file(model: str, name: str) -> Path | None:
         is_answer = not isinstance(error, errors.LocalEntryNotFoundError)
         if is_answer and isinstance(error, errors.EntryNotFoundError):
             return None
-        raise ModelRefused(
+        raise DataError(
             f"{place} is not a directory, and its {name} cannot be downloaded: {error}\n"
             "Check the name, set HF_TOKEN for a gated model, or give a directory."
         ) from None
@@ -86,7 +86,7 @@ def optional_file(model: str, name: str) -> Path | None:
     """
     try:
         return model_file(model, name)
-    except ModelRefused:
+    except DataError:
         return None
 
 

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config import hub
+from everstep.trainer.data import hub
 from everstep.trainer.data.builder.tokenizers import absolute_name, open_tokenizer
+from everstep.trainer.data.errors import DataError
 from tests import chat
 
 huggingface_hub = pytest.importorskip("huggingface_hub")
@@ -53,7 +53,7 @@ def test_a_file_with_a_name_of_its_own_replaces_only_one_of_its_kind(folder):
 
 @pytest.mark.parametrize("name", ["./tiny", "a/b/c", "config.json", "base/model.safetensors"])
 def test_a_path_that_does_not_exist_is_no_name_on_the_hub(name):
-    with pytest.raises(ModelRefused, match="does not exist"):
+    with pytest.raises(DataError, match="does not exist"):
         hub.model_file(name, "config.json")
 
 
