@@ -264,7 +264,7 @@ check-workflows: $(WORKFLOW_LINTER)
 
 # Whatever no other suite names runs here, so that a new directory of tests cannot be forgotten.
 test-rest: setup-all emulators-torch
-	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) tests \
+	$(call path,$(EMULATORS_TORCH) $(MEGATRON)) $(PYTEST) tests \
 		$(addprefix --ignore ,tests/unit tests/simulated/jobs $(SERVICE_TESTS) \
 		tests/cluster tests/e2e/kubernetes tests/e2e/slurm tests/e2e/weights tests/simulated/planted_bugs)
 

@@ -40,7 +40,7 @@ def _of_wrapper(words: Sequence[str]) -> list[str]:
 
 def agreed_in(payload: str) -> dict[str, Any]:
     """Return the agreed settings in the payload of a `RunSpec`."""
-    return agreed(json.loads(payload).get("config", {}))
+    return agreed(json.loads(payload))
 
 
 def public(settings: dict[str, Any]) -> dict[str, Any]:

@@ -339,6 +339,7 @@ def slurm(
     file again and resumes from its latest checkpoint.
     """
     from everstep.trainer.launch.batch_script import batch_script, planned
+    from everstep.trainer.script import code_archive
 
     command = [sys.executable, "-m", "everstep", "agent", "--slurm", str(config)]
     command += [f"--set={setting}" for setting in overrides or []]
@@ -354,6 +355,8 @@ def slurm(
     if not submit:
         typer.echo(script, nl=False)
         return
+    # sbatch would export the path of this process's copy of the code.
+    code_archive.release()
     try:
         subprocess.run(["sbatch"], input=script, text=True, check=True)
     except OSError as error:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
@@ -122,15 +121,6 @@ def load_running_job(config: Path, overrides: list[str]) -> RunConfig:
             open_run(config)  # This says what the directory has instead of a run.
         written = load_as_written(config / "config.yaml" if config.is_dir() else config, overrides)
         return for_command(written) if isinstance(written, ShortJob) else written
-
-
-def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
-    """Return a context manager for the run directory: --run-dir, or else a new runs/NAME-TIME."""
-    from everstep.elastic.run_files.run_dir import reserved
-
-    if run_dir is not None:
-        return nullcontext(run_dir)
-    return reserved(Path("runs", f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
 
 
 def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:

@@ -13,9 +13,7 @@ from everstep.trainer.cli.options import (
     FaultsFile,
     Overrides,
     path,
-    refuse,
     refusing,
-    run_dir_or_new,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
@@ -82,42 +80,15 @@ def run_and_exit(
     new: bool = False,
     follows_save: bool = False,
 ) -> NoReturn:
-    """Run a job on this machine, print how it ended, and exit with the outcome's exit code.
-
-    With `follows_save`, the run moves to SAVE/run if the ranks find another --save.
-    """
-    from everstep.elastic.launch.start_watch import StartWatch
-    from everstep.trainer.config.facts import relaunched, with_earlier_correction
+    """Run a job on this machine, print how it ended, and exit with the outcome's exit code."""
     from everstep.trainer.config.file import ConfigError
-    from everstep.trainer.launch.earlier_facts import settings_that_hold
     from everstep.trainer.launch.local import run_job
-    from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
     from everstep.trainer.launch.prepare import RunRefused
-    from everstep.trainer.launch.process_role import Existing
-    from everstep.trainer.launch.run_dirs import default_run_dir, own_run_dir
 
-    watch = StartWatch([run_dir or Path()], loaded.checkpoint.timeout_seconds)
-    with refusing(OSError):
-        run_dir = watch.read(lambda: run_dir and own_run_dir(loaded, run_dir))
-    existing = Existing.REFUSE if new else Existing.RESUME
-    if follows_save:
-        leave_pointer(loaded.script.called, loaded.checkpoint.location)
-    try:
-        with run_dir_or_new(run_dir, loaded.job) as target:
-            with refusing(OSError):
-                earlier = watch.read(lambda: settings_that_hold(target))
-            loaded = with_earlier_correction(loaded, earlier)
-            ended = run_job(loaded, injected, target, loaded.job, existing=existing)
-        while ended.relaunch is not None:
-            say(outcome_line(ended.outcome, ended.reason))
-            loaded = relaunched(loaded, ended.relaunch)
-            if follows_save:
-                target = default_run_dir(loaded) or target
-                leave_pointer(loaded.script.called, loaded.checkpoint.location)
-            target = own_run_dir(loaded, target)
-            ended = run_job(loaded, injected, target, loaded.job)
-    except (RunRefused, ConfigError) as error:
-        refuse(str(error))
+    with refusing(RunRefused, ConfigError, OSError):
+        ended, loaded, target = run_job(
+            loaded, injected, run_dir, new=new, follows_save=follows_save
+        )
     skipped = ended.summary.get("skipped_updates", 0)
     warning = (
         f" WARNING: {skipped} updates were skipped because the loss or the gradients were not "

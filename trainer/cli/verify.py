@@ -22,7 +22,6 @@ from everstep.trainer.cli.options import (
     own_allocation,
     refuse,
     refusing,
-    run_dir_or_new,
 )
 from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
 from everstep.trainer.launch.exit_codes import ExitCode
@@ -31,6 +30,7 @@ from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
+    from everstep.trainer.launch.run_dirs import run_dir_or_new
 
 
 def verify(

@@ -1,20 +1,13 @@
-"""The trainer's part of the specification that the launcher passes to each worker process."""
+"""The settings that the launcher passes to each worker, and on which all nodes must agree."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from everstep.elastic.config.base import Settings
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.trainer.config.run import RunConfig
-
-
-class Payload(Settings):
-    """The job's settings, as the launcher passes them to each worker."""
-
-    config: RunConfig
 
 
 def for_workers(config: RunConfig, run_dir: Path) -> RunConfig:

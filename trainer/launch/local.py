@@ -24,7 +24,7 @@ from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
-from everstep.elastic.run_files.output import log_error
+from everstep.elastic.run_files.output import log_error, say
 from everstep.elastic.run_files.ownership import ForeignFile
 from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
@@ -38,11 +38,15 @@ from everstep.elastic.run_files.run_dir import (
 from everstep.elastic.store.job_address import runs_at, trust
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
+from everstep.trainer.config.facts import relaunched, with_earlier_correction
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.earlier_facts import settings_that_hold
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
 from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.run_dirs import default_run_dir, own_run_dir, run_dir_or_new
 from everstep.trainer.script import code_archive
 from everstep.trainer.views.job_output import notifier, shown_job
 
@@ -55,16 +59,37 @@ REFUSALS = (OtherJob, NetworkRefused, EtcdMissing, StoreRefused, StoreUnavailabl
 def run_job(
     config: RunConfig,
     faults: tuple[Fault, ...],
-    run_dir: Path,
-    title: str,
+    run_dir: Path | None,
     *,
-    existing: Existing = Existing.RESUME,
-) -> RunResult:
-    """Run a job on this machine, and show it on the terminal under `title`.
+    new: bool = False,
+    follows_save: bool = False,
+) -> tuple[RunResult, RunConfig, Path]:
+    """Launch a job as often as it asks for, and return its last end, settings and run directory.
 
-    `existing` says how to handle a run that is already in `run_dir`. Raises RunRefused if the job
-    cannot start.
+    With `follows_save`, the run moves to SAVE/run if the ranks find another --save. Raises
+    RunRefused, ConfigError or OSError if the job cannot start.
     """
+    watch = StartWatch([run_dir or Path()], config.checkpoint.timeout_seconds)
+    run_dir = watch.read(lambda: run_dir and own_run_dir(config, run_dir))
+    if follows_save:
+        leave_pointer(config.script.called, config.checkpoint.location)
+    with run_dir_or_new(run_dir, config.job) as target:
+        config = with_earlier_correction(config, watch.read(lambda: settings_that_hold(target)))
+        ended = _launch(config, faults, target, Existing.REFUSE if new else Existing.RESUME)
+    while ended.relaunch is not None:
+        say(outcome_line(ended.outcome, ended.reason))
+        config = relaunched(config, ended.relaunch)
+        if follows_save:
+            target = default_run_dir(config) or target
+            leave_pointer(config.script.called, config.checkpoint.location)
+        target = own_run_dir(config, target)
+        ended = _launch(config, faults, target, Existing.RESUME)
+    return ended, config, target
+
+
+def _launch(
+    config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, existing: Existing
+) -> RunResult:
     outlive_terminal()
     with contextlib.ExitStack() as holding:
         code = holding.enter_context(contextlib.ExitStack())
@@ -97,7 +122,7 @@ def run_job(
         except (RunDirTaken, FolderTaken, ForeignFile, OSError) as error:
             raise RunRefused(str(error)) from None
         starting.close()
-        result = _run(run, config, found, title, had_logs=had_logs)
+        result = _run(run, config, found, had_logs=had_logs)
         if result.relaunch is not None:
             # The next launch runs the same code, and does not read it again.
             code.pop_all()
@@ -130,13 +155,11 @@ def _write_inputs(run: RunSpec, config: RunConfig, found: MegatronStart) -> None
             raise
 
 
-def _run(
-    run: RunSpec, config: RunConfig, found: MegatronStart, title: str, *, had_logs: bool
-) -> RunResult:
+def _run(run: RunSpec, config: RunConfig, found: MegatronStart, *, had_logs: bool) -> RunResult:
     """Run a job after its run directory has been prepared. Raises RunRefused if it cannot start."""
     run_dir = run.run_dir
     with (
-        shown_job(config, title, run.logs, run.all_nodes) as listener,
+        shown_job(config, config.job, run.logs, run.all_nodes) as listener,
         _in_srun_step(config, run, listener),
     ):
         if sentence := found.describe(run_dir):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import time
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.run_files.run_dir import STEPS
+from everstep.elastic.run_files.run_dir import STEPS, reserved
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, TRAINS_NOTHING
 from everstep.trainer.config.run import RunConfig
 
@@ -19,6 +20,13 @@ def default_run_dir(config: RunConfig) -> Path | None:
     """
     location = Path(config.checkpoint.location)
     return location / "run" if location.is_absolute() else None
+
+
+def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
+    """Return a context manager for the run directory: --run-dir, or else a new runs/NAME-TIME."""
+    if run_dir is not None:
+        return nullcontext(run_dir)
+    return reserved(Path("runs", f"{name}-{time.strftime('%Y%m%d-%H%M%S')}"))
 
 
 def own_run_dir(config: RunConfig, run_dir: Path) -> Path:

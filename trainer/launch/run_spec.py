@@ -13,7 +13,7 @@ from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_variables
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.payload import Payload, for_workers
+from everstep.trainer.config.payload import for_workers
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.job_code import final_code, unread_code
@@ -34,8 +34,8 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: 
     # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
     if config.cluster.devices_per_node > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
-    payload = Payload(config=for_workers(config, run_dir))
-    checkpoint = payload.config.checkpoint
+    payload = for_workers(config, run_dir)
+    checkpoint = payload.checkpoint
     main = entry.worker_main
     return RunSpec(
         job=config.job,

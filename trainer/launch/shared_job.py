@@ -135,4 +135,4 @@ async def _ask(short: ShortJob) -> dict[str, Any]:
 
 async def _stored(store: Store, job: str) -> dict[str, Any]:
     payload = await store.get(settings_key(job))
-    return dict(json.loads(payload)["config"]) if payload else {}
+    return dict(json.loads(payload)) if payload else {}
