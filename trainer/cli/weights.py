@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from enum import StrEnum
 from pathlib import Path
@@ -20,14 +19,14 @@ Where = Annotated[
     str,
     typer.Argument(
         metavar="RUN_OR_CHECKPOINT",
-        help="A run directory, Megatron's --save directory, or the path or URL of a checkpoint.",
+        help="Megatron's --save directory, one iteration in it, or a run directory.",
     ),
 ]
 Step = Annotated[
     int | None,
     typer.Option(
         min=0,
-        help="The step or iteration of the checkpoint, as `everstep checkpoint ls` lists it. The "
+        help="The iteration of the checkpoint, as `everstep checkpoint ls` lists it. The "
         "default is the latest checkpoint.",
     ),
 ]
@@ -45,7 +44,7 @@ def export(
         str,
         typer.Argument(
             metavar="SOURCE",
-            help="Megatron's --save directory, a run directory, the path or URL of a checkpoint, "
+            help="Megatron's --save directory, a run directory, one iteration, "
             "or `hf:` followed by a Hugging Face model's name or directory.",
         ),
     ],
@@ -144,8 +143,6 @@ def sample(
     """Generate text from a checkpoint on the CPU, to check what the model has learned."""
     if tokens > MAX_SAMPLED_TOKENS:
         refuse(f"--tokens {tokens}: The limit is {MAX_SAMPLED_TOKENS:,}. Give a smaller number.")
-    # megatron-core would put its rotary embedding on any GPU that it sees.
-    os.environ["CUDA_VISIBLE_DEVICES"] = ""
     from everstep.trainer.migration.locations import holds_frozen_checkpoints
 
     try:
@@ -162,9 +159,10 @@ def sample(
 
 
 def _refuse_frozen(where: str, step: int | None, then: str) -> NoReturn:
-    from everstep.trainer.migration.locations import export_command
-
+    chosen = "" if step is None else f" --step {step}"
     refuse(
-        f"{where} is from the frozen loop of an earlier release. Run "
-        f"`{export_command(where, step)}`, and then `everstep {then}` (docs/migration.md)."
+        f"{where} was saved by everstep's own training loop, and must be converted first "
+        "(docs/migration.md):\n"
+        f"  everstep checkpoint export {quote(where)} OUT --to torch_dist{chosen}\n"
+        f"  everstep {then}"
     )

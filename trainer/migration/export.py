@@ -14,10 +14,9 @@ from typing import Any, Final
 import torch
 import yaml
 
-from everstep.elastic.checkpoint.folder import read_manifest
-from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.trainer.migration.locations import checkpoint_of
+from everstep.trainer.migration.manifest import StateKind, read_manifest
 from everstep.trainer.migration.model import fields_of, is_built_by_code
 from everstep.trainer.migration.tensors import StoredTensors, megatron_name, megatron_shape
 from everstep.trainer.migration.training import DISTRIBUTED, Training

@@ -1,18 +1,22 @@
-"""Finds the frozen loop's checkpoints, and says how to migrate them. It does not import torch."""
+"""Finds the frozen loop's checkpoints, without importing torch."""
 
 from __future__ import annotations
 
-import shlex
 from os.path import realpath
 from pathlib import Path
 from typing import Any
 
 from xxhash import xxh3_64_hexdigest
 
-from everstep.elastic.checkpoint.folder import folders, join, list_checkpoints
-from everstep.elastic.checkpoint.manifest import checkpoint_id
+from everstep.elastic.checkpoint.folder import join
 from everstep.elastic.config.paths import located
 from everstep.elastic.run_files.earlier_run import read_config
+from everstep.trainer.migration.manifest import (
+    DamagedCheckpoint,
+    checkpoint_id,
+    folders,
+    read_manifest,
+)
 from everstep.trainer.model.megatron_checkpoints import is_checkpoint, save_directory
 
 
@@ -27,20 +31,6 @@ def holds_frozen_checkpoints(where: str | Path) -> bool:
     if is_checkpoint(Path(where)) or save_directory(where):
         return False
     return bool(checkpoint_id(Path(where).name)) or any(map(folders, locations_of(where)))
-
-
-def how_to_migrate(where: str | Path = "RUN") -> str:
-    """Return the commands that continue a run, as the last sentences of a refusal."""
-    return (
-        f"To continue in Megatron, run `{export_command(where)}`. Then give your Megatron script "
-        "`$(cat OUT/megatron_flags.txt) --load OUT` and a new --save directory (docs/migration.md)."
-    )
-
-
-def export_command(where: str | Path, step: int | None = None) -> str:
-    """Return the command that converts a checkpoint to Megatron's format, in the directory OUT."""
-    chosen = "" if step is None else f" --step {step}"
-    return f"everstep checkpoint export {shlex.quote(str(where))} OUT --to torch_dist{chosen}"
 
 
 def locations_of(where: str) -> list[str]:
@@ -79,19 +69,26 @@ def checkpoint_of(where: str | Path, step: int | None) -> str:
     location = locations_of(where)[0]
     runs = (Path(where), Path(where, "run"), Path(where).parent)
     ignored = next(filter(None, map(_settings, runs)), {}).get("ignore", ())
-    complete = (found.manifest.id for found in list_checkpoints(location))
-    kept = sorted(complete, key=lambda found: found.folder in ignored)
-    for found in kept:
-        if found.step == step or (step is None and found.folder not in ignored):
-            return join(location, found.folder)
+    kept = {name: own for name, own in folders(location).items() if _is_complete(location, name)}
+    for name in sorted(kept, key=lambda name: name in ignored):
+        if kept[name].step == step or (step is None and name not in ignored):
+            return join(location, name)
     if not kept:
         raise ValueError(
             f"{location} has no complete checkpoint. If `everstep checkpoint ls` shows one on a "
             "node's disk, give its directory."
         )
     which = "that is not ignored" if step is None else f"of step {step}"
-    steps = ", ".join(map(str, sorted({found.step for found in kept})))
+    steps = ", ".join(map(str, sorted({found.step for found in kept.values()})))
     raise ValueError(f"{location} has no checkpoint {which}. Set --step to one of these: {steps}.")
+
+
+def _is_complete(location: str, name: str) -> bool:
+    try:
+        read_manifest(join(location, name))
+    except (FileNotFoundError, DamagedCheckpoint):
+        return False
+    return True
 
 
 def _absolute(where: str | Path) -> str:

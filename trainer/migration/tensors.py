@@ -11,16 +11,16 @@ import torch
 from torch import Tensor
 from xxhash import xxh3_64_hexdigest
 
-from everstep.elastic.checkpoint.folder import join, open_file, read_file
-from everstep.elastic.checkpoint.manifest import (
+from everstep.elastic.checkpoint.folder import join, open_file
+from everstep.trainer.migration.manifest import (
     ChunkRecord,
     DamagedCheckpoint,
     Manifest,
     ShardIndex,
     StateKind,
     TensorRecord,
-    decode,
     index_file,
+    read_record,
 )
 
 _REMEDY = "Copy the checkpoint again, or choose another with --step."
@@ -51,17 +51,17 @@ class StoredTensors:
 
     def __init__(self, folder: str, manifest: Manifest) -> None:
         self._chunks = defaultdict[str, list[tuple[str, ChunkRecord]]](list)
-        for shard in manifest.shard_names():
+        for shard in manifest.shards:
             path = join(folder, index_file(shard))
             try:
-                index = decode(read_file(path), ShardIndex)
+                index = read_record(path, ShardIndex)
             except FileNotFoundError:
                 raise DamagedCheckpoint(
                     f"{path} is missing. If the checkpoint is on the nodes' own disks, copy the "
                     "files from every node into one directory of the same name."
                 ) from None
             except DamagedCheckpoint as error:
-                raise DamagedCheckpoint(f"{path}: {error}. {_REMEDY}") from None
+                raise DamagedCheckpoint(f"{error}. {_REMEDY}") from None
             for chunk in index.chunks:
                 self._chunks[chunk.tensor].append((join(folder, shard), chunk))
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import torch
 
-from everstep.elastic.checkpoint.manifest import Manifest
+from everstep.trainer.migration.manifest import Manifest
 from everstep.trainer.migration.schedule import stages_of
 
 DISTRIBUTED: Final = "--use-distributed-optimizer"

@@ -65,7 +65,7 @@ def export_adapters(
     where: str | Path, out: Path, base: str | None, *, step: int | None = None
 ) -> None:
     """Export the LoRA or DoRA adapters of a Bridge checkpoint into the new directory `out`."""
-    checkpoint = Path(find_checkpoint(where, step).folder)
+    checkpoint = find_checkpoint(where, step)
     if (adapters := Adapters.of(checkpoint)) is None:
         raise ValueError(
             f"{checkpoint} has no Megatron Bridge adapters. Use --to hf to export a full model."
@@ -110,7 +110,7 @@ def sample(
 
 
 def _whole_model(where: str | Path, step: int | None) -> Path:
-    checkpoint = Path(find_checkpoint(where, step).folder)
+    checkpoint = find_checkpoint(where, step)
     if Adapters.of(checkpoint):
         raise ValueError(f"{checkpoint} has only adapters. Export them with --to peft.")
     return checkpoint

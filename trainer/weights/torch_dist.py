@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 import pickle
 import re
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from io import BytesIO
 from itertools import product
-from math import prod
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,17 +17,8 @@ from torch.distributed.checkpoint import metadata as records
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config.hf import positions_of
-from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.torch_records import read_records
-from everstep.trainer.own_loop.model.metadata import model_metadata
-from everstep.trainer.weights import megatron_flags
-from everstep.trainer.weights.hf_names import Cut
-from everstep.trainer.weights.megatron_flags import FLAGS as FLAGS
-from everstep.trainer.weights.megatron_flags import flags_of, write_flags
-from everstep.trainer.weights.sources import WeightSource
 
 RELEASE: Final = "release"
 VERSION: Final = 3.0
@@ -219,113 +209,3 @@ def _stacked(names: list[str], fields: Mapping[str, Any]) -> tuple[list[str], _I
         return names, (), ()
     keys = [name.replace(layer[0], _LAYERS) for name in names]
     return keys, (int(layer[1]),), (int(fields.get("num_layers", 1)),)
-
-
-def as_megatron(spec: TensorSpec, whole: Tensor) -> Cut:
-    """Map one of the model's tensors to the name and shape that it has in a Megatron checkpoint.
-
-    The caller must handle norms that are fused into linear layers, and layers stacked in one
-    tensor.
-    """
-    name = re.sub(r"experts\.weight(\d)", r"experts.experts.linear_fc\1.weight", spec.name)
-    name = re.sub(r"experts\.fc(\d)_bias", r"experts.experts.linear_fc\1.bias", name)
-    lead = int(spec.axis == EXPERT)
-    shape = spec.shape[lead:]
-    if spec.axis and (len(shape) == 1 or not name.endswith("weight")):
-        shape = (prod(shape),)
-    elif spec.axis and spec.atom_dim and "fc1" not in name:
-        shape = (shape[0], prod(shape[1:]))
-    elif spec.axis:
-        shape = (prod(shape[:-1]), shape[-1])
-    return Cut(name, whole, (*spec.shape[:lead], *shape))
-
-
-class Megatron(WeightSource):
-    """The model weights in one iteration's torch_dist checkpoint."""
-
-    def __init__(self, folder: Path, vocabulary: int = 0) -> None:
-        self._reader = TorchDistReader(folder)
-        self._vocabulary = vocabulary
-        self.version = folder.name
-        self.shapes = self._reader.shapes
-
-    def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
-        """Map a model tensor to its checkpoint tensor, allowing for other vocabulary padding."""
-        cut = as_megatron(spec, whole)
-        rows = self.shapes.get(cut.name, (0,))[0]
-        is_padded = spec.axis == VOCAB_ROW and rows >= self._vocabulary
-        shape = (rows, *cut.shape[1:]) if is_padded else cut.shape
-        return [Cut(cut.name, whole.view(cut.shape), shape)]
-
-    def fill(self, cut: Cut) -> None:
-        """Read one tensor of the torch_dist checkpoint into its slice of the model's tensor."""
-        values = self._reader.read(cut.name)[: len(cut.view)]
-        cut.view[: len(values)] = values
-
-
-def write_torch_dist(
-    source: WeightSource,
-    specs: Sequence[TensorSpec],
-    config: RunConfig,
-    dtype: torch.dtype,
-    out: Path,
-    advanced: Callable[[], None],
-) -> None:
-    """Write the weights as a release checkpoint, from which Megatron-LM's --load starts a new run.
-
-    Raises ModelRefused if Megatron could not load the model.
-    """
-    if why := why_not_megatron(config, specs):
-        raise ModelRefused(
-            f"The model cannot be exported for Megatron-LM, because {why}. Use --to hf, or read "
-            "the run's checkpoint with torch.distributed.checkpoint."
-        )
-    fields = _fields(config)
-    writer = TorchDistWriter(out / RELEASE, fields, {spec.name for spec in specs})
-    for spec in specs:
-        if spec.update is not Update.EXPERT_SHARES:
-            # Megatron keeps the router's expert bias in float32, whatever the model's dtype is.
-            own = torch.promote_types(dtype, torch.float32) if spec.counts_tokens else dtype
-            cut = as_megatron(spec, source.whole(spec, own))
-            writer.add(cut.name, cut.view.view(cut.shape))
-        advanced()
-    writer.finish()
-    if not config.model.provider:
-        # Megatron's softmax covers all rows that it loads, and the flags tell it how many to load.
-        rows = {"vocab_size": config.softmax_rows}
-        write_flags(flags_of(fields | rows, _positions(config, specs)), out)
-
-
-def why_not_megatron(config: RunConfig, specs: Sequence[TensorSpec]) -> str | None:
-    """Return why Megatron could not load this model correctly, or None if it can."""
-    fields = _fields(config)
-    if fields.get("hybrid_layer_pattern") or any("#" in spec.name for spec in specs):
-        return (
-            "everstep does not know Megatron's keys for hybrid models and for tensors with "
-            "unequal blocks"
-        )
-    if fields.get("mtp_num_layers"):
-        return "everstep does not know Megatron's keys for multi-token prediction"
-    if config.model.provider:
-        # The provider's code builds the same layers in Megatron.
-        return None
-    return megatron_flags.why_not_megatron(fields, [spec.name for spec in specs])
-
-
-def _fields(config: RunConfig) -> dict[str, Any]:
-    """Return the fields of the model's TransformerConfig that may differ from their defaults."""
-    if config.model.provider:
-        return model_metadata(config).settings
-    fields = config.model.as_megatron() | config.model.megatron
-    pattern = fields.get("moe_layer_freq")
-    if config.model.hf_config and isinstance(pattern, list) and all(pattern):
-        # With a list Megatron would not stack the layers, and nobody passes one for such a model.
-        del fields["moe_layer_freq"]
-    return fields
-
-
-def _positions(config: RunConfig, specs: Sequence[TensorSpec]) -> int:
-    """Return the model's context length, which may exceed that of the job's sequences."""
-    if any("position_embeddings" in spec.name for spec in specs):
-        return config.train.seq_length
-    return max(config.train.seq_length, positions_of(json.loads(config.model.hf_config or "{}")))

@@ -111,14 +111,6 @@ def test_the_latest_checkpoint_must_be_there_whole(save: Path) -> None:
         assert verified.exit_code == 1 and says in verified.output
 
 
-def test_rm_removes_nothing(save: Path) -> None:
-    before = sorted(save.rglob("*"))
-    for name in ("iter_0000020", "iter_0000030", "everstep/snapshot-000000033-g2", "everstep", "."):
-        assert invoke("rm", save, name).exit_code == 2
-    assert "Megatron's --save" in invoke("rm", save, "iter_0000010").output
-    assert sorted(save.rglob("*")) == before
-
-
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
@@ -159,8 +151,8 @@ def test_another_format_is_refused(save: Path) -> None:
 
 def test_an_iteration_is_named_by_its_number(save: Path) -> None:
     save_torch_dist(save / "iter_0000015")
-    assert find_checkpoint(save).folder == str(save / "iter_0000020")
-    assert find_checkpoint(save, 15).folder == str(save / "iter_0000015")
+    assert find_checkpoint(save) == save / "iter_0000020"
+    assert find_checkpoint(save, 15) == save / "iter_0000015"
     refused = invoke("export", save, save / "out", "--to", "hf", "--step", 34)
     assert refused.exit_code == 2 and "one of these: 10, 15, 20" in " ".join(refused.output.split())
 
