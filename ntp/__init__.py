@@ -1,5 +1,5 @@
 """Nonuniform tensor parallelism: replicas of one job that train at different TP degrees.
 
-Begin with `padded`, which is how Megatron's loop does it. `layout` says which rank owns which
-shard, and `uneven` belongs to everstep's own loop.
+Begin with `padded`, which is how a job's guests do it. `layout` has the positions of ranks, parts
+of tensors, and a converter for Megatron's own `NonuniformTPConfig` (`layout.compat`).
 """

@@ -26,7 +26,6 @@ REMEDIES: dict[str, str] = {
     ErrorKind.ASSERT: "check that step's samples, and find the kernel with CUDA_LAUNCH_BLOCKING=1",
     ErrorKind.CRASH: "restarting does not help",
     ErrorKind.HANG: "the journal's hang events have the stacks",
-    ErrorKind.MISMATCH: "the journal's hang events have the stacks",
     ErrorKind.CONNECTION: "check the network, and run with NCCL_DEBUG=WARN",
     ErrorKind.STORAGE: "start the job again when the storage works",
 }

@@ -1,4 +1,4 @@
-"""Estimates of the work, parameters and activations of one rank on Megatron's loop. Pure.
+"""Estimates of the work, parameters and activations of one rank. Pure.
 
 The estimates follow from the script's flags, for dense or MoE transformers. They count only
 the large matrices, and assume evenly spread layers. The methods take either the model's own

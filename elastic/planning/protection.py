@@ -1,4 +1,4 @@
-"""The level of protection of a job on Megatron's loop, and why it is not higher. Pure.
+"""The level of protection of a job, and why it is not higher. Pure.
 
 Nothing stores a level. It follows from the obstacles that the read of the script has found, and
 from the running job's bans. Each is a clause that fits after "because", and may have its own
@@ -65,7 +65,7 @@ class Obstacles(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def at(cls, start: StartEntry | RestartEntry) -> Obstacles | None:
-        """Return those at a job's start, or None on everstep's loop and in an older journal."""
+        """Return those at a job's start, or None in an older journal."""
         return None if start.obstacles is msgspec.UNSET else msgspec.convert(start.obstacles, cls)
 
     def after(self, bans: Iterable[Ban]) -> Obstacles:

@@ -1,4 +1,4 @@
-"""The stored record of a job's failed plans on Megatron's loop, and of what follows from them."""
+"""The stored record of a job's failed plans, and of what follows from them."""
 
 from __future__ import annotations
 
@@ -22,8 +22,6 @@ class ErrorKind(StrEnum):
     CONNECTION = "connection"
     STORAGE = "storage"
     EXCEPTION = "exception"
-    MISMATCH = "mismatch"
-    """The ranks wait in different collectives."""
     RESULT = "result"
     """A NaN or a spike that Megatron rejects has come back in its reruns."""
     KILL = "kill"

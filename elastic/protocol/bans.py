@@ -1,4 +1,4 @@
-"""What a job on Megatron's loop does without, why, and for how long."""
+"""What a job does without, why, and for how long."""
 
 from __future__ import annotations
 

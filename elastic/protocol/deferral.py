@@ -1,4 +1,4 @@
-"""The batch size of each step on Megatron's loop, under train.batch_tolerance.
+"""The batch size of each step, under train.batch_tolerance.
 
 A plan has two sizes that its replicas can share without waiting for each other, one below the
 global batch and one above it. Smaller steps defer samples until these suffice for a larger step,

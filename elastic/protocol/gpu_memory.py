@@ -1,4 +1,4 @@
-"""The GPU memory that ranks on Megatron's loop measure, and how plans keep within it."""
+"""The GPU memory that ranks measure, and how plans keep within it."""
 
 from __future__ import annotations
 

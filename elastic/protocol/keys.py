@@ -217,12 +217,6 @@ def plan_key(job: str, generation: int) -> str:
     return f"{job_prefix(job)}{PLANS}{generation}"
 
 
-def plan_generation_of(job: str, key: str) -> int | None:
-    """Return the generation of the plan that is published under `key`, or None for other keys."""
-    path = key.removeprefix(job_prefix(job))
-    return int(path.removeprefix(PLANS)) if path.startswith(PLANS) else None
-
-
 def whole_plan_key(job: str) -> str:
     """Return the store key of the full plan to which later plans are applied as differences."""
     return f"{job_prefix(job)}whole"

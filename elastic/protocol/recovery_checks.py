@@ -1,4 +1,4 @@
-"""The values with which a recovery on Megatron's loop proves that it trains as before.
+"""The values with which a recovery proves that it trains as before.
 
 A plan asks for a `Check`, the ranks answer with a `RecoveryVerdict`, and every later plan carries
 the verdicts, so that a new leader knows them. `elastic.planning.megatron.verdicts` has the rules.

@@ -1,1 +1,1 @@
-"""Helpers around torch and NCCL that both loops use."""
+"""Helpers around torch and NCCL."""

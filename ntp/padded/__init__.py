@@ -1,4 +1,4 @@
-"""Nonuniform tensor parallelism on Megatron's loop.
+"""Nonuniform tensor parallelism by padding.
 
 A replica that has lost GPUs pads its model until Megatron can split it evenly (`padding`), or
 divides its layers among fewer stages (`pipelines`). Its shards then overlap several of a full

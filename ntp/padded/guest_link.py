@@ -1,4 +1,4 @@
-"""Sends weights to reduced-TP guest replicas on Megatron's loop, and their gradients back.
+"""Sends weights to reduced-TP guest replicas, and their gradients back.
 
 The full replicas' ranks and the guests' ranks of a pipeline stage share one NCCL communicator, on
 which they only send and receive. If a guest has fewer stages, all stages share one. NCCL has no

@@ -1,4 +1,4 @@
-"""Routes tensor elements between full-TP replicas and a guest on Megatron's loop. Pure.
+"""Routes tensor elements between full-TP replicas and a guest. Pure.
 
 A guest is a replica that runs on fewer GPUs. Each rank describes the elements that it
 sends or receives as blocks of the model's global tensors. A message between two ranks is the

@@ -1,6 +1,6 @@
 """Pads the sizes of a model so that Megatron can divide it evenly among any number of ranks. Pure.
 
-On Megatron's loop, a *guest* is what remains of a replica or an expert-parallel group after a
+A *guest* is what remains of a replica or an expert-parallel group after a
 failure. It builds Megatron's own model at a lower TP degree, with sizes that are rounded up to
 multiples of that degree. The padding comes last in each dimension, has zero weights, and changes no
 result. The rank with the most real work determines the step time and the memory needed, so padding

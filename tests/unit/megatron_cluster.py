@@ -1,4 +1,4 @@
-"""A job on Megatron's own loop as its planner sees it, without a controller."""
+"""A job as its planner sees it, without a controller."""
 
 from builders import devices_of
 

@@ -1,4 +1,4 @@
-"""A real controller of a job on Megatron's own loop, driven event by event.
+"""A real controller of a job, driven event by event.
 
 `MegatronStage` plays the agents, with what their memory holds, and the ranks.
 """
@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
 from typing import Any
 
 import journals
@@ -24,6 +25,8 @@ from everstep.elastic.controller.events import (
     Event,
     FindSnapshots,
     Finish,
+    ForgetNode,
+    ForgetPlan,
     NodeLost,
     Send,
     SnapshotsFound,
@@ -46,7 +49,7 @@ from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_ent
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import ResumedEntry
-from everstep.elastic.protocol.keys import agent_key, key_of
+from everstep.elastic.protocol.keys import agent_key, key_of, plan_key
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
@@ -61,6 +64,7 @@ from everstep.elastic.protocol.messages import (
     ScriptEnded,
     ScriptRaised,
     SnapshotWritten,
+    StoreMessage,
     WriteSnapshot,
 )
 from everstep.elastic.protocol.pair_tests import PairTested, RunPairTest
@@ -93,7 +97,7 @@ class MegatronStage:
     runs. `effects` are all so far, and `memory` has the ranks that each node holds of each
     snapshot. With `successors`, a new leader takes over before every event but a tick. A
     `recorder` writes the real journal. `on_disk` is what the leader finds in --save, or None if
-    that stalls."""
+    that stalls. The agents of the `late` nodes have yet to register."""
 
     def __init__(
         self,
@@ -109,6 +113,7 @@ class MegatronStage:
         limits: HealthConfig = LIMITS,
         per_node: int = 0,
         now: float = 0.0,
+        late: Collection[int] = (),
     ) -> None:
         self.shape = shape or shape_of()
         self.devices = devices_of(self.shape, per_node, spares)
@@ -135,7 +140,8 @@ class MegatronStage:
         self._statuses: dict[Member, Any] = {}
         self.succeed()
         for node in self.lives:
-            self.record(node)
+            if node not in late:
+                self.record(node)
         if runs:
             self.run()
 
@@ -148,20 +154,27 @@ class MegatronStage:
         if recorded.stop_requested is not None:
             self._keep(self.controller.handle(recorded.stop_requested, self.now))
 
-    def handle(self, event: Event) -> None:
+    def handle(self, event: Event) -> list[Effect]:
+        """The controller handles one event. Returns what it does about that."""
         if self.successors and not self.finish and not isinstance(event, Tick):
             self.succeed()
         if isinstance(event, NodeLost):
-            del self._stored[agent_key("job", event.node)]
-        elif not isinstance(event, Tick):
+            self._stored.pop(agent_key("job", event.node), None)
+        elif isinstance(event, StoreMessage):
             self._stored[key_of("job", event)] = event
-        self._keep(self.controller.handle(event, self.now))
+        effects = self.controller.handle(event, self.now)
+        self._keep(effects)
+        return effects
 
     def _keep(self, effects: list[Effect]) -> None:
         self.effects += effects
         for effect in effects:
             if isinstance(effect, Send):
                 self._stored[key_of("job", effect.message)] = effect.message
+            elif isinstance(effect, ForgetNode):
+                self._stored.pop(agent_key("job", effect.node), None)
+            elif isinstance(effect, ForgetPlan):
+                self._stored.pop(plan_key("job", effect.generation), None)
             elif self._recorder is not None:
                 self._recorder.record(self.now, effect)
                 self._recorder.write()
@@ -188,9 +201,9 @@ class MegatronStage:
         self.handle(Tick())
         self.successors = successors
 
-    def wait(self, seconds: float = 0.25) -> None:
+    def wait(self, seconds: float = 0.25) -> list[Effect]:
         self.now += seconds
-        self.handle(Tick())
+        return self.handle(Tick())
 
     # What the controller has done.
 
@@ -292,12 +305,12 @@ class MegatronStage:
 
     # Ranks.
 
-    def report(self, node: int, *notes: Any, **fields: Any) -> None:
+    def report(self, node: int, *notes: Any, **fields: Any) -> list[Effect]:
         for note in (each for each in notes if hasattr(each, "member")):
             known = self._statuses.get(note.member, fresh_status(note.member))
             self._statuses[note.member] = updated_status(known, note)
         statuses = tuple(s for m, s in self._statuses.items() if m.device.node == node)
-        self.handle(NodeProgress(node, notes, statuses, **fields))
+        return self.handle(NodeProgress(node, notes, statuses, **fields))
 
     def run(self) -> None:
         """All ranks start, and commit a snapshot of their own if they loaded one."""

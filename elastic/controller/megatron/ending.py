@@ -1,4 +1,4 @@
-"""The end of a job on Megatron's loop. This module is pure.
+"""The end of a job. This module is pure.
 
 Normally the script ends the job. To end sooner, the job has its ranks save and exit. If the ranks
 are gone, as before a halt, they are restarted only to save the in-memory snapshot as a checkpoint.
@@ -52,7 +52,7 @@ from everstep.health.formatting import counted, duration
 
 
 class MegatronEnding:
-    """The shutdown of a job on Megatron's loop that is stopped, halted or done with its script."""
+    """The shutdown of a job that is stopped, halted or done with its script."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Delays a restart on Megatron's loop until replacement workers are ready. This module is pure.
+"""Delays a restart until replacement workers are ready. This module is pure.
 
 A new plan stops all ranks, so waiting for a replacement is cheaper than shrinking now and
 growing again a moment later. The job waits up to health.spawn_timeout_seconds if that avoids

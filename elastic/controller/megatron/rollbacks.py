@@ -1,4 +1,4 @@
-"""Rolls a job on Megatron's loop back, and chooses the batches that it skips. This module is pure.
+"""Rolls a job back, and chooses the batches that it skips. This module is pure.
 
 An anomaly or `everstep rollback` only says what is wanted, because the available snapshots are not
 known until the ranks have stopped. The decision is then journaled, which binds a later start, and

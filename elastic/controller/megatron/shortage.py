@@ -1,4 +1,4 @@
-"""What a job on Megatron's loop does with too few GPUs to train. This module is pure.
+"""What a job does with too few GPUs to train. This module is pure.
 
 The agents write the snapshot to disk. The job waits for GPUs for `Job.return_seconds`, and then
 ends. It can resume from that snapshot.

@@ -1,4 +1,4 @@
-"""Chooses the training state from which ranks on Megatron's loop resume. This module is pure.
+"""Chooses the training state from which ranks resume. This module is pure.
 
 The ranks load the latest of these states:
 

@@ -1,4 +1,4 @@
-"""Saves a job on Megatron's loop when its nodes are told to stop. This module is pure.
+"""Saves a job when its nodes are told to stop. This module is pure.
 
 A node drains when its agent gets SIGTERM, and nobody says how much time is left: a spot instance
 may have 30 seconds. If the job needs the GPUs of the draining nodes, or they hold every copy of

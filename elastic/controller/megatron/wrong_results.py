@@ -1,4 +1,4 @@
-"""What a job on Megatron's loop does about a wrong result. This module is pure.
+"""What a job does about a wrong result. This module is pure.
 
 The ranks name the remedy: rerun the step, skip it, roll back, or halt. A rerun passes from plan to
 plan until its step is committed or given up. `rollbacks` carries out skips and rollbacks.

@@ -1,4 +1,4 @@
-"""The choice of how a job on Megatron's loop uses its remaining GPUs after a failure. Pure.
+"""The choice of how a job uses its remaining GPUs after a failure. Pure.
 
 Replicas run in groups, such as expert-parallel groups. Spares and surviving workers first form as
 many groups at the full TP degree as they can (`elastic.planning.megatron.full_replicas`). The

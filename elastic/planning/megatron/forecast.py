@@ -1,4 +1,4 @@
-"""A forecast of what a healthy job on Megatron's loop does after losing some GPUs. Pure."""
+"""A forecast of what a healthy job does after losing some GPUs. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from everstep.health.events import DeviceId
 
 @dataclass(frozen=True, slots=True)
 class ForecastLayout:
-    """The configuration in which a job on Megatron's loop continues after losing GPUs."""
+    """The configuration in which a job continues after losing GPUs."""
 
     whole: int
     """The number of replicas at full TP."""

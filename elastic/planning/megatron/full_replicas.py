@@ -1,4 +1,4 @@
-"""The choice of the replicas that run at full TP on Megatron's loop, and of their ranks. Pure.
+"""The choice of the replicas that run at full TP, and of their ranks. Pure.
 
 Replicas run in groups of `MegatronRules.replicas_together`. All ranks reload their state, so any
 worker may take any rank, and the number of groups follows from the healthy GPUs of each NVLink

@@ -1,4 +1,4 @@
-"""The time that guests and added recomputation take on Megatron's loop. Pure.
+"""The time that guests and added recomputation take. Pure.
 
 A *guest* is a group of one or more replicas that run together on fewer GPUs, without an optimizer.
 The unit of time is one microbatch in the busiest stage of a full replica. If the job file lacks

@@ -1,4 +1,4 @@
-"""The GPU memory that a layout needs on Megatron's loop, and whether it fits. Pure.
+"""The GPU memory that a layout needs, and whether it fits. Pure.
 
 There are two limits. The *state* (weights, gradients, optimizer state and messages of guests) must
 fit into cluster.device_memory_bytes, if that is set. The *peak*, which adds activations and NCCL,

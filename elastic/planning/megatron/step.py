@@ -1,4 +1,4 @@
-"""The split of a step's microbatches on Megatron's loop, and the step's duration. Pure.
+"""The split of a step's microbatches, and the step's duration. Pure.
 
 All full replicas run the same number of microbatches, and those with fewer real ones add dummy
 microbatches. So guests shorten a step only if they take enough for every full replica to run one

@@ -24,7 +24,10 @@ from everstep.health.heartbeat import Activity, Heartbeat
 
 
 class RecoveryPhase(StrEnum):
-    """The recovery phases that workers time. The controller times the earlier phases."""
+    """The recovery phases that workers time. The controller times the earlier phases.
+
+    A rank builds its groups and its model, loads its state (`reshard`), and gets ready to train.
+    """
 
     REBUILD = "rebuild"
     RESHARD = "reshard"

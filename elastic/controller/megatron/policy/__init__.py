@@ -1,4 +1,4 @@
-"""What a job on Megatron's loop does after a failed plan. This package is pure.
+"""What a job does after a failed plan. This package is pure.
 
 `evidence` finds the plan's first real error, `history` compares it with earlier ones, and `table`
 decides. `policy` keeps the record of all that in the store, and `restrictions` shows the planner

@@ -54,7 +54,7 @@ _PRECEDENCE: Final = (
     (ErrorKind.KILL, ErrorKind.NODE, ErrorKind.HANDLED),
     (ErrorKind.IN_PLACE,),
     (ErrorKind.CRASH,),
-    (ErrorKind.HANG, ErrorKind.MISMATCH),
+    (ErrorKind.HANG,),
     (ErrorKind.CONNECTION,),
 )
 """The errors of each row can cause those of the later rows on other ranks."""
@@ -62,7 +62,7 @@ _ROW: Final = {kind: row for row, kinds in enumerate(_PRECEDENCE) for kind in ki
 _OF_LOADS: Final = (
     *OF_SOFTWARE,
     *(ErrorKind.EXCEPTION, ErrorKind.CRASH),
-    *(ErrorKind.HANG, ErrorKind.MISMATCH, ErrorKind.CONNECTION),
+    *(ErrorKind.HANG, ErrorKind.CONNECTION),
 )
 """The errors that the contents of a snapshot can cause."""
 

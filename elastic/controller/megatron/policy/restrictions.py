@@ -33,7 +33,7 @@ class Restrictions:
         if job.step_in_flight() <= rules.first_step:
             bans = (*rules.wrong_layouts, *bans)
         situation = _without_features(situation, bans, job.shape.replicas)
-        # The planner has its own rules for quarantined GPUs and stragglers, on both loops.
+        # The planner has its own rules for quarantined GPUs and stragglers.
         sources = Source.FAILURES, Source.WRONG_RESULTS, Source.PAIR_TEST, Source.TRIAL
         suspects = [ban for ban in bans if ban.devices and ban.source in sources]
         if not suspects:

@@ -20,12 +20,22 @@ from typing import Any
 from builders import STEP_METRICS, stall
 from journals import fields_of
 from megatron_stage import MegatronStage, shape_of
-from transcript import Grammar, Impossible, Parser, listed, note_text, settings_of, shared_text
+from transcript import Grammar, Impossible, Parser, listed, note_text, settings_of
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.events import Effect, FindSnapshots, ForgetPlan, Send, Tick
+from everstep.elastic.controller.events import (
+    AgentGone,
+    Effect,
+    FindSnapshots,
+    Finish,
+    ForgetNode,
+    ForgetPlan,
+    Outage,
+    Send,
+    Tick,
+)
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
@@ -48,6 +58,8 @@ from everstep.elastic.protocol.messages import (
     GuestsRefused,
     InPlaceFailed,
     LeaderAlive,
+    Leave,
+    NodeAlive,
     Origin,
     OwnFilesObserved,
     Quiesce,
@@ -101,8 +113,13 @@ def _stage(
     guests: bool = False,
     in_place: bool = True,
     only_restarts: bool = False,
+    late_node: int | None = None,
+    start_seconds: int | None = None,
+    successors: bool = False,
 ) -> MegatronStage:
-    shape = replace(shape_of(tensor, replicas=replicas, batch=24), steps=steps)
+    shape = replace(
+        shape_of(tensor, replicas=replicas, batch=24), steps=steps, start_seconds=start_seconds
+    )
     if fewest_replicas > 1:
         shape = shape.with_megatron(
             fewest_replicas=fewest_replicas, why_not_fewer="its loader is external"
@@ -116,7 +133,9 @@ def _stage(
     elif in_place:
         shape = shape.with_megatron(why_new_processes="")
     saves = NO_SAVES if only_restarts else SAVES
-    return MegatronStage(shape, spares, saves, runs=False, limits=limits)
+    return MegatronStage(
+        shape, spares, saves, successors, runs=False, limits=limits, late=[late_node]
+    )
 
 
 def _require(condition: object, otherwise: str) -> None:
@@ -319,6 +338,18 @@ def _fence(stage: MegatronStage, members: Sequence[Member]) -> None:
         _fail(stage, sign, is_healthy=order.kind is not FaultKind.SDC)
 
 
+def _refuse_connections(stage: MegatronStage, node: int, life: int) -> None:
+    if life == stage.lives[node]:
+        stage.ready = {gpu: it for gpu, it in stage.ready.items() if gpu.node != node}
+        stage.memory.pop(node, None)
+    stage.handle(AgentGone(node, life))
+
+
+def _restart_agent(stage: MegatronStage, node: int) -> None:
+    stage.memory.pop(node, None)
+    stage.node_returns(node)
+
+
 def _repair(stage: MegatronStage, device: DeviceId) -> None:
     plans = stage.controller.plans.values()
     stage.replace(max(it for plan in plans for it in plan.members if it.device == device))
@@ -438,6 +469,13 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "node{NODE} loses its link": lambda stage, node: stage.broken_links.add(node),
     "the network is down": lambda stage: stage.broken_links.update(stage.lives),
     "the network is repaired": lambda stage: stage.broken_links.clear(),
+    "node{NODE} registers": MegatronStage.record,
+    "node{NODE} has a new agent": _restart_agent,
+    "node{NODE} shows that it is alive": lambda stage, node: stage.handle(
+        NodeAlive(stage.controller.generation, node)
+    ),
+    "nobody listens at node{NODE} in life {NUMBER}": _refuse_connections,
+    "the store was out for {NUMBER} s": lambda stage, seconds: stage.handle(Outage(seconds)),
     "node{NODE} returns": MegatronStage.node_returns,
     "node{NODE} answers": lambda stage, node: _stop(stage, nodes=[node]),
     "node{NODE} drains": partial(MegatronStage.record, draining=True),
@@ -460,6 +498,7 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "a user drains node{NODE}": lambda stage, node: _request(
         stage, DrainRequested(node, "repairs")
     ),
+    "a user takes node{NODE} back": lambda stage, node: _request(stage, DrainRequested(node)),
     "a user asks for {NUMBER} replicas": lambda stage, replicas: _request(
         stage, ScaleRequested(f"{stage.now:g}", replicas, "a user asked")
     ),
@@ -560,7 +599,15 @@ def effect_text(stage: MegatronStage, effect: Effect) -> str | None:
             return None
         case FindSnapshots() | ForgetPlan() | Send(FailureRecord()):
             return None
-    return shared_text(effect)
+        case Send(Fence(member, kind, evidence)):
+            return f"send fence {member}, {kind}: {evidence}"
+        case Send(Leave(node, life)):
+            return f"send leave to node{node} in its life {life}"
+        case ForgetNode(node):
+            return f"forget node{node}"
+        case Finish(outcome, reason):
+            return f"finish {outcome}: {reason}"
+    raise AssertionError(effect)
 
 
 MEGATRON_LOOP = Grammar(job, WORDS, COMMANDS, lambda stage: stage.effects, effect_text)

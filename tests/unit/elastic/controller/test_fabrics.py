@@ -11,7 +11,7 @@ from everstep.health.node_signals import CLIQUE, NO_CLUSTER, KubeNode, Metadata,
 
 
 def fabrics(stage):
-    return dict(stage.controller._job.planner.shape.megatron.fabrics)
+    return dict(stage.controller._job.shape.megatron.fabrics)
 
 
 @pytest.mark.parametrize("successors", [False, True])

@@ -4,14 +4,12 @@ import ast
 from pathlib import Path
 
 from everstep.elastic import controller
-from everstep.trainer.own_loop import controller as frozen_controller
 
 
 def test_no_module_assigns_into_a_job():
     assignments = [
         f"{path.name}:{node.lineno}"
-        for package in (controller, frozen_controller)
-        for path in Path(package.__file__).parent.rglob("*.py")
+        for path in Path(controller.__file__).parent.rglob("*.py")
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Attribute | ast.Subscript) and isinstance(node.ctx, ast.Store)
         if ast.unparse(node).startswith(("job.", "self._job."))

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import get_args
 
 import pytest
-from builders import LIMITS, devices_of, factory_for, job_shape
+from builders import LIMITS, devices_of, job_shape
 
 from everstep.elastic.controller.controller import (
     TABLE,
@@ -18,7 +18,6 @@ from everstep.elastic.controller.events import Event
 from everstep.elastic.controller.phases import NEXT, OVER, Phase, ProtocolError, Transition
 from everstep.elastic.controller.takeover import TakeOver
 from everstep.elastic.protocol.messages import StopRequested
-from everstep.trainer.own_loop.controller.job import OwnLoopJob
 
 EVENTS = get_args(Event)
 
@@ -39,7 +38,7 @@ def test_a_move_that_the_row_does_not_allow_is_a_protocol_error_that_names_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shape = job_shape()
-    controller = Controller(shape, devices_of(shape), LIMITS, 0.0, create_job=factory_for(shape))
+    controller = Controller(shape, devices_of(shape), LIMITS, 0.0)
     monkeypatch.delitem(NEXT[Phase.QUIESCING], Transition.HALT)
     with pytest.raises(ProtocolError, match="halt is not allowed in phase quiescing"):
         controller.handle(StopRequested("enough"), 0.0)
@@ -59,11 +58,8 @@ def functions_that_assign_a_phase(path: Path) -> list[str]:
 
 
 def test_one_line_assigns_the_phase_after_the_first_one() -> None:
-    found = {
-        str(path.relative_to(package)): functions_that_assign_a_phase(path)
-        for package in (Path(inspect.getfile(it)).parent for it in (Controller, OwnLoopJob))
-        for path in package.rglob("*.py")
-    }
+    package = Path(inspect.getfile(Controller)).parent
+    found = {path.name: functions_that_assign_a_phase(path) for path in package.rglob("*.py")}
     assert {name: functions for name, functions in found.items() if functions} == {
         "phases.py": ["__init__", "move"]
     }

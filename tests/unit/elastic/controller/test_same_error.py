@@ -5,24 +5,19 @@ from functools import partial
 from signal import SIGABRT, SIGKILL, SIGSEGV
 
 import pytest
-from builders import committed, job_shape, stall
-from megatron_stage import LIMITS, SAVES, MegatronStage, shape_of
-from stage import Stage
+from builders import stall
+from megatron_stage import SAVES, MegatronStage, shape_of
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
     ConnectionLost,
     Failed,
     NodeAlive,
-    NodeProgress,
     WriteSnapshot,
 )
 from everstep.health.classify import NoProgress, ProcessExited, classify
 from everstep.health.events import DeviceId
-from everstep.health.hangs import StackSnapshot, Wait
 from everstep.health.heartbeat import Activity
 from everstep.health.probes.process import read_exit
 
@@ -264,82 +259,3 @@ def test_the_job_keeps_trying_while_its_ranks_cannot_connect():
     for _ in range(3):
         recover_from(stage, lose_connection)
     assert not stage.plan.megatron.saves_first
-
-
-# everstep's loop.
-
-
-def own_loop(successors, **shape):
-    stage = Stage(job_shape(**shape), LIMITS, checkpoints=SAVES)
-    stage.found()
-    stage.start()
-    stage.steps(3)
-    stage.successors = successors
-    return stage
-
-
-def crash_workers(stage, members, error):
-    survivors = [member for member in stage.placed if member not in members]
-    for member in members:
-        stage.handle(failure(member, error))
-    for member in members:
-        stage.returns(*member.device, member.incarnation + 1)
-    stage.answers(dict.fromkeys(survivors, committed(3)))
-    stage.phases()
-
-
-def finish_of(stage):
-    assert "quarantined" not in [getattr(outcome, "event", "") for outcome in stage.outcomes]
-    (finish,) = (outcome for outcome in stage.outcomes if isinstance(outcome, Finish))
-    return finish
-
-
-def test_the_survivors_save_before_the_job_halts(successors):
-    stage = own_loop(successors, tensor=1, replicas=4)
-    for replica in range(2):
-        crash_workers(stage, [stage.placed[replica]], "IndexError")
-    assert stage.plan.only_saves
-    checkpoint = CheckpointId(3, stage.plan.generation)
-    stage.written(checkpoint, stage.placed)
-    stage.finalized(checkpoint)
-    finish = finish_of(stage)
-    assert finish.outcome == "halted" and "IndexError" in finish.reason
-
-
-def test_an_abort_in_every_worker_halts_after_one_rollback():
-    stage = own_loop(False)
-    for _ in range(2):
-        stage.steps(3)
-        crash_workers(stage, stage.placed, SIGABRT)
-    assert "2 attempts to get past step 4" in finish_of(stage).reason
-
-
-def test_a_reduced_tp_replica_that_does_not_fit_is_dropped_until_its_gpu_returns(successors):
-    stage = own_loop(successors, replicas=3)
-    stage.failed(stage.placed[-1])
-    stage.answers(dict.fromkeys(stage.placed[:-1], committed(3)))
-    stage.phases()
-    for _ in range(2):
-        assert len(stage.placed) == 5
-        crash_workers(stage, stage.placed[-1:], MEMORY)
-    stage.steps(4)
-    assert len(stage.placed) == 4 and stage.controller.generation == stage.plan.generation
-    stage.returns(2, 1, 2)
-    stage.answers(dict.fromkeys(stage.placed, committed(5)))
-    assert len(stage.placed) == 6 and not stage.plan.only_saves
-
-
-def test_collectives_that_mismatch_twice_in_one_step_end_training():
-    stage = own_loop(False, tensor=1)
-    for _ in range(2):
-        assert not stage.plan.only_saves
-        for node, operation in enumerate(["barrier", "all_reduce"]):
-            wait = Wait("world", 1, operation)
-            worker = StackSnapshot(DeviceId(node, 0), wait=wait, begun={"world": 1})
-            stalled = replace(stall(node, stage.plan.generation), workers=(worker,))
-            stage.handle(NodeProgress(node, (), (), stalled))
-        stage.wait(0.25)
-        stage.wait(LIMITS.corroboration_seconds)
-        stage.answers(dict.fromkeys(stage.placed, committed(3)))
-        stage.phases()
-    assert stage.plan.only_saves and "different code path" in stage.plan.reason

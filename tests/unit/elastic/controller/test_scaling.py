@@ -3,19 +3,17 @@
 from dataclasses import replace
 
 import pytest
-from builders import DEMO, job_shape
+from builders import DEMO
 from journals import entry_of
 from megatron_stage import MegatronStage, shape_of
 
-from everstep.elastic.planning.job_shape import PlacementRules, ReplicaRange
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.job_shape import ReplicaRange
 from everstep.elastic.planning.sizes import size_problem
 from everstep.elastic.protocol.messages import ScaleRequested
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.own_loop.planning.planner import OwnLoopPlanner
 
 
 @pytest.fixture(params=[False, True], ids=["one leader", "new leaders"])
@@ -112,10 +110,6 @@ def test_only_the_slots_of_the_present_size_can_be_vacant(start):
     assert (step_metrics.replicas, step_metrics.active, len(step_metrics.members)) == (2, 2, 4)
 
 
-SHARDED = job_shape(replicas=4, optimizer_copies=1, scaling=ReplicaRange(4, 1, 4))
-TIGHT = PlacementRules(device_memory_bytes=150, element_bytes=9, guest_bytes=1, part_bytes=8)
-
-
 @pytest.mark.parametrize(
     ("shape", "limits", "replicas", "words"),
     [
@@ -128,12 +122,10 @@ TIGHT = PlacementRules(device_memory_bytes=150, element_bytes=9, guest_bytes=1, 
             2,
             "only run with its 3 replicas: FSDP",
         ),
-        (replace(SHARDED, rules=TIGHT), SHARDED.scaling, 1, "above cluster.device_memory_bytes"),
     ],
 )
 def test_a_size_that_does_not_fit_is_refused_with_the_remedy(shape, limits, replicas, words):
-    planner = MegatronPlanner if shape.megatron else OwnLoopPlanner
-    assert words in size_problem(planner(replace(shape, scaling=limits)), replicas)
+    assert words in size_problem(replace(shape, scaling=limits), replicas)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +133,7 @@ def test_a_size_that_does_not_fit_is_refused_with_the_remedy(shape, limits, repl
     [
         ("max_replicas=1", "less than the 2 replicas"),
         ("min_replicas=3", "more than the 2 replicas"),
-        ("max_replicas=999", "samples of a step are too few for 999"),
+        ("max_replicas=999", "microbatches of a step are too few for 999"),
     ],
 )
 def test_a_range_that_cannot_work_is_refused_at_the_start(setting, words):

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import pytest
-from builders import committed, stall
+from builders import stall
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from stage import Stage, running
+from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.controller.adoption import Adoption
 from everstep.elastic.controller.events import Effect, Outage, Send
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.stalls import Stalls
-from everstep.elastic.protocol.messages import PhaseDone, Quiesce, RecoveryPhase
+from everstep.elastic.protocol.messages import (
+    DrainRequested,
+    NodeAlive,
+    PhaseDone,
+    Quiesce,
+    RecoveryPhase,
+)
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 
@@ -83,152 +89,129 @@ def test_a_stall_is_reported_at_once_when_it_begins_and_ends_and_with_all_else_w
 # What the controller does about it.
 
 
-def computing() -> Stage:
-    """Two nodes of two workers each run generation 1."""
-    stage = running()
-    stage.steps(3)
-    return stage
-
-
 def announced(effects: list[Effect]) -> list[Quiesce]:
     sent = [effect.message for effect in effects if isinstance(effect, Send)]
     return [message for message in sent if isinstance(message, Quiesce)]
 
 
-def broken(stage: Stage) -> list[Quiesce]:
+def broken(stage: MegatronStage) -> list[Quiesce]:
     """What is announced because everybody waits."""
     assert announced(stage.wait(0.1)) == [], "a report may be under way"
     return announced(stage.wait(stage.limits.corroboration_seconds))
 
 
 @pytest.fixture(params=[False, True], ids=["one controller", "a successor for each event"])
-def stage(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Stage:
-    monkeypatch.setattr(Stage, "successors", request.param)
-    return computing()
+def stage(request: pytest.FixtureRequest) -> MegatronStage:
+    """Two nodes of two workers each run generation 1."""
+    stage = MegatronStage(shape_of(replicas=2), successors=request.param)
+    stage.commit(3)
+    return stage
 
 
-def test_all_nodes_must_be_stalled(stage: Stage) -> None:
-    stage.stalled(0, 1)
+def stalled(stage: MegatronStage, node: int, generation: int, seconds: float = 11.0) -> None:
+    stage.report(node, stall=stall(node, generation, seconds))
+
+
+def recover_from_a_kill(stage: MegatronStage) -> None:
+    stage.replace(stage.kill(DeviceId(1, 1), starting=True))
+    stage.answer()
+    stage.run()
+
+
+def test_all_nodes_must_be_stalled(stage: MegatronStage) -> None:
+    stalled(stage, 0, 1)
     assert stage.wait(60) == []
-    stage.stalled(1, 1)
+    stalled(stage, 1, 1)
     [quiesce] = broken(stage)
     assert (quiesce.generation, quiesce.urgent, quiesce.lost) == (2, True, ())
     assert quiesce.ask_agents and quiesce.abort_all
 
 
-def test_a_node_that_goes_on_is_not_stalled_any_more(stage: Stage) -> None:
-    stage.stalled(0, 1)
-    stage.goes_on(0)
-    stage.stalled(1, 1)
+def test_a_node_that_goes_on_is_not_stalled_any_more(stage: MegatronStage) -> None:
+    stalled(stage, 0, 1)
+    stage.report(0)
+    stalled(stage, 1, 1)
     assert broken(stage) == []
 
 
-def test_stalls_of_an_earlier_generation_do_not_count(stage: Stage) -> None:
-    stage.stalled(0, 1)
-    stage.failed(stage.member(1, 1))
-    stage.answers({m: committed(3) for m in stage.placed if m != stage.member(1, 1)})
-    stage.phases()
-    stage.stalled(1, 1)
-    stage.stalled(0, 1)
+def test_stalls_of_an_earlier_generation_do_not_count(stage: MegatronStage) -> None:
+    stalled(stage, 0, 1)
+    recover_from_a_kill(stage)
+    stalled(stage, 1, 1)
+    stalled(stage, 0, 1)
     assert broken(stage) == []
-    stage.stalled(1, 2)
+    stalled(stage, 1, 2)
     assert broken(stage) == []
-    stage.stalled(0, 2)
+    stalled(stage, 0, 2)
     assert [each.generation for each in broken(stage)] == [3]
 
 
-def test_a_report_of_progress_may_arrive_late(stage: Stage) -> None:
-    """Also after those who went on have committed the last step, and are awaited no more."""
-    stage.stalled(0, 1)
-    stage.stalled(1, 1)
+def test_a_report_of_progress_may_arrive_late(stage: MegatronStage) -> None:
+    stalled(stage, 0, 1)
+    stalled(stage, 1, 1)
     stage.wait(0.1)
-    stage.goes_on(0)
+    stage.report(0)
     stage.wait(60)
-    stage.steps(9, [stage.member(0, 0), stage.member(0, 1)])
-    stage.wait(0.1)
-    stage.goes_on(1)
     assert broken(stage) == []
     assert stage.controller.generation == 1
 
 
-def test_a_stall_is_not_broken_for_the_time_of_a_store_outage(stage: Stage) -> None:
-    stage.stalled(0, 1)
-    stage.stalled(1, 1)
+def test_a_stall_is_not_broken_for_the_time_of_a_store_outage(stage: MegatronStage) -> None:
+    stalled(stage, 0, 1)
+    stalled(stage, 1, 1)
     stage.wait(0.1)
     stage.now += 30
     stage.handle(Outage(30.0))
     assert announced(stage.wait(0.1)) == []
-    stage.goes_on(1)
+    stage.report(1)
     assert broken(stage) == []
 
 
-def test_a_stall_is_broken_once(stage: Stage) -> None:
+def test_a_stall_is_broken_once(stage: MegatronStage) -> None:
     """Agents may repeat it until their workers have stopped."""
     for node in (0, 1):
-        stage.stalled(node, 1)
+        stalled(stage, node, 1)
     assert broken(stage)
     for node in (0, 1):
-        stage.stalled(node, 1, 12.0)
-    stage.node_alive(0)
-    stage.node_alive(1)
+        stalled(stage, node, 1, 12.0)
+    stage.handle(NodeAlive(stage.controller.generation, 0))
+    stage.handle(NodeAlive(stage.controller.generation, 1))
     assert broken(stage) == []
     assert stage.controller.generation == 2
 
 
-def test_a_stall_while_others_are_asked_to_finish_their_step_is_broken_too(stage: Stage) -> None:
+def test_a_stall_while_others_are_asked_to_finish_their_step_is_broken_too(
+    stage: MegatronStage,
+) -> None:
     """Those who have stopped are not waited for; the others wait for each other."""
-    stage.failed(stage.member(1, 1))
-    stage.answers({m: committed(3) for m in stage.placed if m != stage.member(1, 1)})
-    stage.phases()
-    stage.returns(1, 1, 2)
+    stage.handle(DrainRequested(1, "repairs"))
+    stage.wait()
     assert stage.controller.phase is Phase.QUIESCING
-    stage.answers({stage.member(1, 0): committed(3)})
+    stage.answer(1)
     assert broken(stage) == []
-    stage.stalled(0, 2)
+    stalled(stage, 0, 1)
     [quiesce] = broken(stage)
-    assert (quiesce.generation, quiesce.urgent, quiesce.abort_all) == (4, True, True)
+    assert (quiesce.generation, quiesce.urgent, quiesce.abort_all) == (3, True, True)
 
 
-def test_waits_for_those_who_build_their_groups_are_no_stall(stage: Stage) -> None:
-    """That has its own limit, and a worker whose plan is late does not wait."""
-    stage.failed(stage.member(1, 1))
-    stage.answers({m: committed(3) for m in stage.placed if m != stage.member(1, 1)})
-    for node in (0, 1):
-        stage.stalled(node, 2)
-    assert broken(stage) == []
-
-
-def test_a_node_without_a_placed_worker_is_not_asked() -> None:
-    stage = computing()
-    stage.node_lost(1)
-    stage.answers({stage.member(0, index): committed(3) for index in range(2)})
-    stage.phases()
-    stage.stalled(0, 2)
+def test_a_node_without_a_placed_worker_is_not_asked(stage: MegatronStage) -> None:
+    stage.lose_node(1)
+    stage.answer()
+    stage.run()
+    stalled(stage, 0, 2)
     assert [each.generation for each in broken(stage)] == [3]
 
 
-def test_workers_that_committed_the_last_step_are_not_awaited() -> None:
-    stage = computing()
-    stage.steps(9, [stage.member(1, 0), stage.member(1, 1), stage.member(0, 1)])
-    stage.stalled(0, 1)
-    assert broken(stage)
-
-
-@pytest.mark.parametrize("successors", [False, True])
-def test_a_failure_on_the_way_out_of_a_stall_forgets_nothing_of_it(
-    successors: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Stage, "successors", successors)
-    stage = computing()
+def test_a_failure_on_the_way_out_of_a_stall_forgets_nothing_of_it(stage: MegatronStage) -> None:
     for node in (0, 1):
-        stage.stalled(node, 1, 11.0)
+        stalled(stage, node, 1, 11.0)
     assert broken(stage)
-    effects = stage.failed(stage.member(0, 0))
-    quiesce = next(e.message for e in effects if isinstance(e, Send))
-    assert isinstance(quiesce, Quiesce) and quiesce.generation == 3
+    stage.kill(DeviceId(0, 0))
+    quiesce = stage.sent(Quiesce)[-1]
+    assert quiesce.generation == 3
     assert quiesce.abort_all and quiesce.ask_agents
     for node in (0, 1):
-        stage.node_alive(node)
+        stage.handle(NodeAlive(stage.controller.generation, node))
     assert broken(stage) == []
     assert stage.controller.generation == 3, "the stall is broken already"
 

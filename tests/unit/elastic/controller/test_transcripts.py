@@ -27,6 +27,45 @@ def test_a_controller_does_what_the_transcript_says(path: Path) -> None:
     assert IMPOSSIBLE not in text
 
 
+@pytest.mark.parametrize(
+    "name",
+    [
+        "agent_gone_and_back",
+        "agent_restarts_unseen",
+        "drain_request_beside_a_draining_node",
+        "drain_request_withdrawn",
+        "draining_node_is_lost",
+        "kill_while_the_ranks_start",
+        "kill_while_the_ranks_stop",
+        "late_record_of_a_node_that_left",
+        "lost_connection_explained_by_a_kill",
+        "node_drains_before_the_start",
+        "silent_agent",
+        "start_times_out",
+        "start_with_fewer",
+        "start_with_spares_for_a_late_node",
+        "node_drains",
+        "node_lost_and_back",
+        "spare_replaces_a_gpu",
+        "fewer_replicas_and_back",
+        "start_to_finish",
+        "stop_by_a_user",
+        "kill_recovered_in_new_processes",
+    ],
+)
+def test_a_transcript_ends_alike_if_every_event_meets_another_controller(name: str) -> None:
+    text = (FOLDER / f"{name}.txt").read_text()
+    _, one = perform(text, name, MEGATRON_LOOP)
+    _, many = perform(text.replace("\njob", "\njob successors=1"), name, MEGATRON_LOOP)
+    assert outcome(many) == outcome(one)
+
+
+def outcome(stage):
+    controller = stage.controller
+    plans = [(it.generation, it.placement, it.resume_step) for it in controller.plans.values()]
+    return controller.phase, controller.generation, plans
+
+
 def test_an_event_that_the_controller_did_not_allow_is_marked_in_the_output() -> None:
     text, _ = perform("job replicas=2\n1 the ranks stop\n", "scenario.txt", MEGATRON_LOOP)
     assert text.endswith(f"{IMPOSSIBLE}the ranks were not told to stop\n")

@@ -5,32 +5,20 @@ with ``#`` a comment. The first command is the job; each event begins with its t
 
     # A worker is killed.
     job tensor=2 replicas=2
-    1 node0 has ready: node0/0#1, node0/1#1
-    2 node0/1#1 fails: process_exit
-        note failure: kind process_exit; severity fatal; ...
-        -> quiescing
+    1 the ranks start
+    2 node0/1 is killed
+        note failure: member node0/1#1; kind process_exit; severity transient
 
 `perform` does what the commands of such a text say on a stage, and returns the text with the output
-that they really have. Each loop has its `Grammar`.
+that they really have.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
-
-from everstep.elastic.controller.events import (
-    Effect,
-    Finish,
-    ForgetNode,
-    Send,
-)
-from everstep.elastic.protocol.messages import (
-    Fence,
-    Leave,
-)
 
 INDENT = "    "
 IMPOSSIBLE = "impossible: "
@@ -40,7 +28,7 @@ Parser = Callable[[Any, str], Any]
 
 @dataclass(frozen=True)
 class Grammar:
-    """What the transcripts of one loop can say, and how they show the controller's response."""
+    """What transcripts can say, and how they show the controller's response."""
 
     job: Callable[[str], Any]
     """Builds the stage from the first command."""
@@ -50,8 +38,6 @@ class Grammar:
     """Returns all that the controller of a stage has done so far."""
     text_of: Callable[[Any, Any], str | None]
     """Returns the line for one of these outcomes, or None if it is not shown."""
-    questions: Mapping[str, Callable[[Any], str]] = field(default_factory=dict)
-    """The commands that have no time, and only print something."""
 
 
 class Impossible(Exception):
@@ -81,7 +67,7 @@ def perform(text: str, name: str, grammar: Grammar) -> tuple[str, Any]:
         try:
             if stage is not None:
                 output = _outcome(grammar, stage, line)
-            elif line.startswith("job "):
+            elif line.split()[0] == "job":
                 stage = grammar.job(line)
                 output = _output(grammar, stage, 0)
             else:
@@ -94,12 +80,10 @@ def perform(text: str, name: str, grammar: Grammar) -> tuple[str, Any]:
 
 
 def _outcome(grammar: Grammar, stage: Any, line: str) -> list[str]:
-    """Performs a command that has a time, or asks; returns its output."""
-    if line in grammar.questions:
-        return [grammar.questions[line](stage)]
+    """Performs a command; returns its output."""
     found = re.fullmatch(r"([\d.]+) (.+)", line)
     if found is None or (event := _event(grammar, found[2])) is None:
-        known = [*grammar.questions, *(f"{{SECONDS}} {form}" for form in grammar.commands)]
+        known = [f"{{SECONDS}} {form}" for form in grammar.commands]
         raise ValueError("\n  ".join(["no command; behind the job there are:", *known]))
     if float(found[1]) < stage.now:
         raise ValueError(f"it is {stage.now:g} s already")
@@ -143,20 +127,6 @@ def settings_of(text: str) -> dict[str, Any]:
 
 def listed(members: Iterable[object]) -> str:
     return ", ".join(str(member) for member in members) or "nobody"
-
-
-def shared_text(effect: Effect) -> str:
-    """An effect that reads the same on both loops."""
-    match effect:
-        case Send(Fence(member, kind, evidence)):
-            return f"send fence {member}, {kind}: {evidence}"
-        case Send(Leave(node, life)):
-            return f"send leave to node{node} in its life {life}"
-        case ForgetNode(node):
-            return f"forget node{node}"
-        case Finish(outcome, reason):
-            return f"finish {outcome}: {reason}"
-    raise AssertionError(effect)
 
 
 def note_text(event: str, fields: Mapping[str, Any]) -> str:

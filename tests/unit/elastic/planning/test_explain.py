@@ -6,10 +6,8 @@ import pytest
 
 from everstep.elastic.planning.explain import explain_change, explain_first_plan
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.protocol.topology import Member, RankPlacement
+from everstep.elastic.protocol.topology import Layout, Member, RankPlacement, ReplicaLayout
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.atoms import AtomCounts
-from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.groups import Coordinate
 
 PLACES = (Coordinate(0, 0, 0), Coordinate(0, 0, 1))
@@ -24,8 +22,8 @@ def test_a_device_that_takes_its_own_place_back_from_another_is_named() -> None:
         (swapped, at_home, HOMES[PLACES[1]]),
         (at_home, swapped, ELSEWHERE.device),
     ):
-        explained = explain_change({0: tuple(before)}, {0: tuple(rows)}, (), HOMES, 1, 0)
-        assert explained == (Action.SWAP_SPARE, f"{device} takes {PLACES[1]}")
+        explained = explain_change({0: tuple(before)}, {0: tuple(rows)}, HOMES, 1, 0)
+        assert explained == (Action.SWAP_SPARE, f"{device} takes replica 0 TP rank 1")
 
 
 @pytest.mark.parametrize(
@@ -39,4 +37,4 @@ def test_a_device_that_takes_its_own_place_back_from_another_is_named() -> None:
 def test_the_first_plan_says_how_many_workers_there_are(
     ready: int, needed: int, words: str
 ) -> None:
-    assert explain_first_plan(full_layout(AtomCounts(8, 8, 8), 1, 1), ready, needed) == words
+    assert explain_first_plan(Layout(1, (ReplicaLayout(0, (0,)),)), ready, needed) == words

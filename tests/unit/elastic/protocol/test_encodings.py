@@ -11,17 +11,11 @@ which is a message too.
 import os
 from pathlib import Path
 
-from everstep.trainer.own_loop.model.stage_record import StageRecord
 from msgspec import inspect
 
 from everstep.elastic.allocation.node_membership import NodeInfo, NodeMembership
 from everstep.elastic.checkpoint.manifest import Manifest, ShardIndex
-from everstep.elastic.checkpoint.served_files import Answer
-from everstep.elastic.protocol.frozen_plan import OwnLoopPlan
-from everstep.elastic.protocol.frozen_plan_delta import OwnLoopChange
 from everstep.elastic.protocol.messages import AgentMessage, StepDone, StoreMessage, WorkerMessage
-from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import MegatronPart
 from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
@@ -36,7 +30,6 @@ RECORDS = {
     "node info": NodeInfo,
     "roll.json": NodeMembership,
     "data set record": SetRecord,
-    "stage record": StageRecord,
     "code snapshot": CodeSnapshot,
     "snapshot index": Index,
     "snapshot entry": Entry,
@@ -69,9 +62,8 @@ def nested(kind):
 
 
 def test_messages_and_stored_records_keep_their_encodings():
-    unions = inspect.multi_type_info([StoreMessage, WorkerMessage, AgentMessage, Answer])
+    unions = inspect.multi_type_info([StoreMessage, WorkerMessage, AgentMessage])
     messages = [message for union in unions for message in union.types]
-    messages += inspect.multi_type_info([Plan, MegatronPart, OwnLoopPlan, OwnLoopChange])
     snapshot_messages = inspect.multi_type_info(channel.Message.__subclasses__())
     lines = {
         *(f"message {message.tag}: {encoding(message)}" for message in messages),

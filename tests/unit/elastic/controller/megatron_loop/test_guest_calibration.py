@@ -7,9 +7,12 @@ from builders import STEP_METRICS, step_done
 from megatron_stage import MegatronStage, shape_of
 from msgspec import structs
 
-from everstep.elastic.controller.megatron.guest_calibration import COLD_STEPS
+from everstep.elastic.controller.megatron.guest_calibration import (
+    COLD_STEPS,
+    MEASURED_SECONDS,
+    MEASURED_STEPS,
+)
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.pace import MEASURED_SECONDS, MEASURED_STEPS
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -156,7 +159,8 @@ def test_short_steps_are_measured_for_a_minute():
 
 def test_steps_with_a_known_straggler_do_not_count():
     stage = with_guest()
-    stage.controller._job.slow._found.slow[DeviceId(1, 1)] = 1.5
+    slow = stage.controller._job.slow
+    slow._found.slow[DeviceId(1, 1)], slow._since[DeviceId(1, 1)] = 1.5, stage.now
     assert (restarts(stage, whole=1.5), stage.entries("calibrated")) == (0, [])
 
 

@@ -1,4 +1,4 @@
-"""The controller of a job on Megatron's own loop. Most tests also run with a new leader before
+"""The controller of a job. Most tests also run with a new leader before
 every event, which must come to the same decisions."""
 
 from dataclasses import replace
@@ -8,8 +8,7 @@ import pytest
 from builders import failed, stall
 from megatron_stage import LIMITS, SAVES, MegatronStage, shape_of
 
-from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.controller.events import CleanCheckpoints
+from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -132,7 +131,6 @@ def test_without_a_node_and_its_buddy_the_newest_checkpoint_is_loaded(start):
     assert stage.entries("plan")[-1]["lost_steps"] == 3
     stage.run()
     assert stage.entries("restored")[-1]["checkpoint"] == "iter_0000004"
-    assert not any(isinstance(each, CleanCheckpoints) for each in stage.effects)
 
 
 def test_a_checkpoint_that_is_newer_than_the_snapshot_is_loaded(start):
@@ -206,7 +204,9 @@ def test_a_start_loads_the_snapshot_that_the_last_one_wrote_unless_it_is_refused
     plan = stage.plan
     assert (plan.generation, plan.resume_step, plan.megatron.restore) == (8, 42, written)
     assert plan.megatron.folder == written.folder_in("/save")
-    stage.report(0, CheckpointRefused(8, stage.ranks[0], CheckpointId(41, 7), "cut", Tier.LOCAL))
+    stage.report(
+        0, CheckpointRefused(8, stage.ranks[0], CheckpointId(41, 7), "cut", is_snapshot=True)
+    )
     stage.answer()
     assert stage.plan.checkpoint == CheckpointId(29, 2)
 
@@ -355,10 +355,8 @@ def test_a_rank_for_which_all_wait_while_they_start_is_fenced():
     stage = MegatronStage(runs=False)
     for node in range(3):
         workers = tuple(
-            StackSnapshot(d, begun={"world": 0})
-            if d == GPU
-            else StackSnapshot(d, begun={"world": 1})
-            for d in stage.devices
+            StackSnapshot(d, begun={"world": int(d != GPU)}, rank=rank, is_waiting=d != GPU)
+            for rank, d in enumerate(stage.devices)
             if d.node == node
         )
         stage.report(node, stall=replace(stall(node, generation=1), workers=workers))

@@ -1,4 +1,4 @@
-"""The controller of a job on Megatron's own loop whose ranks take no snapshots."""
+"""The controller of a job whose ranks take no snapshots."""
 
 import pytest
 from megatron_stage import SAVES, MegatronStage

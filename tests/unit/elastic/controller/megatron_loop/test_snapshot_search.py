@@ -1,4 +1,4 @@
-"""Before it loads from disk, a job on Megatron's loop finds checkpoints that nobody reported."""
+"""Before it loads from disk, a job finds checkpoints that nobody reported."""
 
 from megatron_stage import MegatronStage, shape_of
 

@@ -22,7 +22,6 @@ def test_the_end_says_who_asked_for_it_even_under_a_new_leader(stopped_by):
 
 
 def test_the_reason_counts_only_in_records_of_earlier_releases():
-    assert StopRequested(ASKED).stopped_by is StoppedBy.COMMAND
     assert FinishEntry(outcome="saved", reason=ASKED).is_by_user
     assert not FinishEntry(outcome="saved", reason=ASKED, stopped_by=None).is_by_user
     assert FinishEntry(outcome="saved", reason="", stopped_by="sigint").is_by_user

@@ -9,7 +9,7 @@ from megatron_cluster import Cluster
 from benchmarks.lib.megatron_losses import PublishedJob
 from everstep.elastic.planning.megatron.forecast import outcome_of_loss
 from everstep.elastic.planning.megatron.memory import allocations
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron.predictions import newcomers
 from everstep.elastic.protocol.plan import Action
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.padded.pipelines import layers_of_virtual_stages, layers_per_rank, linked_places
@@ -23,7 +23,7 @@ def test_a_replica_that_lost_a_node_runs_on_its_other_three_and_grows_back():
     assert "as a guest at TP4 x PP6" in plan.reason
     allocatable, *peaks = allocations(shape, plan)
     assert max(peaks) < allocatable
-    assert len(MegatronPlanner(shape).newcomers(cluster.situation(), plan)) == 8
+    assert len(newcomers(shape, cluster.situation(), plan)) == 8
     grown = cluster.plan()
     assert (grown.action, grown.guests) == (Action.GROW_TP, ())
     assert "changes to TP4 x PP8" in grown.reason

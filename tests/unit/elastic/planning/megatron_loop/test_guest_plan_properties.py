@@ -12,7 +12,7 @@ from small_model import small_model
 
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.planning.megatron.guest_costs import guest_size, pace
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron.predictions import newcomers
 from everstep.elastic.planning.megatron.step import plan_step, running_step
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.plan_delta import changed, difference
@@ -108,9 +108,9 @@ def test_every_plan_is_sound_and_stays_as_it_is(shape, groups_per_node, spares, 
         if plan.guests and not shape.megatron.keeps_every_guest:
             (dropping,) = (e for e in plan.alternatives if e.action is Action.DROP_REPLICA)
             assert dropping.throughput < plan.throughput <= 1
-        assert MegatronPlanner(shape).newcomers(cluster.situation(*lost), plan) == ()
+        assert newcomers(shape, cluster.situation(*lost), plan) == ()
         if plan.throughput < 1 - shape.rules.least_gain:
-            assert MegatronPlanner(shape).newcomers(cluster.situation(), plan)
+            assert newcomers(shape, cluster.situation(), plan)
     assert len(cluster.plan().full_tp_replicas) == shape.replicas
 
 

@@ -10,7 +10,7 @@ from megatron_stage import shape_of
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.planning.megatron.guest_costs import pace, transfer_time
 from everstep.elastic.planning.megatron.memory import STAGING_BYTES, guest_bytes, whole_bytes
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron.predictions import newcomers
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
@@ -59,7 +59,7 @@ def test_a_damaged_replica_runs_as_a_guest_and_becomes_whole_again():
     assert cluster.ranks() == [*range(4, 12), 0, 2, 3]
     assert "replica 0 runs as a guest at TP3 with 6 microbatches" in plan.reason
     assert alternative(plan, Action.DROP_REPLICA).throughput == 8 / 12
-    (returned,) = MegatronPlanner(cluster.shape).newcomers(cluster.situation(), plan)
+    (returned,) = newcomers(cluster.shape, cluster.situation(), plan)
     assert returned.device == cluster.devices[1]
     assert cluster.plan().action is Action.GROW_TP
     assert cluster.ranks() == list(range(12))
@@ -132,17 +132,15 @@ def test_idle_survivors_are_wanted_only_while_guests_are_allowed():
     cluster = Cluster(with_guests())
     plan = cluster.plan(1, guests_paused="a step is in doubt")
     for changes in {"guests_paused": "still"}, {"guests_refused": "it raised"}:
-        assert MegatronPlanner(cluster.shape).newcomers(cluster.situation(1, **changes), plan) == ()
-    assert len(MegatronPlanner(cluster.shape).newcomers(cluster.situation(1), plan)) == 3
+        assert newcomers(cluster.shape, cluster.situation(1, **changes), plan) == ()
+    assert len(newcomers(cluster.shape, cluster.situation(1), plan)) == 3
 
 
 @pytest.mark.parametrize(("slowness", "gain"), [(1.1, 0.0), (3.0, 24 / 10 - 1)])
 def test_a_slow_gpu_of_a_guest_matters_once_the_whole_replicas_wait_for_it(slowness, gain):
     cluster = Cluster(with_guests())
     plan, slow = cluster.plan(1), cluster.devices[0]
-    found = best_to_exclude(
-        MegatronPlanner(cluster.shape), cluster.situation(1), plan, {slow: slowness}, [slow]
-    )
+    found = best_to_exclude(cluster.shape, cluster.situation(1), plan, {slow: slowness}, [slow])
     assert found[1] == pytest.approx(gain)
 
 
@@ -233,5 +231,5 @@ def test_a_plan_is_final_even_if_moving_a_tp_group_reveals_better_guests():
     shape = replace(shape_of(3, 1, 6, batch=12, across_nodes=False, **rules), micro_batch_size=2)
     cluster, lost = Cluster(shape, per_node=6), (0, 1, 2, 6)
     plan = cluster.plan(*lost)
-    assert MegatronPlanner(shape).newcomers(cluster.situation(*lost), plan) == ()
+    assert newcomers(shape, cluster.situation(*lost), plan) == ()
     assert len(plan.guests) == 2 and cluster.plan(*lost).placement == plan.placement

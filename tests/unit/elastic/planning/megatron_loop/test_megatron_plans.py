@@ -9,7 +9,6 @@ from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
 from everstep.elastic.planning.megatron.buddies import buddy_ring
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.planning.megatron.restore_points import fallback_for, states_in_memory
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
@@ -86,9 +85,7 @@ def test_a_context_parallel_group_counts_its_samples_once():
 def test_a_slow_device_is_left_out_only_if_fewer_replicas_are_faster(slowness, gain):
     cluster, slow = Cluster(shape_of()), DeviceId(1, 0)
     situation = cluster.situation()
-    found = best_to_exclude(
-        MegatronPlanner(cluster.shape), situation, cluster.plans[1], {slow: slowness}, [slow]
-    )
+    found = best_to_exclude(cluster.shape, situation, cluster.plans[1], {slow: slowness}, [slow])
     assert found[1] == pytest.approx(gain)
 
 

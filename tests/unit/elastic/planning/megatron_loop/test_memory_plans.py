@@ -8,6 +8,7 @@ from megatron_cluster import Cluster
 from megatron_jobs import MegatronJob, llama
 
 from benchmarks.lib.megatron_losses import PublishedJob
+from everstep.elastic.planning.job_shape import ReplicaRange
 from everstep.elastic.planning.megatron.forecast import outcome_of_loss
 from everstep.elastic.planning.megatron.memory import (
     STAGING_BYTES,
@@ -20,8 +21,8 @@ from everstep.elastic.planning.megatron.memory import (
     whole_bytes,
     whole_peak,
 )
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.sizes import size_problem
 from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.views.plan_megatron import gpu_memory_warning
@@ -56,8 +57,8 @@ def test_the_free_memory_decides_the_layout(free, words):
 
 
 def test_a_job_may_only_scale_down_as_far_as_its_measured_peak_allows():
-    planner = MegatronPlanner(measured(2))
-    assert [bool(planner.memory_problem(n)) for n in (2, 3, 8)] == [True, False, False]
+    shape = replace(measured(2), scaling=ReplicaRange(SHAPE.replicas, 1, 8))
+    assert [bool(size_problem(shape, n)) for n in (2, 3, 8)] == [True, False, False]
 
 
 def test_frozen_weights_have_no_optimizer_shards_that_could_grow():

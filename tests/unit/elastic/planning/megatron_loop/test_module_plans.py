@@ -10,7 +10,7 @@ from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
 from everstep.elastic.planning.megatron.module_choice import MAX_PASSES, smallest_job
-from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron.predictions import newcomers
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
 from everstep.elastic.planning.straggler_mitigation import kinds_of_work
 from everstep.elastic.protocol.plan import NoPlan
@@ -79,13 +79,13 @@ def test_a_tensor_parallel_group_that_must_stay_on_one_node_moves_as_a_whole(spa
 def test_a_module_grows_when_its_gpu_returns_and_not_for_a_gpu_that_is_of_no_use():
     cluster = Cluster(job(), per_node=8)
     plan = cluster.plan(4, 5)
-    assert not MegatronPlanner(cluster.shape).newcomers(cluster.situation(4), plan)
-    assert len(MegatronPlanner(cluster.shape).newcomers(cluster.situation(), plan)) == 2
+    assert not newcomers(cluster.shape, cluster.situation(4), plan)
+    assert len(newcomers(cluster.shape, cluster.situation(), plan)) == 2
 
 
 def test_only_the_gpus_of_one_module_are_compared_for_speed():
     cluster = Cluster(job(), per_node=8)
-    kinds = kinds_of_work(MegatronPlanner(cluster.shape), cluster.plans[1])
+    kinds = kinds_of_work(cluster.shape, cluster.plans[1])
     assert sorted(Counter(kinds.values()).values()) == [2, 4]
 
 
@@ -117,7 +117,7 @@ def test_any_plan_has_whole_replicas_that_the_bridge_accepts(
     bridge = Bridge(encoders, languages, *replicas_in(shape.megatron.modules, plan.rows))
     assert bridge.is_accepted
     assert bridge.most_passes <= MAX_PASSES
-    assert not MegatronPlanner(shape).newcomers(cluster.situation(*lost), plan)
+    assert not newcomers(shape, cluster.situation(*lost), plan)
     assert len(cluster.plan().rows) == shape.replicas
 
 

@@ -1,4 +1,4 @@
-"""Where ranks go on Megatron's loop, if TP groups and neighbors must share an NVLink domain."""
+"""Where ranks go, if TP groups and neighbors must share an NVLink domain."""
 
 from dataclasses import replace
 
