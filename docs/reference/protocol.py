@@ -23,10 +23,10 @@ the controller.
 
 A job runs as a sequence of *generations*, each with a fixed assignment of workers to ranks. The
 controller *announces* a new generation by telling the workers to stop, either at once or after the
-current step. When all workers have reported where they stopped, the controller *plans* which worker
-takes which rank, which shards move, and at which step training continues. The workers *adopt* the
-plan in three phases: they rebuild their process groups, reshard their state and resume. The loss of
-a needed worker announces the next generation, whatever the current phase is.
+current step. When all workers have stopped, the controller *plans* which worker takes which rank,
+and which snapshot or checkpoint the ranks load. The workers *adopt* the plan in three phases: they
+build their process groups and their model, load their state, and resume. The loss of a needed
+worker announces the next generation, whatever the current phase is.
 
 ## Phases
 """

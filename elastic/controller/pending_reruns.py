@@ -11,11 +11,10 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.plan import PendingRerun, Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.ranges import Range, merged
 
 
 class PendingReruns:

@@ -15,8 +15,6 @@ import itertools
 from functools import lru_cache
 from typing import NamedTuple
 
-from everstep.ntp.layout.micro_batches import is_valid_group
-
 
 class Interleaving(NamedTuple):
     """The microbatch groups that a pipeline may use."""
@@ -51,7 +49,7 @@ class Interleaving(NamedTuple):
 def _group_for(interleaving: Interleaving, count: int) -> int:
     stages, own, largest = interleaving
     own = max(own, stages)
-    if is_valid_group(own, count, stages):
+    if stages <= own <= count and not 0 < count % own < stages:
         return own
     if not largest or count < stages:
         return 0

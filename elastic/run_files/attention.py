@@ -33,7 +33,6 @@ _REMEDIES: Final[dict[str, str]] = {
     ErrorKind.CONNECTION: "Check the network and NCCL's setup, with NCCL_DEBUG=WARN if need be.",
     ErrorKind.MEMORY: "Use smaller microbatches, recomputation or more model parallelism.",
     ErrorKind.ASSERT: "Check the samples, and find the kernel with CUDA_LAUNCH_BLOCKING=1.",
-    ErrorKind.MISMATCH: "Fix the script, whose ranks run different collectives.",
     ErrorKind.HANG: "Find where the ranks wait, from the stacks in the journal's hang events.",
 }
 _AFTER_ENDING: Final = {

@@ -15,7 +15,6 @@ import msgspec
 from everstep.elastic.checkpoint.retries import is_transient
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.planning.protection import has_hooks
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotWrittenEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, FaultInjectedEntry
@@ -37,7 +36,7 @@ from everstep.elastic.run_files.lines import (
 )
 from everstep.elastic.run_files.ownership import is_ours
 from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, STEPS
-from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.ranges import Range, merged
 
 _MEMBER = re.compile(r"node(\d+)/\d+#(\d+)")
 

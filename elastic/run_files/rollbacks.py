@@ -15,12 +15,11 @@ import msgspec
 
 from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
 from everstep.elastic.checkpoint.skipped import SKIPPED, move_into, set_abandoned_aside
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
 from everstep.elastic.snapshots.files import shards_on_disk
-from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.ranges import Range, merged
 
 RECORD: Final = "everstep/rollbacks.json"
 

@@ -6,12 +6,11 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import TakenBackEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
 from everstep.elastic.run_files.time_breakdown import StepLine
-from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.ranges import Range, merged
 
 SPIKES = (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
 KEPT = 64

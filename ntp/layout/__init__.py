@@ -1,1 +1,1 @@
-"""Which rank owns which shard, as plain data. Plans and checkpoints are described in its terms."""
+"""Positions of ranks, parts of tensors and ranges, as plain data."""

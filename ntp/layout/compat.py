@@ -44,7 +44,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from everstep.ntp.layout.atoms import AtomCounts
-from everstep.ntp.layout.geometry import ParallelLayout, full_layout, with_active
+from everstep.ntp.layout.geometry import ParallelLayout, full_layout, reduced
 
 Stage = tuple[int, int, int]
 """The (dp, cp, pp) ranks of one pipeline stage of a replica."""
@@ -156,9 +156,7 @@ def ntp_splits(
     exchange, and the lower slots have the larger ones. Every atom of a sending slot goes to one
     receiver. Atoms are assigned round-robin, as in Megatron, so the two agree for all sizes that
     both degrees divide. For other sizes Megatron drops the remainder, produces totals that differ
-    from the shards of a reduced-TP replica, or raises IndexError. everstep's own gradient
-    synchronization does not use these splits. It reads the layouts, in which slots adopt whole
-    ranges of atoms, and so needs fewer messages.
+    from the shards of a reduced-TP replica, or raises IndexError.
 
     Raises ValueError if there are fewer shards than slots, or if `local_extent` would split an
     atom, where Megatron would round and lose elements.
@@ -241,16 +239,16 @@ def config_from_layout(layout: ParallelLayout) -> NonuniformTPConfig:
             f"The layout has replicas {numbers}, but Megatron allows no gaps. Number them "
             f"0..{len(numbers) - 1}."
         )
-    reduced = [replica for replica in layout.replicas if replica.degree < base]
-    if not reduced:
+    smaller = [replica for replica in layout.replicas if replica.degree < base]
+    if not smaller:
         return NonuniformTPConfig(tp_base=base)
-    degrees = sorted({replica.degree for replica in reduced})
+    degrees = sorted({replica.degree for replica in smaller})
     if len(degrees) > 1:
         raise ValueError(
             f"Replicas are reduced to TP degrees {degrees} of {base}, but Megatron supports only "
             f"one reduced degree. Vacate slots until all reduced replicas have degree {degrees[0]}."
         )
-    reduced_numbers = [replica.replica for replica in reduced]
+    reduced_numbers = [replica.replica for replica in smaller]
     if reduced_numbers != list(range(len(reduced_numbers))):
         raise ValueError(
             f"Replicas {reduced_numbers} are reduced, but Megatron reduces only the lowest ones. "
@@ -259,10 +257,10 @@ def config_from_layout(layout: ParallelLayout) -> NonuniformTPConfig:
     return NonuniformTPConfig(
         tp_base=base,
         tp_spares=base - degrees[0],
-        num_reduced_tp_dp_ranks=len(reduced),
+        num_reduced_tp_dp_ranks=len(smaller),
         non_active_ranks_per_dp={
             replica.replica: [slot for slot in range(base) if slot not in replica.active]
-            for replica in reduced
+            for replica in smaller
         },
     )
 
@@ -333,7 +331,7 @@ def _layout(
     return replace(
         full,
         replicas=tuple(
-            with_active(replica, active[replica.replica])
+            reduced(replica, active[replica.replica])
             for replica in full.replicas
             if active[replica.replica]
         ),

@@ -1,20 +1,16 @@
 """Layouts: which slot (TP rank) of which replica owns which atoms (units of sharding).
 
-On every axis, slot i has a *base shard* (`home`) that is fixed for the whole run: the atoms that it
-owns at the full TP degree. An active slot always owns its base shard. The base shard of a vacant
-slot (the *orphans*) is spread over the replica's active slots, so that their sizes differ by at
-most one atom. The rest of the runtime relies on two consequences:
+These are the results of `ntp.layout.compat`. A running job does not use them.
 
-- A failure moves only the lost atoms. No active slot has too many atoms after another slot has
-  left, since the even shard size only grew. A returning slot gets its base shard back, and other
-  orphans move only as far as balance requires.
-- Replicas at different degrees still agree on the base shards. Slot i therefore has the same
-  leading atoms in every replica, and most gradient traffic flows between equal slots.
+On every axis, slot i has a *base shard* (`home`): the atoms that it owns at the full TP degree. An
+active slot always owns its base shard, so replicas at different degrees agree on most atoms. The
+base shard of a vacant slot (the *orphans*) is spread over the replica's active slots, so that their
+sizes differ by at most one atom.
 
 Along the atom dimension, a slot's local tensor is the concatenation of the ranges that it owns. The
 base shard comes first, always as a separate range. The adopted ranges follow in ascending order,
-merged where they touch. Every type here is plain data that validates itself, also when it is
-decoded from a message. Such data may come from outside, so a violation raises ValueError.
+merged where they touch. Every type here is plain data that validates itself, and
+raises ValueError.
 """
 
 from __future__ import annotations
@@ -27,7 +23,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from everstep.ntp.layout.atoms import USUAL_AXES, AtomCounts, Axis, axis_order
-from everstep.ntp.layout.ranges import Range, by_start, common, deal, merged, split_at, subtract
+from everstep.ntp.layout.ranges import Range, deal
 
 
 class SlotRef(NamedTuple):
@@ -72,7 +68,7 @@ class AxisShards:
                     f"{self.axis}: Slot {slot} owns {pieces}. Its base shard {home} must come "
                     "first, followed by the adopted ranges, ascending and merged."
                 )
-        everything = sorted((piece for pieces in self.owned for piece in pieces), key=by_start)
+        everything = sorted(piece for pieces in self.owned for piece in pieces)
         complete = everything and everything[0].start == 0 and everything[-1].stop == self.atoms
         if not complete or not _touch(everything):
             raise ValueError(
@@ -266,64 +262,20 @@ def full_layout(counts: AtomCounts, tp_base: int, replicas: int) -> ParallelLayo
     )
 
 
-def with_active(replica: ReplicaLayout, active: tuple[int, ...]) -> ReplicaLayout:
-    """Reshard a replica over the TP slots `active` (ascending), moving as little as possible.
-
-    Returns `replica` itself if its active slots are unchanged. Raises ValueError if `active` is
-    empty, unsorted, has a duplicate, or has a slot outside 0..tp_base-1.
-    """
-    if active == replica.active:
-        return replica
-    base = replica.shards.tp_base
-    if not active or list(active) != sorted(set(active) & set(range(base))):
-        raise ValueError(
-            f"The active slots {active} of replica {replica.replica} must be ascending and one or "
-            f"more of 0..{base - 1}."
-        )
-    axes = tuple(_rebalance(shards, active) for shards in replica.shards.axes)
-    return ReplicaLayout(replica.replica, active, ShardMap(base, axes))
+def reduced(full: ReplicaLayout, active: tuple[int, ...]) -> ReplicaLayout:
+    """Return what becomes of a `full` replica if only the slots `active` (ascending) are left."""
+    if active == full.active:
+        return full
+    axes = tuple(_spread_orphans(shards, active) for shards in full.shards.axes)
+    return ReplicaLayout(full.replica, active, ShardMap(full.shards.tp_base, axes))
 
 
-def _rebalance(shards: AxisShards, active: tuple[int, ...]) -> AxisShards:
-    """Redistribute one sharding axis over the TP ranks `active`, moving as little as possible.
-
-    Each active rank gets the shard that it owns at the full TP degree. The shards of the missing
-    ranks are spread over the active ones.
-    """
-    vacant = sorted(set(range(len(shards.home))) - set(active))
-    orphans = tuple(shards.home[slot] for slot in vacant)
-    # The orphans that already have an active owner. A slot's first range is never an orphan.
-    present = {
-        slot: merged(common(shards.owned[slot][1:], orphans))
-        for slot in active
-        if len(shards.owned[slot]) > 1
-    }
+def _spread_orphans(shards: AxisShards, active: tuple[int, ...]) -> AxisShards:
+    orphans = [home for slot, home in enumerate(shards.home) if slot not in active]
     share, bigger = divmod(shards.atoms, len(active))
-    missing = {slot: share - len(shards.home[slot]) for slot in active}
-    for slot, ranges in present.items():
-        missing[slot] -= sum(map(len, ranges))
-    # Some slots must own one atom more than the even size. Slots that already exceed that size
-    # come first, because they can then keep an atom, and the lowest slots come next. This never
-    # splits a base shard: these differ by at most one atom, so if one exceeds the even size then
-    # all reach it, and there is an extra atom for every slot that exceeds it.
-    oversized = [slot for slot in active if missing[slot] < 0]
-    for slot in (*oversized, *(slot for slot in active if missing[slot] >= 0))[:bigger]:
-        missing[slot] += 1
-
-    kept = {slot: ranges for slot, ranges in present.items() if ranges}
-    for slot, ranges in kept.items():
-        surplus = -missing[slot]
-        if surplus > 0:
-            kept[slot] = split_at(ranges, sum(map(len, ranges)) - surplus)[0]
-            missing[slot] = 0
-    assert min(missing.values()) >= 0, f"A base shard exceeds the even size: {shards}, {active}."
-
-    stay = [atoms for ranges in kept.values() for atoms in ranges]
-    pool = [atoms for orphan in orphans for atoms in subtract(orphan, stay)]
+    # The lowest slots get the extra atoms. They also have the larger base shards, which stay whole.
+    gains = [share + (n < bigger) - len(shards.home[slot]) for n, slot in enumerate(active)]
     owned: list[tuple[Range, ...]] = [()] * len(shards.home)
-    for slot, gained in zip(active, deal(pool, missing.values()), strict=True):
-        held = kept.get(slot, ())
-        ranges = (shards.home[slot], *(merged((*held, *gained)) if held else gained))
-        # An unchanged slot keeps its tuple, so that comparing layouts is fast.
-        owned[slot] = shards.owned[slot] if ranges == shards.owned[slot] else ranges
+    for slot, gained in zip(active, deal(orphans, gains), strict=True):
+        owned[slot] = (shards.home[slot], *gained)
     return replace(shards, owned=tuple(owned))

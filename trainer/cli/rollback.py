@@ -50,9 +50,8 @@ def rollback(
     The exit code is 0 if the job has rolled back, 2 if the request was refused, and 6 if the job
     ended before it answered.
     """
-    from everstep.elastic.protocol.data_order import merged
     from everstep.elastic.protocol.messages import RollbackRequested
-    from everstep.ntp.layout.ranges import Range
+    from everstep.ntp.layout.ranges import Range, merged
     from everstep.trainer.operations.rollback import Rollback
 
     if to is None:

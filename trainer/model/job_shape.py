@@ -9,9 +9,8 @@ from everstep.elastic.planning.job_shape import (
     ReplicaRange,
 )
 from everstep.elastic.planning.job_shape import cluster_devices as devices_of
-from everstep.elastic.protocol.data_order import merged
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.ranges import Range, merged
 from everstep.trainer.config.replica_range import why_fixed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.megatron_shape import shape_from_flags

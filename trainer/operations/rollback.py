@@ -18,7 +18,6 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, t
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.linux.any_user import user_name
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.recovery import ResumedEntry
 from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry, UserRequestEntry
@@ -29,7 +28,7 @@ from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, RunDirTaken, held
 from everstep.health.formatting import duration
-from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.ranges import Range, merged
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.megatron.history import History

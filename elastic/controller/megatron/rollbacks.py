@@ -18,13 +18,13 @@ from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.protocol.anomalies import Remedy
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
 from everstep.elastic.protocol.messages import Anomaly, RollbackRequested
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.formatting import counted
+from everstep.ntp.layout.ranges import merged
 
 MAX_LISTED = 8
 """The most states or earlier rollbacks that a message lists."""

@@ -20,13 +20,12 @@ from everstep.elastic.launch.code import Code, changed_files
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.bans import Ban
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun
 from everstep.health.formatting import counted
-from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.ranges import Range, merged
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated

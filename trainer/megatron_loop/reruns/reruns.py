@@ -13,12 +13,11 @@ from typing import Final, NoReturn, Protocol
 
 from everstep.elastic.planning.megatron.verdicts import tolerance_for
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
-from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.messages import Anomaly, StepDone
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
-from everstep.ntp.layout.ranges import Range, subtract
+from everstep.ntp.layout.ranges import Range, merged, subtract
 from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.base.assignment import RankContext

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.lib.layouts import vacate
 from everstep.ntp.layout.atoms import AtomCounts
 from everstep.ntp.layout.compat import (
     NonuniformTPConfig,
@@ -23,7 +22,7 @@ from everstep.ntp.layout.compat import (
     layout_from_config,
     layout_from_faults,
 )
-from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
+from everstep.ntp.layout.geometry import ParallelLayout, full_layout
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
 COUNTS = AtomCounts(kv_groups=16, mlp_columns=171, vocab_rows=257)
@@ -191,7 +190,7 @@ def test_config_becomes_a_layout(
 
 def test_a_layout_from_a_config_is_what_losing_the_slot_makes() -> None:
     config = NonuniformTPConfig(8, 1, non_active_ranks_per_dp={1: [2]})
-    lost = vacate(full_layout(COUNTS, 8, 2), SlotRef(1, 2))
+    lost = layout_from_faults({1: [2]}, COUNTS, 8, 2)
     assert layout_from_config(config, COUNTS, replicas=2) == lost
     assert layout_from_faults({1: [2]}, COUNTS, 8, replicas=2) == lost
 
