@@ -1,4 +1,4 @@
-"""A generator of the files that a run of Megatron's loop has after months of training.
+"""A generator of the files that a run has after months of training.
 
 It writes no checkpoint. A job continues from the history if it has the same name, and if its --save
 has a checkpoint of the last iteration.

@@ -1,4 +1,4 @@
-"""Measures models without importing torch again for each, which would take most of the time."""
+"""Reads scripts without importing torch again for each, which would take most of the time."""
 
 import os
 import sys

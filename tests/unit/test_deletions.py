@@ -21,17 +21,13 @@ MAY_DELETE = {
         elastic/linux/file_systems.py
         elastic/linux/readers.py
         elastic/store/private_etcd.py
-        trainer/own_loop/data/documents.py
         trainer/emulator/hardware.py
         trainer/inspection/private_files.py
         trainer/megatron_loop/adapter/bridge/export.py
         trainer/megatron_loop/warm_up/isolation.py
         trainer/operations/running_job.py
-        trainer/own_loop/checkpoint/staging.py
         trainer/process/profiler.py
         trainer/selftest/gpu_check/launchers.py
-        trainer/own_loop/gpu_check/jobs.py
-        trainer/own_loop/gpu_check/profiles.py
     """,
     "files whose content they have recognized, or whose creation they have recorded": """
         elastic/checkpoint/owner.py
@@ -74,4 +70,4 @@ def test_only_the_listed_modules_delete_files() -> None:
         for path in (ROOT / package).rglob("*.py")
         if DELETES.search(path.read_text(encoding="utf-8"))
     }
-    assert deleting - set(" ".join(MAY_DELETE.values()).split()) == set()
+    assert deleting == set(" ".join(MAY_DELETE.values()).split())

@@ -136,38 +136,10 @@ def test_each_form_of_importing_a_test_file_is_found(line: str) -> None:
     assert imported_test_files(ast.parse(line)) == {"test_a"}
 
 
-def test_only_the_frozen_loops_tests_import_test_files() -> None:
+def test_no_test_imports_a_test_file() -> None:
     importers = {
         name: imported
         for name, tree in modules("tests", "benchmarks").items()
-        if ".own_loop." not in name
         if (imported := imported_test_files(tree))
     }
     assert not importers, "Move what tests share into a module such as tests/megatron/support/*.py"
-
-
-JOB_PROCESSES = (
-    "everstep.elastic",
-    "everstep.trainer.burn_in",
-    "everstep.trainer.cli",
-    "everstep.trainer.frozen_loop",
-    "everstep.trainer.inspection",
-    "everstep.trainer.launch",
-    "everstep.trainer.megatron_loop",
-    "everstep.trainer.views",
-)
-"""The packages from which a Megatron job's processes, and the commands that watch it, start."""
-ONLY_FOR_TOOLS = {
-    "everstep.trainer.views.simulate_text",
-}
-
-
-def test_a_megatron_job_imports_nothing_of_the_frozen_loop() -> None:
-    reached = {name for name in PRODUCT if name.startswith(JOB_PROCESSES)} - ONLY_FOR_TOOLS
-    left = sorted(reached)
-    while left:
-        importer = left.pop()
-        for name in imported_modules(PRODUCT[importer]) - reached:
-            assert "own_loop" not in name and "ntp.uneven" not in name, f"{importer} imports {name}"
-            reached.add(name)
-            left.append(name)

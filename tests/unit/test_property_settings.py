@@ -10,7 +10,7 @@ from hypothesis.internal.conjecture import providers
 from tests import properties
 
 
-def examples(folder="health", **own_settings):
+def examples(**own_settings):
     """Return what a test with two parametrized cases draws in one of them."""
     drawn = []
 
@@ -19,9 +19,7 @@ def examples(folder="health", **own_settings):
     def test(number):
         drawn.append(number)
 
-    properties.scale_examples(
-        [SimpleNamespace(function=test, nodeid=f"tests/{folder}/a.py::test")] * 2
-    )
+    properties.scale_examples([SimpleNamespace(function=test)] * 2)
     test()
     return drawn
 
@@ -40,9 +38,3 @@ def test_a_search_is_random_and_longer_despite_a_tests_own_settings(monkeypatch)
     first, second = (examples(max_examples=10, derandomize=True) for _ in range(2))
     assert len(first) == len(second) == 30
     assert first != second
-
-
-@pytest.mark.parametrize(("search", "expected"), [(0, 5), (2, 40)])
-def test_the_frozen_loop_draws_fewer_examples_except_in_a_search(monkeypatch, search, expected):
-    monkeypatch.setattr(properties, "SEARCH", search)
-    assert len(examples("own_loop/unit", max_examples=20)) == expected

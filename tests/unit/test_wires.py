@@ -31,7 +31,6 @@ CALLS = {
 }
 EXCEPTIONS = {
     "everstep.trainer.inspection.copies": {"pickle"},
-    "everstep.trainer.own_loop.checkpoint.torch_metadata": {"pickle"},
     "everstep.trainer.weights.torch_dist": {"pickle"},
 }
 """They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""

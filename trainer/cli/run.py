@@ -85,7 +85,7 @@ def run_and_exit(
     from everstep.trainer.launch.local import run_job
     from everstep.trainer.launch.prepare import RunRefused
 
-    with refusing(RunRefused, ConfigError, OSError):
+    with refusing(RunRefused, ConfigError):
         ended, loaded, target = run_job(
             loaded, injected, run_dir, new=new, follows_save=follows_save
         )

@@ -7,6 +7,7 @@ import json
 import os
 import socket
 import sys
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -67,14 +68,17 @@ def run_job(
     """Launch a job as often as it asks for, and return its last end, settings and run directory.
 
     With `follows_save`, the run moves to SAVE/run if the ranks find another --save. Raises
-    RunRefused, ConfigError or OSError if the job cannot start.
+    RunRefused or ConfigError if the job cannot start.
     """
     watch = StartWatch([run_dir or Path()], config.checkpoint.timeout_seconds)
-    run_dir = watch.read(lambda: run_dir and own_run_dir(config, run_dir))
+    with _refusing_os_errors():
+        run_dir = watch.read(lambda: run_dir and own_run_dir(config, run_dir))
     if follows_save:
         leave_pointer(config.script.called, config.checkpoint.location)
     with run_dir_or_new(run_dir, config.job) as target:
-        config = with_earlier_correction(config, watch.read(lambda: settings_that_hold(target)))
+        with _refusing_os_errors():
+            earlier = watch.read(lambda: settings_that_hold(target))
+        config = with_earlier_correction(config, earlier)
         ended = _launch(config, faults, target, Existing.REFUSE if new else Existing.RESUME)
     while ended.relaunch is not None:
         say(outcome_line(ended.outcome, ended.reason))
@@ -85,6 +89,14 @@ def run_job(
         target = own_run_dir(config, target)
         ended = _launch(config, faults, target, Existing.RESUME)
     return ended, config, target
+
+
+@contextlib.contextmanager
+def _refusing_os_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise RunRefused(str(error)) from None
 
 
 def _launch(
