@@ -14,19 +14,14 @@ from pathlib import Path
 from msgspec import inspect
 
 from everstep.elastic.allocation.node_membership import NodeInfo, NodeMembership
-from everstep.elastic.checkpoint.manifest import Manifest, ShardIndex
 from everstep.elastic.protocol.messages import AgentMessage, StepDone, StoreMessage, WorkerMessage
 from everstep.elastic.snapshots import channel
-from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.megatron_loop.state.snapshot_layout import Entry, Index
 from everstep.trainer.script.code_archive import CodeSnapshot
 
 PINNED = Path(__file__).with_name("encodings.txt")
 RECORDS = {
-    "checkpoint manifest": Manifest,
-    "checkpoint shard index": ShardIndex,
-    "model.json": ModelMetadata,
     "node info": NodeInfo,
     "roll.json": NodeMembership,
     "data set record": SetRecord,
