@@ -82,7 +82,7 @@ class _Writer:
             gpus=history.nodes * history.gpus_per_node,
         )
         rate = history.global_batch / STEP_SECONDS
-        self._line = StepLine(0, 0, metrics, None, STEP_SECONDS, rate, 0.0, (), 0.0).entry()
+        self._line = StepLine(0, 0, metrics, STEP_SECONDS, rate, (), 0.0).entry()
         self._line["degrees"] = msgspec.Raw(msgspec.json.encode(self._degrees))
 
     def launch(self, number: int, until: int) -> None:
@@ -103,7 +103,7 @@ class _Writer:
         if number:
             self._add("restart", committed_steps=self._step, **common)
         else:
-            self._add("start", job=history.job, settings={}, **common)
+            self._add("start", job=history.job, **common)
         self._incarnations.clear()
         self._line.pop("save_seconds", None)
         slots = {}

@@ -1,9 +1,9 @@
 """The page of fault kinds and phases, from the docstrings of their enum members."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from enum import StrEnum
 
-from docs.reference.text import attribute_docstrings, blocks, general, note, table
+from docs.reference.text import attribute_docstrings, blocks, prose, table
 from everstep.elastic.faults.schema import FaultInjection, FaultPhase
 
 INTRODUCTION = """
@@ -26,23 +26,12 @@ def page() -> str:
     return blocks(
         INTRODUCTION,
         "## Kinds",
-        table(["Kind", "What happens"], sorted(_rows(FaultInjection, general))),
+        table(["Kind", "What happens"], sorted(_rows(FaultInjection))),
         "## Phases",
-        table(["Phase", "When the fault fires"], _rows(FaultPhase, general)),
+        table(["Phase", "When the fault fires"], _rows(FaultPhase)),
     )
 
 
-def frozen_part() -> str:
-    """The kinds and phases that only the frozen loop has, or that differ there."""
-    return blocks(
-        "## Fault kinds",
-        table(["Kind", "On this loop"], sorted(_rows(FaultInjection, note))),
-        table(["Phase", "On this loop"], _rows(FaultPhase, note)),
-    )
-
-
-def _rows(members: type[StrEnum], part_of: Callable[[str], str]) -> Iterator[tuple[str, str]]:
+def _rows(members: type[StrEnum]) -> Iterator[tuple[str, str]]:
     docstrings = attribute_docstrings(members)
-    for member in members:
-        if text := part_of(docstrings[member.name]):
-            yield f"`{member}`", text
+    return ((f"`{member}`", prose(docstrings[member.name])) for member in members)

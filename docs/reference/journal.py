@@ -1,12 +1,12 @@
 """The page of journal events, from the docstrings of their structs."""
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import msgspec
 from msgspec import inspect as types
 
-from docs.reference.text import attribute_docstrings, blocks, general, note, prose, table
+from docs.reference.text import attribute_docstrings, blocks, prose, table
 from everstep.elastic.protocol.journal.encoding import EVENTS, SUBJECTS
 
 INTRODUCTION = """
@@ -28,6 +28,7 @@ does not know.
 _TYPE_NAMES: dict[type[types.Type], str] = {
     types.StrType: "string",
     types.EnumType: "string",
+    types.LiteralType: "string",
     types.IntType: "integer",
     types.FloatType: "number",
     types.BoolType: "boolean",
@@ -47,26 +48,15 @@ def page() -> str:
         subject = (module.__doc__ or "").removeprefix("Journal entries about ").removesuffix(".")
         parts.append(f"## {subject[0].upper()}{subject[1:]}")
         for event, kind in EVENTS.items():
-            description = general(inspect.getdoc(kind) or "")
-            if description and kind.__module__ == module.__name__:
-                parts += [f"### `{event}`", description, _fields(kind, general)]
+            description = prose(inspect.getdoc(kind) or "")
+            if kind.__module__ == module.__name__:
+                parts += [f"### `{event}`", description, _fields(kind)]
     return blocks(*parts)
 
 
-def frozen_part() -> str:
-    """Return the events and fields that only the frozen loop has, or that differ there."""
-    parts = ["## Journal events"]
-    for event, kind in EVENTS.items():
-        description = inspect.getdoc(kind) or ""
-        fields = _fields(kind, note if general(description) else prose)
-        if fields or note(description):
-            parts += [f"### `{event}`", note(description), fields]
-    return blocks(*parts)
-
-
-def _fields(kind: type[msgspec.Struct], part_of: Callable[[str], str]) -> str:
-    """Return the table of the fields whose description has this part."""
-    rows = [(name, shown, part_of(text)) for name, shown, text in _rows(kind) if part_of(text)]
+def _fields(kind: type[msgspec.Struct]) -> str:
+    """Return the table of an event's fields."""
+    rows = [(name, shown, prose(text)) for name, shown, text in _rows(kind)]
     return table(["Field", "Type", "Description"], rows) if rows else ""
 
 

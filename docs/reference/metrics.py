@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import cast
 
 from prometheus_client import Metric
 
-from docs.reference.text import DOCS, blocks, general, note, table
+from docs.reference.text import DOCS, blocks, prose, table
 from everstep.elastic.agent.agent import Agent, AgentStats
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.launch.metrics import WaitingPage
@@ -51,10 +51,9 @@ window, or in the job's life if that is shorter. A counter cannot decrease, so a
 RUN: tuple[JournalEntry | StepLine, ...] = (
     StartEntry(at=0.5, obstacles={}),
     PlanEntry(
-        at=1.0, generation=1, action="CONTINUE", reason="start", resume_step=0, applies_vote=False,
-        redone=False, kept_samples=0, redone_samples=0, lost_steps=0, degrees=[[4]], batch_split=[],
-        kept_replicas=[], moves=0, moved_elements=0, slots={"replica 0 slot 0": "node0/0#1"},
-        throughput=1.0, alternatives=[], digest="", ep_groups=[4], ep_group_slots=4,
+        at=1.0, generation=1, action="CONTINUE", reason="start", resume_step=0, redone=False,
+        redone_samples=0, lost_steps=0, degrees=[[4]], batch_split=[],
+        slots={"replica 0 slot 0": "node0/0#1"}, throughput=1.0, alternatives=[], digest="",
         snapshot_copies=2, guests=[],
     ),
     *({
@@ -109,14 +108,5 @@ def series() -> Iterator[tuple[str, list[str], str]]:
 
 def page() -> str:
     """The Markdown of metrics.md."""
-    return blocks(INTRODUCTION, _table(general))
-
-
-def frozen_part() -> str:
-    """The metrics that only the frozen loop has, or that differ there."""
-    return blocks("## Metrics", _table(note))
-
-
-def _table(part_of: Callable[[str], str]) -> str:
-    rows = ((f"`{name}`", ", ".join(labels), part_of(text)) for name, labels, text in series())
-    return table(["Metric", "Labels", "Description"], (row for row in rows if row[-1]))
+    rows = ((f"`{name}`", ", ".join(labels), prose(text)) for name, labels, text in series())
+    return blocks(INTRODUCTION, table(["Metric", "Labels", "Description"], rows))

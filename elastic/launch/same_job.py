@@ -16,6 +16,7 @@ from dataclasses import replace
 from uuid import uuid4
 
 from everstep.elastic.checkpoint.owner import Owner
+from everstep.elastic.config.differences import differing
 from everstep.elastic.launch.agreed_settings import agreed_in, describe_differences
 from everstep.elastic.launch.code import code_key
 from everstep.elastic.launch.run_spec import RunSpec
@@ -35,7 +36,7 @@ async def check_settings(store: Store, run: RunSpec) -> None:
     """Raise OtherJob, listing the differences, if this process's settings are not the job's."""
     theirs = agreed_in(await _first(store, settings_key(run.job), run.payload))
     mine = agreed_in(run.payload)
-    if theirs != mine:
+    if any(differing(theirs, mine)):
         lines = describe_differences("the job", theirs, "this process", mine)
         raise OtherJob(
             f"Job {run.job} is running with a different configuration than this process. Start "

@@ -54,18 +54,12 @@ class Source(NamedTuple):
 
 
 def check_choice(run_dir: Path, choice: Choice) -> None:
-    """Raise ValueError if a run has no log of Megatron, or has never had the rank or host."""
+    """Raise ValueError if a run has never had the rank or host."""
     hosts: dict[str, None] = {}
     workers = 0
     has_plan = False
     for _, entry in read_lines(run_dir / JOURNAL, JournalEntry, lambda _: None):
         match entry:
-            case StartEntry() if entry.loop != "megatron":
-                raise ValueError(
-                    f"The run in {run_dir} is from before everstep 0.10, and did not use Megatron. "
-                    f"`everstep status {run_dir}` shows its progress and incidents, and its "
-                    f"workers' output is in {run_dir / 'logs'}."
-                )
             case StartEntry() | RestartEntry():
                 workers = max(workers, entry.workers)
             case WorkersReadyEntry():

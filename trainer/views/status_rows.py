@@ -236,16 +236,16 @@ def _check_rows(status: JobStatus, *, failed: bool) -> Rows:
 
 
 def _snapshot_rows(status: JobStatus) -> Rows:
-    if not _is_hooked(status) or status.why_no_snapshots:
+    if not _is_hooked(status) or status.why_no_snapshots or not status.snapshot_copies:
         return
     copies = status.snapshot_copies
     interval = status.snapshot_interval
     cause = status.snapshot_interval_cause
     yield "snapshots", snapshots_of(copies, interval, None, cause)
-    if copies and status.watch_until is not None:
+    if status.watch_until is not None:
         how = f"a snapshot after every iteration until {time_of_day(status.watch_until)}"
         yield "close watch", f"{how}, because wrong results have vanished in their reruns"
-    if copies and status.snapshot_buffers:
+    if status.snapshot_buffers:
         cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
         if status.snapshot_overhead is not None:
             cost += f", and {status.snapshot_overhead:.2%} more time per iteration"

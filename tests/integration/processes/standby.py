@@ -18,7 +18,6 @@ from everstep.elastic.leader.term import AwaitRefusal
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import OpenFile, open_file
 from everstep.elastic.store.memory import MemoryStore
-from everstep.trainer.own_loop.controller.job import OwnLoopFactory
 
 SHAPE = job_shape()
 TIMEOUT_SECONDS = 5.0
@@ -44,9 +43,7 @@ class Standby:
             self._seen.put_nowait(event_of(entry))
 
         def make(recorded: JobSnapshot, now: float) -> Controller:
-            return Controller(
-                SHAPE, devices_of(SHAPE), LIMITS, now, recorded, create_job=OwnLoopFactory()
-            )
+            return Controller(SHAPE, devices_of(SHAPE), LIMITS, now, recorded)
 
         def opened(controller: Controller) -> Recorder:
             loop.call_soon_threadsafe(self.leads.set)

@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from builders import job_clock, job_shape, on_megatron, step_done
-from clusters import start
+from builders import first_plan, job_clock, job_shape, step_done
+from megatron_cluster import Cluster
 
 from everstep.elastic.agent import agent, hardware, progress, snapshot_keeper
 from everstep.elastic.agent.agent import Agent
@@ -197,6 +197,7 @@ def with_node(
             report_seconds=report_seconds,
             heartbeat_seconds=heartbeat_seconds,
             probes=False,
+            progress_initial_seconds=60.0,
         )
         node = Node(tmp_path, health, **spec)
         serving = node.serving = asyncio.create_task(node.agent.run())
@@ -461,19 +462,19 @@ def test_what_its_fork_server_did_not_fork_is_forked_by_the_next(tmp_path: Path)
 
 def test_a_new_worker_begins_with_a_whole_plan(tmp_path: Path) -> None:
     async def story(node: Node) -> None:
-        cluster = start(job_shape(), per_node=2)
+        cluster = Cluster(job_shape())
         device, lost = node.devices
-        again = cluster.without([lost]).advance()
-        change = publication(cluster.history, again.plan)
-        await node.command(Adopt(cluster.plan))
-        assert await node.received(device) == await node.received(lost) == Adopt(cluster.plan)
+        first, again = cluster.plans[1], cluster.plan(1)
+        change = publication({1: first}, again)
+        await node.command(Adopt(first))
+        assert await node.received(device) == await node.received(lost) == Adopt(first)
         await node.command(Quiesce(2, True, (), "because"))
         assert isinstance(await node.received(device), Quiesce)
         await node.command(change)
         assert isinstance(change, PlanChange) and await node.received(device) == change
         node.spawner.workers[lost].kill()
         await node.written(lambda m: isinstance(m, AgentRecord) and Member(lost, 2) in m.ready)
-        assert await node.received(lost) == Adopt(again.plan)
+        assert await node.received(lost) == Adopt(again)
 
     with_node(tmp_path, story)
 
@@ -503,9 +504,7 @@ def test_snapshots_are_fenced_when_reported_and_outlive_the_registration(
                 writer.release(1)
 
         restore = SnapshotId(1, 1)
-        planned = on_megatron(
-            start(job_shape()).plan, servers=plan.servers, restore=restore, holders=((0,),)
-        )
+        planned = first_plan(servers=plan.servers, restore=restore, holders=((0,),))
         await node.command(Adopt(msgspec.structs.replace(planned, generation=2)))
         await node.received(node.devices[0])
         for snapshot in (SnapshotId(1, 0), restore):
@@ -519,7 +518,7 @@ def test_snapshots_are_fenced_when_reported_and_outlive_the_registration(
         report = await node.written(lambda m: isinstance(m, NodeReport))
         assert [held.snapshot for held in report.snapshots] == [restore]
 
-    with_node(tmp_path, story, has_snapshots=True, rack="r1")
+    with_node(tmp_path, story, rack="r1")
 
 
 @pytest.mark.parametrize(
@@ -544,7 +543,7 @@ def test_an_agent_saves_its_snapshots_before_it_exits_and_retries_a_failed_write
     seconds = 0 if ending == "broken host" else 60
 
     async def story():
-        node = Node(tmp_path, health, has_snapshots=True, save=str(tmp_path), save_seconds=seconds)
+        node = Node(tmp_path, health, save=str(tmp_path), save_seconds=seconds)
         serving = asyncio.create_task(node.agent.run())
         record = await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
         plan = MegatronPart(servers={0: record.snapshots}, buddies={})
@@ -568,14 +567,6 @@ def test_an_agent_saves_its_snapshots_before_it_exits_and_retries_a_failed_write
 
     asyncio.run(story())
     assert sorted(held.snapshot for held in files.shards_on_disk(str(tmp_path))) == [(1, 0), (1, 1)]
-
-
-def test_a_job_on_eversteps_own_loop_has_no_port_for_snapshots(tmp_path: Path) -> None:
-    async def story(node: Node) -> None:
-        key = agent_key("job", 0)
-        assert decode("job", key, await node.store.get(key)).snapshots == ""
-
-    with_node(tmp_path, story)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from builders import devices_of, failed, step_done
 from journals import complete
-from stage import running
+from megatron_stage import MegatronStage
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.controller import Controller
@@ -37,6 +37,7 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     RollbackRequested,
     ScaleRequested,
+    ScriptEnded,
     Stop,
     StopRequested,
 )
@@ -56,6 +57,10 @@ from tests.integration.processes.standby import SHAPE, TIMEOUT_SECONDS, Standby,
 def short_pauses(monkeypatch):
     monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 0.001)
     monkeypatch.setattr(own_errors, "LONGEST_PAUSE_SECONDS", 0.001)
+
+
+def running() -> MegatronStage:
+    return MegatronStage(SHAPE)
 
 
 def test_faults_that_struck_while_nobody_led_are_written_once(tmp_path: Path) -> None:
@@ -143,24 +148,23 @@ def test_a_fault_that_the_job_was_not_started_with_is_refused(tmp_path: Path) ->
 
 def test_a_report_that_waits_for_others_outlives_the_leader_that_heard_it(tmp_path: Path) -> None:
     stage = running()
-    part = {"sharded_digest": 1, "replicated_digest": 2}
-    early, late = stage.placed[:2], stage.placed[2:]
+    early, late = stage.ranks[:2], stage.ranks[2:]
 
     def reports(members: list[Member]) -> NodeProgress:
-        return NodeProgress(0, tuple(step_done(1, each, 0, 10.0, **part) for each in members))
+        return NodeProgress(0, tuple(step_done(1, each, 0, 10.0) for each in members))
 
     async def main() -> None:
         store = MemoryStore()
         # Before each event it notes how far the files are written, as if its lease had been over.
         eager = Standby(store, tmp_path, lease_seconds=0.0)
-        for message in stage.stored.values():
+        for message in stage._stored.values():
             await store.put(key_of("job", message), encode(message))
         leading = asyncio.create_task(eager.candidate.run())
         await asyncio.wait_for(eager.leads.wait(), TIMEOUT_SECONDS)
         heard = await store.put(key_of("job", reports(early)), encode(reports(early)))
         other = AgentRecord(7, 1, (), (Member(DeviceId(7, 0), 1),), "node7:7")
         await store.put(key_of("job", other), encode(other))
-        for _ in [other, *(it for it in stage.stored.values() if isinstance(it, AgentRecord))]:
+        for _ in [other, *(it for it in stage._stored.values() if isinstance(it, AgentRecord))]:
             await eager.until("workers_ready")
         assert await store.get(position_key("job")) == str(heard - 1).encode()
         leading.cancel()
@@ -175,12 +179,12 @@ def test_a_report_that_waits_for_others_outlives_the_leader_that_heard_it(tmp_pa
 
     asyncio.run(main())
     (line,) = [json.loads(line) for line in (tmp_path / "steps.jsonl").open()]
-    assert line["weights_digest"] == f"{4:016x}"
+    assert (line["step"], line["generation"]) == (0, 1)
 
 
 async def store_of_running_job() -> MemoryStore:
     store = MemoryStore()
-    for message in running().stored.values():
+    for message in running()._stored.values():
         await store.put(key_of("job", message), encode(message))
     return store
 
@@ -192,7 +196,7 @@ def unconnected(store: MemoryStore, run_dir: Path) -> Standby:
 def test_a_step_is_written_although_the_first_leader_fails_on_it_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr(term, "POSITION_SECONDS", 600)
     plant_bug(monkeypatch, Controller, "_record_step")
-    reports = NodeProgress(0, tuple(step_done(1, each, 0, 10.0) for each in running().placed))
+    reports = NodeProgress(0, tuple(step_done(1, each, 0, 10.0) for each in running().ranks))
 
     async def main():
         store = await store_of_running_job()
@@ -478,11 +482,13 @@ def test_the_last_steps_of_a_job_that_was_done_before_anybody_led_again_are_writ
         store = MemoryStore()
         begun = await store.put(position_key("job"), b"0")
         await store.put(position_key("job"), str(begun).encode())
-        for message in stage.stored.values():
+        for message in stage._stored.values():
             await store.put(key_of("job", message), encode(message))
-        statuses = {member: fresh_status(member) for member in stage.placed}
+        statuses = {member: fresh_status(member) for member in stage.ranks}
         for step in range(SHAPE.steps):
-            done = [step_done(1, member, step, 10.0 + step) for member in stage.placed]
+            done = [step_done(1, member, step, 10.0 + step) for member in stage.ranks]
+            if step == SHAPE.steps - 1:
+                done += [ScriptEnded(1, member, step) for member in stage.ranks]
             for word in done:
                 statuses[word.member] = updated_status(statuses[word.member], word)
             for node in range(SHAPE.replicas):
@@ -509,7 +515,7 @@ def test_a_leader_whose_watch_delivers_nothing_steps_down_and_drops_no_node(tmp_
             devices = tuple(device for device in stage.devices if device.node == node)
             record = AgentRecord(node, 1, devices, tuple(Member(d, 1) for d in devices), "node:7")
             await store.put(key_of("job", record), encode(record))
-        for message in (Adopt(stage.controller.plan), failed(stage.placed[0], 0.0)):
+        for message in (Adopt(stage.controller.plan), failed(stage.ranks[0], 0.0)):
             await store.put(key_of("job", message), encode(message))
         agents, watch = (await store.get_prefix("/everstep/job/agents/")).values, store.watch
         store.watch = lambda key, **kwargs: (nothing if key.endswith("job/") else watch)(

@@ -7,23 +7,22 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 import pytest
+from builders import DEMO
 
 from everstep.elastic.checkpoint import owner
-from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.launch.same_job import check_folders, check_settings
 from everstep.elastic.launch.stored_job import OtherJob
-from everstep.elastic.leader.checkpoint_location import FolderLocation
 from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.file import load
-from everstep.trainer.own_loop.launch.run_spec import run_spec
-from everstep.trainer.selftest.commands import DEMO_CONFIG
+from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.run_spec import run_spec
 
 
 def spec(run_dir, *settings):
-    return run_spec(load(DEMO_CONFIG, ["data.kind=mock", *settings]), (), run_dir)
+    return run_spec(load(DEMO, settings), (), run_dir, Role())
 
 
 @pytest.mark.parametrize("scheme", ["", "memory://"])
@@ -52,17 +51,12 @@ def test_a_killed_job_is_waited_for_by_others_and_not_by_itself(tmp_path, monkey
     assert len(said) == 1 and [each.name for each in tmp_path.iterdir()] == ["second.owner"]
 
 
-def test_nothing_is_removed_where_two_jobs_have_come_to_hold_the_folder(tmp_path):
-    for name in ("suspended", "newer"):
-        Owner(str(tmp_path), name, name).write(owner.HOLDS)
-    with pytest.raises(FolderTaken, match="both use this directory"):
-        asyncio.run(FolderLocation(str(tmp_path)).remove(CheckpointId(1, 1)))
-
-
 @pytest.mark.parametrize(("unmounted", "setting"), [("run", "--run-dir"), ("saved", "location")])
 def test_the_same_path_is_not_the_same_folder(tmp_path, monkeypatch, unmounted, setting):
     monkeypatch.setattr(owner, "RENEW_SECONDS", 0.01)
-    run = spec(tmp_path / "run", f"checkpoint.location={tmp_path / 'saved'}")
+    run = spec(
+        tmp_path / "run", f"checkpoint.location={tmp_path / 'saved'}", "checkpoint.every_steps=5"
+    )
 
     async def join():
         store = MemoryStore()
@@ -78,18 +72,20 @@ def test_the_same_path_is_not_the_same_folder(tmp_path, monkeypatch, unmounted, 
 
 
 def test_settings_that_differ_are_named_and_new_ones_are_none(tmp_path):
+    run, other = (spec(tmp_path, f"health.max_recoveries={number}") for number in (5, 7))
+
     async def join():
-        store, run = MemoryStore(), spec(tmp_path)
-        older = run.payload.replace(',"share_gpus":null', "")
+        store = MemoryStore()
+        older = run.payload.replace(',"network":null', "")
         assert older != run.payload
         await check_settings(store, replace(run, payload=older))
         await check_settings(store, run)
-        await check_settings(store, spec(tmp_path / "logs", "train.learning_rate=0.5"))
+        await check_settings(store, other)
 
     with pytest.raises(OtherJob) as refusal:
         asyncio.run(join())
-    rate = "train.learning_rate: the job has 0.001, but this process has 0.5"
-    assert all(each in str(refusal.value) for each in (rate, "--run-dir", "everstep stop"))
+    named = "health.max_recoveries: the job has 5, but this process has 7"
+    assert all(each in str(refusal.value) for each in (named, "everstep stop"))
 
 
 def test_a_directory_is_followed_when_it_is_renamed_and_made_anew_when_it_is_removed(tmp_path):

@@ -1,12 +1,11 @@
-"""Whoever does not belong to the job is refused at every port of an agent, and does no harm."""
+"""Whoever does not belong to the job is refused at an agent's rendezvous, and does no harm."""
 
 from __future__ import annotations
 
 import asyncio
 import pickle
 import socket
-from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -14,12 +13,6 @@ import msgspec
 import pytest
 from torch.distributed import DistNetworkError
 
-from everstep.elastic.checkpoint.served_files import (
-    MAX_REQUEST_BYTES,
-    FileServer,
-    Read,
-    open_served,
-)
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.rendezvous.server import MAX_BYTES, Add, Put, RendezvousServer
 from everstep.elastic.wire.client import MessageConnection
@@ -29,7 +22,6 @@ from everstep.elastic.wire.signatures import password_of
 SECONDS = 10.0
 """Spent only by a test that fails."""
 TOKEN = "of-the-job"
-SHARE = "node0/step-9-g2/s0-r0-t0.distcp"
 
 
 class Planted:
@@ -95,38 +87,11 @@ def encoded(message: msgspec.Struct) -> bytes:
     return msgspec.msgpack.encode(message)
 
 
-async def files(tmp_path: Path) -> None:
-    share = tmp_path / SHARE
-    share.parent.mkdir(parents=True)
-    share.write_bytes(b"content")
-    with ThreadPoolExecutor() as threads:
-        server = FileServer(str(tmp_path), threads, TOKEN)
-        address = await server.start("127.0.0.1")
-
-        def use() -> None:
-            planted = pickle.dumps(Planted(tmp_path / "made"))
-            with open_served(address, SHARE, SECONDS, TOKEN) as file:
-                sent = foreign(MAX_REQUEST_BYTES, planted)
-                sent["a message for another port"] = b"".join(
-                    (frame(password_of(TOKEN)), frame(encoded(Put("key", b""))))
-                )
-                whole = Read(SHARE, 0, -1)
-                sent["a file without limit"] = frame(password_of(TOKEN)) + frame(encoded(whole))
-                for number, (what, message) in enumerate(sent.items(), start=1):
-                    assert answer(address, message) == b"", what
-                    assert server.refused == number, what
-                assert file.read() == b"content"
-
-        await asyncio.to_thread(use)
-        await server.close()
-
-
-@pytest.mark.parametrize("scene", [rendezvous, files])
 def test_foreign_messages_are_refused_and_counted_and_others_are_answered(
-    tmp_path: Path, scene: Callable[[Path], Awaitable[None]], caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def bounded() -> None:
-        await asyncio.wait_for(scene(tmp_path), SECONDS)
+        await asyncio.wait_for(rendezvous(tmp_path), SECONDS)
 
     asyncio.run(bounded())
     assert not (tmp_path / "made").exists()

@@ -12,17 +12,17 @@ import yaml
 
 from everstep.elastic.launch.same_job import check_code, check_settings
 from everstep.elastic.launch.stored_job import NoJob
-from everstep.elastic.launch.upgrade import await_own_protocol
+from everstep.elastic.launch.upgrade import join_protocol
 from everstep.elastic.store.open import open_store
 from everstep.trainer.config.file import ConfigError
 from everstep.trainer.config.script import split_arguments
 from everstep.trainer.config.short_job import load_as_written
 from everstep.trainer.launch import script_command
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron import flags
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.read_job import read_job
+from everstep.trainer.launch.run_spec import run_spec
 from everstep.trainer.launch.shared_job import for_agent, for_command, for_controller
 from everstep.trainer.script import code_archive
 
@@ -57,11 +57,11 @@ def reads(tmp_path, etcd, monkeypatch):
 
 def join_as_agent():
     config = for_agent(load_as_written(JOB), RUN)
-    run = loop_of(config).build((), RUN, Role(range(1)), None)[0].run
+    run = run_spec(config, (), RUN, Role(range(1)))
 
     async def join():
         async with open_store(config.store, Path("etcd.log")) as store:
-            await await_own_protocol(store, run.job, 5, print)
+            await join_protocol(store, run.job)
             await check_code(store, run, with_files=False)
             await check_settings(store, run)
 
@@ -115,7 +115,7 @@ def test_command_finds_the_running_job_after_the_file_changed():
     ("override", "error"),
     [
         ("script.arguments=--name 'a", "script.arguments: No closing quotation"),
-        ("script.path=null", "has no script.path"),
+        ("script.path=null", "script.path: The value must be text"),
         ("cluster.nodes=many", "cluster.nodes: The value must be a whole number"),
         ("job=Run_1", "job: The value must be"),
         ("health.lease_second=3", "Did you mean health.lease_seconds"),

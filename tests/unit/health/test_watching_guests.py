@@ -10,6 +10,7 @@ from megatron_stage import shape_of
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
@@ -118,7 +119,9 @@ def test_a_guest_that_is_too_busy_for_heartbeats_has_not_ignored_its_order():
 
 def slow_slots(seconds):
     """Which places are found slow at TP4 x DP2, where replica 1 is a guest without slot 0."""
-    cluster = Cluster(shape_of(tensor=4, replicas=2, batch=24))
+    cluster = Cluster(
+        shape_of(tensor=4, replicas=2, batch=24, guests=GuestRules(degrees=(3,), always=True))
+    )
     plan = cluster.plan(4)
     assert plan.guests
     found = SlowDevices(cluster.shape, 60.0)

@@ -33,7 +33,6 @@ from everstep.trainer.views.compare import compare_runs
 from everstep.trainer.views.event_text import describe
 from everstep.trainer.views.live import view
 from everstep.trainer.views.status import render
-from tests.run_settings import write_settings
 
 Entry = dict[str, Any]
 FIRST = 50_000
@@ -280,13 +279,9 @@ def test_the_view_shows_a_traceback_once_and_leaves_steps_to_megatron(is_termina
 
 
 def test_what_is_loaded_is_named_by_megatrons_iterations() -> None:
-    refused = describe(
-        entry_of("checkpoint_refused", {"step": 9, "tier": "local", "reason": "x"}), "megatron"
-    )
+    refused = describe(entry_of("checkpoint_refused", {"step": 9, "tier": "local", "reason": "x"}))
     assert refused == "The snapshot on disk of iteration 10 cannot be loaded: x."
-    restored = describe(
-        entry_of("restored", {"step": 10, "checkpoint": "iter_0000010"}), "megatron"
-    )
+    restored = describe(entry_of("restored", {"step": 10, "checkpoint": "iter_0000010"}))
     assert restored == "Training resumes after iteration 10, from iter_0000010."
 
 
@@ -298,12 +293,10 @@ def test_the_loss_chart_begins_where_the_run_did() -> None:
     assert ">50000<" in chart and ">0<" not in chart
 
 
-@pytest.mark.parametrize("loop", ["megatron", "everstep"])
-def test_a_run_that_moved_in_is_compared_from_its_first_step(tmp_path: Path, loop: str) -> None:
+def test_a_run_that_moved_in_is_compared_from_its_first_step(tmp_path: Path) -> None:
     for name, first in (("whole", 0), ("moved", 3)):
         (tmp_path / name).mkdir()
         lines = ({"step": n, "loss": 1.0, "sample_digest": str(n)} for n in range(first, 6))
         (tmp_path / name / "steps.jsonl").write_text("".join(f"{json.dumps(n)}\n" for n in lines))
-        write_settings(tmp_path / name / "config.yaml", f"script: {{loop: {loop}}}")
     found = compare_runs(tmp_path / "whole", tmp_path / "moved", 0.0)
-    assert (found.equal, found.from_step) == ((True, 3) if loop == "megatron" else (False, None))
+    assert (found.equal, found.from_step) == (True, 3)

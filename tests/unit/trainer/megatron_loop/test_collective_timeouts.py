@@ -16,11 +16,10 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.heartbeat import Activity
 from everstep.health.liveness import Liveness
-from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.megatron_loop.communicators.status import GroupTimeout
 from everstep.trainer.megatron_loop.watch import stack_snapshot, watch
 
-LIMITS, TICK = HealthConfig(**HEALTH), 10
+LIMITS, TICK = HealthConfig(), 10
 TIMEOUT, INITIAL = 60, LIMITS.progress_initial_seconds
 BARRIER = "/packages/torch/distributed/distributed_c10d.py:1 barrier"
 COMPILES = "/packages/triton/compiler/compiler.py:1 compile"

@@ -10,11 +10,10 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.heartbeat import Activity
-from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.megatron_loop.watch import stack_snapshot, watch
 from everstep.trainer.megatron_loop.worker.stand_in import PLACE, StandIn
 
-LIMITS = HealthConfig(**HEALTH)
+LIMITS = HealthConfig()
 FRAME = "user/pretrain.py:1 forward"
 
 
