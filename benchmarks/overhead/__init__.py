@@ -1,1 +1,0 @@
-"""The failure-free overhead of everstep's loop, compared with megatron-core's training step."""
