@@ -32,7 +32,7 @@ def amount(count: int) -> str:
 
 
 def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = True) -> str:
-    """Describe what a job on Megatron's loop does if it loses one GPU.
+    """Describe what a job does if it loses one GPU.
 
     `saves` is whether the script has --save.
     """
@@ -45,7 +45,7 @@ def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = Tru
 
 
 def loss_outcome(shape: JobShape, outcome: ForecastLayout | NoPlan, saves: bool) -> str:
-    """Return a phrase that says how a job on Megatron's loop continues after losing GPUs."""
+    """Return a phrase that says how a job continues after losing GPUs."""
     if isinstance(outcome, NoPlan):
         waits = "saves and waits" if saves else "waits, and cannot save without --save"
         return f"the job {waits}: {outcome.reason}"

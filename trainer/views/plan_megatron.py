@@ -1,4 +1,4 @@
-"""The output of `everstep plan` on Megatron's loop: the effect of losing a GPU or a node.
+"""The output of `everstep plan`: the effect of losing a GPU or a node.
 
 The dry run shares the sentences on host and GPU memory.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from random import Random
 
 from rich.console import Group
 from rich.text import Text
@@ -36,7 +37,6 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_formatting import amount, loss_outcome
-from everstep.trainer.views.random_failures import random_coordinates
 from everstep.trainer.views.row_table import row_table
 
 Row = tuple[str, str]
@@ -73,9 +73,8 @@ def forecast_losses(
         lost = [preferred[place] for place in failed]
         losses = {f"without {counted(len(lost), 'GPU')}": [lost]}
     elif lose is not None:
-        draws = [
-            [preferred[p] for p in random_coordinates(shape, lose, seed)] for seed in range(seeds)
-        ]
+        in_use = list(preferred.values())
+        draws = [Random(seed).sample(in_use, lose) for seed in range(seeds)]
         losses = {f"without {counted(lose, 'random GPU')}": draws}
     else:
         losses = {f"if {gpu} is lost": [[it]] for gpu, it in single_losses(shape, devices).items()}
@@ -101,7 +100,7 @@ def forecast_losses(
     grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
     spares = counted(len(devices) - shape.workers, "spare GPU")
     forecast = Group(
-        Text(f"{config.job}: Megatron's loop, {grid}, {spares}", style="bold"),
+        Text(f"{config.job}: {grid}, {spares}", style="bold"),
         row_table(rows),
         Text(),
         Text(OF_MODULES if rules_of(shape).modules else MODEL, style="dim"),

@@ -1,4 +1,4 @@
-"""The effects of a lost GPU on Megatron's loop, as `everstep plan` and a dry run show them."""
+"""The effects of a lost GPU, as `everstep plan` and a dry run show them."""
 
 import pytest
 import yaml
@@ -118,10 +118,20 @@ def test_random_losses_are_counted_by_their_result(plan):
     assert "without 3 random GPUs the job continues with 2 of 4" in plan("--lose", "3")[1]
 
 
-def test_there_is_nothing_to_draw(plan):
-    code, text = plan("--svg", "plan.svg")
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--lose 1 --fail 0.0", "--lose cannot be combined with --fail"),
+        ("--lose 8", "The job trains on only 8 GPUs"),
+        ("--fail 4.0", "The replicas are 0..3"),
+        ("--fail node2/0", "This device does not exist"),
+        ("--fail first", "Write the failure as REPLICA.SLOT"),
+    ],
+)
+def test_impossible_losses_are_refused(plan, options, words):
+    code, text = plan(*options.split())
     assert code == 2
-    assert "--svg draws how shards move" in text
+    assert words in text
 
 
 @pytest.mark.parametrize(
