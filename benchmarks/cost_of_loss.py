@@ -33,8 +33,9 @@ from benchmarks.lib.common import run_main
 from benchmarks.lib.megatron_losses import MODELS, PublishedJob
 from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.megatron.forecast import ForecastLayout, outcome_of_loss
-from everstep.elastic.planning.megatron.planner import Restart, RestorePoint, plan_restart
-from everstep.elastic.planning.situation import Answers, PlannerInput
+from everstep.elastic.planning.megatron.planner import Restart, plan_restart
+from everstep.elastic.planning.megatron.restore_points import RestorePoint
+from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -111,7 +112,7 @@ def _plan_seconds(job: PublishedJob) -> Iterator[float]:
     for count in 0, 1, job.gpus // 250, job.gpus // 50, job.gpus // 50 + 1, 0:
         lost = set(failing[:count])
         workers = {member.device: member for member in members if member.device not in lost}
-        situation = PlannerInput(len(plans) + 1, workers, Answers(), plans, "", preferred)
+        situation = PlannerInput(len(plans) + 1, workers, plans, "", preferred)
         start = time.process_time()
         plan = plan_restart(shape, situation, Restart(RestorePoint(-1), -1, agents))
         yield time.process_time() - start

@@ -37,7 +37,6 @@ from typing import NamedTuple
 
 from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.stratified import Stratified
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.trainer.config.file import load
 from everstep.trainer.operations.simulation_scenario import scenario_of
 from everstep.trainer.selftest.commands import progress
@@ -195,7 +194,7 @@ def load_job(model: Model, *settings: str) -> Scenario:
 
 def on_cluster(job: Scenario, gpus: int, source: Poisson, failures: int) -> Scenario:
     """Return the job on about `gpus` GPUs, for as long as it takes to have so many failures."""
-    shape, together = job.shape, rules_of(job.shape).replicas_together
+    shape, together = job.shape, job.shape.megatron.replicas_together
     job = job.resized(together * max(1, gpus // (shape.tensor * shape.stages * together)))
     job = replace(job, failures=Stratified(source.rate, source.causes, first_spare=job.nodes))
     return replace(job, days=failures * job.between_failures / DAY)

@@ -37,7 +37,6 @@ from typing import NamedTuple
 from benchmarks.lib.common import run_main
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron import guest_costs
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
@@ -119,7 +118,7 @@ def counted(job: Job, folder: Path) -> tuple[GuestSize, Cost]:
 
 def estimated(shape: JobShape, guest: GuestSize) -> Cost:
     """Return what the planner expects of the job's only guest."""
-    model = rules_of(shape).model
+    model = shape.megatron.model
     assert model is not None
     only_matmuls = shape.with_megatron(model=replace(model, network_bytes=math.inf))
     moved = guest_costs.exchanged_bytes(shape, guest, shape.replicas - guest.replicas, 1)
@@ -128,7 +127,7 @@ def estimated(shape: JobShape, guest: GuestSize) -> Cost:
 
 def ideal(shape: JobShape, guest: GuestSize) -> Cost:
     """Return the cost if all work and weights were divided evenly, without padding."""
-    model = rules_of(shape).model
+    model = shape.megatron.model
     assert model is not None
     ranks = guest.degree * guest.stages
     weights = shape.tensor * model.parameters(model.sizes, 1).dense

@@ -37,7 +37,6 @@ from rich.table import Table
 
 from benchmarks.lib.common import run_main
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.step import Step, plan_step
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.operations.simulation_scenario import scenario_of
@@ -132,9 +131,7 @@ def _dense_job(
         # Neither publication limits GPU memory.
         "cluster": {"nodes": nodes, "devices_per_node": tensor, "device_memory_bytes": 10**13},
         "parallel": parallel,
-        "script": {"path": "pretrain_gpt.py", "world_size": nodes * tensor, "loop": "megatron"},
-        "model": {"provider": "__main__:model"},
-        "data": {"kind": "script"},
+        "script": {"path": "pretrain_gpt.py", "world_size": nodes * tensor},
         "megatron": {"guests": {"degrees": range(lowest_degree, tensor + 1), "model": sizes}},
         "train": train | {"steps": 9, "micro_batch_size": 1, "dtype": "bfloat16"},
         "checkpoint": {"every_seconds": None},
@@ -204,7 +201,7 @@ def figure_6(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 def figure_6_on_megatron(ntp: Scenario, seeds: Sequence[int]) -> Rows:
     """Yield the throughput that everstep loses, with a free and with an exact batch."""
     job = ntp.shape
-    model = rules_of(job).model
+    model = job.megatron.model
     assert model is not None
     # TP overlap needs sequence parallelism, and speeds up only the full replicas.
     tuned = replace(model, tp_overlap=True, sizes=replace(model.sizes, sequence=model.sequence))

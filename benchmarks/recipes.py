@@ -114,7 +114,7 @@ def read(name: str, path: Path, _rank: int) -> RunConfig:
     ):
         flags = megatron_script.read(msgspec.json.encode((script, None, [])))
     cluster = {"nodes": gpus // per_node, "devices_per_node": per_node}
-    config = RunConfig.model_validate(job_settings(script, flags, {}) | {"cluster": cluster})
+    config = RunConfig.model_validate(job_settings(script, flags) | {"cluster": cluster})
     if config.megatron.why_no_hooks:
         raise ModelRefused(config.megatron.why_no_hooks)
     return config

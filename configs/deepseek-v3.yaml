@@ -6,7 +6,6 @@
 job: deepseek-v3
 cluster: {nodes: 256, devices_per_node: 8}
 script:
-  loop: megatron
   path: /opt/Megatron-LM/pretrain_gpt.py
   arguments: |
     --tensor-model-parallel-size 2 --sequence-parallel
@@ -74,12 +73,6 @@ megatron:
       ep_overlap: true
       flex_dispatcher: true
   load: {folder: /checkpoints/deepseek-v3}
-model: {provider: '__main__:model'}
-data: {kind: script}
 train: {steps: 235000, global_batch_size: 15360, micro_batch_size: 1, seq_length: 4096,
   dtype: bfloat16}
 checkpoint: {location: /checkpoints/deepseek-v3, every_steps: 100}
-health: {spawn_timeout_seconds: 600.0, heartbeat_timeout_seconds: 120.0, stopped_timeout_seconds: 10.0,
-  progress_floor_seconds: 30.0, progress_initial_seconds: 3600.0, lease_seconds: 15.0,
-  drain_timeout_seconds: 600.0, leader_lease_seconds: 10.0, corroboration_seconds: 3.0,
-  quiesce_timeout_seconds: 120.0, collective_timeout_seconds: 600.0}

@@ -5,7 +5,6 @@
 job: llama-3-1-8b
 cluster: {nodes: 8, devices_per_node: 8}
 script:
-  loop: megatron
   path: /opt/Megatron-LM/pretrain_gpt.py
   arguments: |
     --tensor-model-parallel-size 2 --sequence-parallel --tp-comm-overlap
@@ -37,12 +36,6 @@ megatron:
       mlp_matrices: 3, expert_tensor: 2, sequence_parallel: true, optimizer_instances: 1,
       untied_output: true, tp_overlap: true}
   load: {folder: /checkpoints/llama-3.1-8b}
-model: {provider: '__main__:model'}
-data: {kind: script}
 train: {steps: 900000, global_batch_size: 512, micro_batch_size: 1, seq_length: 8192,
   dtype: bfloat16}
 checkpoint: {location: /checkpoints/llama-3.1-8b, every_steps: 200}
-health: {spawn_timeout_seconds: 600.0, heartbeat_timeout_seconds: 120.0, stopped_timeout_seconds: 10.0,
-  progress_floor_seconds: 30.0, progress_initial_seconds: 3600.0, lease_seconds: 15.0,
-  drain_timeout_seconds: 600.0, leader_lease_seconds: 10.0, corroboration_seconds: 3.0,
-  quiesce_timeout_seconds: 120.0, collective_timeout_seconds: 600.0}

@@ -5,7 +5,6 @@
 job: mixtral-8x7b
 cluster: {nodes: 8, devices_per_node: 8}
 script:
-  loop: megatron
   path: /opt/Megatron-LM/pretrain_gpt.py
   arguments: |
     --expert-model-parallel-size 8 --moe-token-dispatcher-type alltoall --moe-grouped-gemm
@@ -40,12 +39,6 @@ megatron:
       ffn: 14336, mlp_matrices: 3, experts: 8, experts_per_token: 2, expert_hidden: 4096,
       expert_ffn: 14336, expert_parallel: 8, optimizer_instances: 1, untied_output: true}
   load: {folder: /checkpoints/mixtral-8x7b}
-model: {provider: '__main__:model'}
-data: {kind: script}
 train: {steps: 500000, global_batch_size: 256, micro_batch_size: 1, seq_length: 4096,
   dtype: bfloat16}
 checkpoint: {location: /checkpoints/mixtral-8x7b, every_steps: 500}
-health: {spawn_timeout_seconds: 600.0, heartbeat_timeout_seconds: 120.0, stopped_timeout_seconds: 10.0,
-  progress_floor_seconds: 30.0, progress_initial_seconds: 3600.0, lease_seconds: 15.0,
-  drain_timeout_seconds: 600.0, leader_lease_seconds: 10.0, corroboration_seconds: 3.0,
-  quiesce_timeout_seconds: 120.0, collective_timeout_seconds: 600.0}

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import FRAGMENTATION
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.health.events import DeviceId
@@ -35,7 +34,7 @@ class PublishedJob(NamedTuple):
     def on_cluster(self, spare_domains: int = 0) -> tuple[JobShape, tuple[DeviceId, ...]]:
         """Return the job and the GPUs of the fewest nodes or racks that hold it, plus spares."""
         shape = _published_shape(self.model)
-        rules, replicas = rules_of(shape), self.gpus // (shape.tensor * shape.stages)
+        rules, replicas = shape.megatron, self.gpus // (shape.tensor * shape.stages)
         assert rules.model is not None
         domain, node = (72, 4) if self.racks else (8, 8)
         neighbors = min(domain, rules.model.sizes.expert_parallel)

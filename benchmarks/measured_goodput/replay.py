@@ -10,7 +10,7 @@ from benchmarks.measured_goodput.batch_scripts import (
 )
 from benchmarks.measured_goodput.records import Record, attempts
 from benchmarks.measured_goodput.schedules import LOST_NODE
-from everstep.elastic.planning.job_shape import MegatronRules, PlacementRules, megatron_shape
+from everstep.elastic.planning.job_shape import JobShape
 from everstep.trainer.simulation.costs import FREE
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, HOUR, Failure
@@ -23,17 +23,8 @@ POLICIES = {
     TORCHRUN: Policy.RESTART,
 }
 """The simulator's own torchrun waits for its full size."""
-SHAPE = megatron_shape(
-    tensor=1,
-    stages=1,
-    replicas=NODES,
-    global_batch_size=BATCH,
-    micro_batch_size=1,
-    steps=1,
-    rules=PlacementRules(),
-    megatron=MegatronRules(),
-    start_seconds=None,
-    return_seconds=None,
+SHAPE = JobShape(
+    tensor=1, stages=1, replicas=NODES, global_batch_size=BATCH, micro_batch_size=1, steps=1
 )
 
 

@@ -4,7 +4,7 @@
 job: deepseek-v3-h100
 cluster: {nodes: 128, devices_per_node: 8}
 parallel: {tensor: 2, pipeline: 8, replicas: 64}
-script: {path: recipe.py, world_size: 1024, loop: megatron}
+script: {path: recipe.py, world_size: 1024}
 megatron:
   bridge: true
   context: 1
@@ -45,12 +45,7 @@ megatron:
       recomputed_modules: [mla_up_proj, mlp]
       keeps_swiglu: true
       flex_dispatcher: true
-model: {provider: '__main__:model', peak_flops: 989000000000000.0}
-data: {kind: script}
+model: {peak_flops: 989000000000000.0}
 train: {steps: 50, global_batch_size: 16384, micro_batch_size: 1, seq_length: 4096,
   dtype: bfloat16}
 checkpoint: {location: /checkpoints, every_seconds: auto}
-health: {spawn_timeout_seconds: 600.0, heartbeat_timeout_seconds: 120.0, stopped_timeout_seconds: 10.0,
-  progress_floor_seconds: 30.0, progress_initial_seconds: 3600.0, lease_seconds: 15.0,
-  drain_timeout_seconds: 600.0, leader_lease_seconds: 10.0, corroboration_seconds: 3.0,
-  quiesce_timeout_seconds: 120.0, collective_timeout_seconds: 600.0}

@@ -12,7 +12,6 @@ from statistics import fmean
 import msgspec
 
 from everstep.elastic.config.limits import read_limited
-from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
@@ -72,8 +71,6 @@ def _measure(run_dir: Path) -> dict[str, float]:
                 plans.append(batch)
             case RanksKeptEntry() if batch.kept_ranks:
                 in_place.add(batch.generation)
-            case CheckpointEntry() if batch.stall_seconds:
-                measured["save"].append(batch.stall_seconds)
     if not all(plan.snapshot_copies for plan in plans):
         raise ValueError(
             f"{run_dir} is not the run of a Megatron job, so its recoveries took other times. Give "

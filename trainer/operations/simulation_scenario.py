@@ -10,7 +10,6 @@ from typing import Any
 from everstep.elastic.config.limits import MAX_HISTORY_BYTES, read_limited
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import FRAGMENTATION, whole_memory_problem
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.trainer.config.run import RunConfig
@@ -76,11 +75,6 @@ def scenario_of(
     `gpu_memory` is in GiB, and `fields` has additional fields of the scenario. Raises ValueError.
     """
     cluster = config.cluster
-    if not config.on_megatron_loop:
-        raise ValueError(
-            "Only a Megatron job can be simulated. Write its job file with `everstep megatron "
-            "--dry-run`."
-        )
     if config.megatron.modules:
         raise ValueError("A MIMO job whose modules have their own GPUs cannot be simulated.")
     host = cluster.devices_per_node
@@ -89,7 +83,7 @@ def scenario_of(
             f"--domain {domain} must be a multiple of cluster.devices_per_node, which is {host}."
         )
     shape = _shape_on_cluster(config, domain, gpu_memory)
-    if model := rules_of(shape).model:
+    if model := shape.megatron.model:
         work = 6 * shape.global_batch_size * model.sequence * model.work(model.sizes)
         step = work * shape.tensor / shape.workers / model.flops
         fields["costs"] = {"step": step, **fields.get("costs", {})}
@@ -152,7 +146,7 @@ def _shape_on_cluster(config: RunConfig, domain: int, gpu_memory: int) -> JobSha
         "device_memory_bytes": cluster.device_memory_bytes or gpu_memory * STATE_BYTES_PER_GIB,
     }
     shape = job_shape(config.model_copy(update={"cluster": cluster.model_copy(update=rules)}))
-    if cluster.device_memory_bytes or not rules_of(shape).model:
+    if cluster.device_memory_bytes or not shape.megatron.model:
         return shape
     total = gpu_memory * 2**30
     memory = MemoryProfile(total, total * (1 - FRAGMENTATION), OUTSIDE_BYTES)

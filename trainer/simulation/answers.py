@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from math import ceil, inf, sqrt
 from statistics import fmean, stdev
 
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.trainer.simulation.costs import LOW_OVERHEAD
 from everstep.trainer.simulation.engine import LOSSES
 from everstep.trainer.simulation.failures import DAY
@@ -133,7 +132,7 @@ def answer(
     simulated.
     """
     shape = scenario.shape
-    together = rules_of(shape).replicas_together
+    together = shape.megatron.replicas_together
     if not 0 <= target <= 1:
         raise ValueError(f"--target {target:g} must be from 0 to 1, such as 0.95.")
     if not 0 <= price < inf:

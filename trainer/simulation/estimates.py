@@ -13,7 +13,7 @@ from collections import Counter
 from functools import cache, lru_cache
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import fewest_replicas, rules_of
+from everstep.elastic.planning.megatron.full_replicas import fewest_replicas
 from everstep.elastic.planning.megatron.guest_sizes import best_first, fitting_sizes, price
 from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.step import plan_step
@@ -31,7 +31,7 @@ class EstimatedLayouts:
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
         self._choice = _Choice(shape, scenario.linked)
-        by_host = rules_of(shape).neighbors_share_host and scenario.linked <= scenario.host
+        by_host = shape.megatron.neighbors_share_host and scenario.linked <= scenario.host
         self.block = scenario.host if by_host else scenario.domain
         whole, rest = divmod(scenario.gpus, self.block)
         self._domains = [0] * self.block + [whole]  # how many have each number of healthy GPUs
@@ -83,7 +83,7 @@ class _Choice:
         """Return the layout if `counts[n]` domains have `n` healthy GPUs."""
         shape = self._shape
         domains = +Counter(dict(enumerate(counts)))
-        together = rules_of(shape).replicas_together
+        together = shape.megatron.replicas_together
         blocks = together * shape.stages * shape.tensor // self._linked
         whole = _take(domains, self._linked, blocks, shape.replicas // together)
         if shape.rules.tensor_across_nodes:
@@ -102,7 +102,7 @@ class _Choice:
         return max(options, key=self._worth)
 
     def _worth(self, layout: Layout) -> float:
-        if rules_of(self._shape).keeps_every_guest:
+        if self._shape.megatron.keeps_every_guest:
             return layout.gpus
         return layout.throughput - price(self._shape, [*Counter(dict(layout.guests)).elements()])
 
@@ -115,6 +115,6 @@ class _Choice:
         numbers = range(1, len(guests) + 1)
         count = bisect_right(numbers, "", key=lambda n: whole_memory_problem(shape, whole, n))
         throughput = cache(lambda number: plan_step(shape, whole, guests[:number]).throughput)
-        if count and not rules_of(shape).keeps_every_guest:
+        if count and not shape.megatron.keeps_every_guest:
             count = bisect_left(range(count), throughput(count), key=throughput)
         return Layout.of(shape, whole, guests[:count], throughput(count))

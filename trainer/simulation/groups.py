@@ -7,12 +7,11 @@ tests/megatron/operations/test_simulated_pauses.py compares these numbers with r
 from __future__ import annotations
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 
 
 def across_replicas(shape: JobShape, replicas: int) -> int:
     """Return the groups that change with the number of full replicas."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     world = replicas * shape.tensor * shape.stages > 1
     gradient_norm = world and (rules.model is None or rules.model.optimizer_instances > 0)
     data = replicas > 1
@@ -23,7 +22,7 @@ def across_replicas(shape: JobShape, replicas: int) -> int:
 
 def inside_replica(shape: JobShape, tensor: int, stages: int) -> int:
     """Return the groups that a replica of this size can keep while it has all its ranks."""
-    rules = rules_of(shape)
+    rules = shape.megatron
     model = tensor * stages > 1
     pipeline = 2 if stages > 1 else 0
     context = rules.context > 1

@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.choice import choose_replicas
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member, RankPlacement
@@ -87,7 +86,7 @@ class Cluster:
 
     def _without(self, lost: frozenset[int]) -> Layout:
         """Return the layout that the planner chooses without the `lost` GPUs."""
-        rules = rules_of(self._shape)
+        rules = self._shape.megatron
         if rules.fabrics or rules.keeps_every_guest:
             return self._plan(lost)
         # To the planner, any node is as good as another that has as many GPUs.

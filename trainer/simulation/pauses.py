@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.trainer.simulation import groups
 from everstep.trainer.simulation.costs import COMPILING, HANGS, RESTART_GROUPS
@@ -46,7 +45,7 @@ class Pauses:
     def after_failures(self, hits: Collection[Failure], before: Layout, after: Layout) -> float:
         """Record the loss of the processes that `hits` end, and return the pause."""
         costs = self._costs
-        rules = rules_of(self._shape)
+        rules = self._shape.megatron
         # A rank that crashes takes its worker and standby along, and the new worker tests its GPU.
         new_worker = costs.burn_in + costs.imports
         if any(not hit.gpus for hit in hits):

@@ -11,7 +11,6 @@ from math import inf
 from statistics import median_low
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
 from everstep.elastic.planning.megatron.planner import is_better
@@ -183,7 +182,7 @@ class Everstep(Strategy):
         """
         shape = self._shape
         gain = possible.throughput - present.throughput
-        if rules_of(shape).keeps_every_guest:
+        if shape.megatron.keeps_every_guest:
             return possible.gpus > present.gpus
         if possible.guests and gain <= shape.rules.least_gain / shape.replicas:
             return False
@@ -215,7 +214,7 @@ class WholeReplicas(Strategy):
         self._shape = scenario.shape_for(policy).with_megatron(eager_ratio=1.0)
         self._batch = scenario.batch
         self.shared_restart = scenario.all_costs.restart
-        self._together = rules_of(self._shape).replicas_together
+        self._together = self._shape.megatron.replicas_together
         self._layout = cache(self._layout_with)
         self._between_failures = scenario.between_failures
         self.block = scenario.node
@@ -338,7 +337,7 @@ def strategy(scenario: Scenario, policy: Policy) -> Strategy:
 
 def why_not(scenario: Scenario, policy: Policy) -> str:
     """Explain why a recovery policy cannot run the job even with all GPUs, or return ""."""
-    if policy is Policy.TOLERANT and (why := rules_of(scenario.shape).why_exact_batch):
+    if policy is Policy.TOLERANT and (why := scenario.shape.megatron.why_exact_batch):
         return why
     return whole_memory_problem(scenario.shape, scenario.shape.replicas)
 

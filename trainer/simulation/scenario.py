@@ -10,7 +10,6 @@ from math import ceil, gcd, inf, lcm
 from numpy.random import default_rng
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.snapshots.pace import Limit, snapshot_interval
 from everstep.trainer.simulation import groups
 from everstep.trainer.simulation.costs import FREE, HOST_SECONDS, Costs, costs_at
@@ -144,7 +143,7 @@ class Scenario:
         """The number of consecutive ranks that need one NVLink domain, such as a TP group."""
         shape = self.shape
         tensor = 1 if shape.rules.tensor_across_nodes else shape.tensor
-        rules = rules_of(shape)
+        rules = shape.megatron
         asked = lcm(tensor, gcd(rules.neighbors or 1, shape.tensor * rules.replicas_together))
         # Like the planner, keep them together in torchrun's pieces if no domain can hold them.
         return asked if asked <= self.domain else gcd(asked, self.domain)
@@ -198,7 +197,7 @@ class Scenario:
     def all_costs(self) -> Costs:
         """The published recovery and checkpoint costs for this job size, overridden by `costs`."""
         shape = self.shape
-        rules = rules_of(shape)
+        rules = shape.megatron
         model = rules.model
         has_experts = model.sizes.experts > 0 if model else rules.replicas_together > rules.context
         return costs_at(shape, self.costs, groups.of_job(shape), has_experts=has_experts)
@@ -247,7 +246,7 @@ class Scenario:
         The batch and the spares are scaled in proportion, and a failure trace is resampled.
         """
         shape = self.shape
-        rules = rules_of(shape)
+        rules = shape.megatron
         factor = replicas / shape.replicas
         if rules.fewest_replicas > rules.replicas_together:
             shape = shape.with_megatron(fewest_replicas=ceil(rules.fewest_replicas * factor))

@@ -10,7 +10,6 @@ from itertools import accumulate
 from math import ceil
 from statistics import fmean
 
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.trainer.simulation.damage import changes
 from everstep.trainer.simulation.engine import Result, simulate
 from everstep.trainer.simulation.failures import DAY, Trace
@@ -82,7 +81,7 @@ class Trials:
         """
         scenario = self.scenario
         shape = scenario.shape
-        is_fine = rules_of(shape).replicas_together <= PRECISION * shape.replicas
+        is_fine = shape.megatron.replicas_together <= PRECISION * shape.replicas
         shrinks = policy in SHRINKING and scenario.batch is Batch.SHRINK
         if is_fine and shrinks and not scenario.time_limit:
             return 0  # Nearly every healthy GPU works already.

@@ -19,7 +19,6 @@ from everstep.elastic.planning.megatron.forecast import (
     outcome_of_loss,
     single_losses,
 )
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import (
     guest_bytes,
     guest_peak,
@@ -97,13 +96,13 @@ def forecast_losses(
     if need := host_memory_need(config, outcomes):
         rows.append(("host memory", need))
     grid = f"TP{shape.tensor} x PP{shape.stages} x {counted(shape.replicas, 'replica')}"
-    grid = ", ".join(map(_grid_of, rules_of(shape).modules)) or grid
+    grid = ", ".join(map(_grid_of, shape.megatron.modules)) or grid
     spares = counted(len(devices) - shape.workers, "spare GPU")
     forecast = Group(
         Text(f"{config.job}: {grid}, {spares}", style="bold"),
         row_table(rows),
         Text(),
-        Text(OF_MODULES if rules_of(shape).modules else MODEL, style="dim"),
+        Text(OF_MODULES if shape.megatron.modules else MODEL, style="dim"),
     )
     return forecast, not (failed and waits)
 
@@ -161,7 +160,7 @@ def gpu_memory_warning(shape: JobShape, outcomes: Iterable[ForecastLayout | NoPl
     if not smaller:
         return ""
     text = "WARNING: This forecast assumes enough GPU memory, which only a running job can measure."
-    if rules_of(shape).model is None:
+    if shape.megatron.model is None:
         outcome = min(smaller, key=lambda it: it.whole)
     else:
         outcome = max(smaller, key=lambda it: max(_peaks(shape, it)))

@@ -12,7 +12,6 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.health.formatting import counted, duration
 from everstep.trainer.simulation.answers import Answer, Comparison, Summary
 from everstep.trainer.simulation.costs import LOW_OVERHEAD, SOURCES, UNITLESS
@@ -146,7 +145,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
     if scenario.trains_during_repairs:
         repairs = "The other GPUs of a node remain usable until its failed GPU is back."
     virtual = f", with {shape.chunks} virtual stages" if shape.chunks > 1 else ""
-    memory = rules_of(shape).memory
+    memory = shape.megatron.memory
     limit = shape.rules.device_memory_bytes
     fits = f"The state may take {limit / 1e9:g} GB of a GPU. Activations are not counted."
     if memory:
@@ -210,7 +209,7 @@ def _settings(scenario: Scenario) -> Iterator[str]:
         yield "Every recovery needs new processes."
     if gain := scenario.warm_up_gain:
         yield f"New ranks warm up side by side, which saves {gain:.3g} s of later_stages."
-    if rules_of(scenario.shape).cuda_graphs:
+    if scenario.shape.megatron.cuda_graphs:
         yield "Some smaller layouts run without CUDA graphs (eager_ratio)."
 
 

@@ -25,8 +25,8 @@ from benchmarks.lib.loopback.servers import HEALTH, JOB, TOKEN, Server, forked
 from benchmarks.lib.loopback.voters import VoteCost, Voters
 from benchmarks.lib.megatron_losses import PublishedJob
 from everstep.elastic.protocol import keys
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import Adopt, AgentRecord, Quiesce, Stop, StoreMessage
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.rendezvous.server import RendezvousServer
@@ -176,12 +176,11 @@ class _Job:
             if change.value is None and keys.node_of_agent(JOB, change.key) in self._nodes:
                 raise RunError(f"A healthy node was dropped: {change.key}")
 
-    async def _train(self, event: str, generation: int, steps: int) -> MegatronPlan:
+    async def _train(self, event: str, generation: int, steps: int) -> Plan:
         """Wait for the plan that follows an event, and take steps under it."""
         began, key = time.monotonic(), keys.plan_key(JOB, generation)
         await self._until(lambda: self._received.get(key, set()) >= self._nodes.keys())
         plan = self._plans.newest()
-        assert isinstance(plan, MegatronPlan)
         if (plan.generation, plan.resume_step) != (generation, len(self.steps)):
             raise RunError(f"The {event} cost steps or a further recovery: {plan.reason}")
         seconds, ranks = time.monotonic() - began, len(plan.placement)
@@ -194,7 +193,7 @@ class _Job:
             await self._step(plan, event)
         return plan
 
-    async def _step(self, plan: MegatronPlan, event: str) -> None:
+    async def _step(self, plan: Plan, event: str) -> None:
         vote, step, now = await asyncio.to_thread(self._voters.vote), len(self.steps), self._now()
         written = await self._all_write(lambda node: node.step(plan, step, now))
         await self._until(lambda: line_count(self._folder / STEPS) > step)

@@ -13,8 +13,8 @@ import msgspec
 from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.protocol import messages
 from everstep.elastic.protocol.gpu_memory import MemoryReading
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import NodeProgress, StepDone
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -40,7 +40,7 @@ class SyntheticNode:
         self.plain_bytes = 0
         """The size of its last step's reports, with every reading and without compression."""
 
-    def start(self, plan: MegatronPlan, now: float) -> Iterator[NodeProgress]:
+    def start(self, plan: Plan, now: float) -> Iterator[NodeProgress]:
         """Yield a report for each phase of the ranks' start."""
         self._progress.record_stall(None)
         for phase in messages.RecoveryPhase:
@@ -49,7 +49,7 @@ class SyntheticNode:
                 self._progress.add_report(member, done)
             yield from self._flush()
 
-    def step(self, plan: MegatronPlan, step: int, now: float) -> Iterator[NodeProgress]:
+    def step(self, plan: Plan, step: int, now: float) -> Iterator[NodeProgress]:
         """Yield the reports of a step, and keep its snapshot."""
         snapshot, size = SnapshotId(plan.generation, step), len(plan.whole_placement)
         self._held = (HeldSnapshot(snapshot, size, tuple(sorted(self.shards))),) * bool(self.shards)
@@ -61,7 +61,7 @@ class SyntheticNode:
         self.plain_bytes = len(msgspec.msgpack.encode(plain)) if reports else 0
         yield from self._flush()
 
-    def hang(self, plan: MegatronPlan, step: int) -> Iterator[NodeProgress]:
+    def hang(self, plan: Plan, step: int) -> Iterator[NodeProgress]:
         """Yield the report that all ranks wait in a collective, as after an InfiniBand error."""
         stack = ("pipeline_parallel/p2p_communication.py:400 _communicate",) * 8
         stacks = tuple(
@@ -84,7 +84,7 @@ class SyntheticNode:
             yield progress
 
     def _step_done(
-        self, plan: MegatronPlan, step: int, now: float, member: Member, rank: int, replica: int
+        self, plan: Plan, step: int, now: float, member: Member, rank: int, replica: int
     ) -> StepDone:
         random, size = self._random, len(plan.whole_placement)
         began, ended = (random.gauss(at, JITTER_SECONDS) for at in (now - STEP_SECONDS, now))
@@ -119,12 +119,12 @@ class SyntheticNode:
         )
 
 
-def reads_memory(plan: MegatronPlan, step: int) -> bool:
+def reads_memory(plan: Plan, step: int) -> bool:
     """Return whether ranks read their GPU's memory, as they do after 2, 4, 8, ... steps."""
     return step > plan.resume_step and (step - plan.resume_step + 1).bit_count() == 1
 
 
-def assign(plan: MegatronPlan, nodes: dict[int, SyntheticNode]) -> None:
+def assign(plan: Plan, nodes: dict[int, SyntheticNode]) -> None:
     """Tell each node its ranks, and the ranks whose snapshots it holds."""
     assert not plan.guests
     for node in nodes.values():

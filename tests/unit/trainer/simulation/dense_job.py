@@ -1,16 +1,11 @@
 """The shape of a dense model at TP8, whose tensor-parallel groups stay inside nodes."""
 
-from everstep.elastic.planning.job_shape import (
-    GuestRules,
-    MegatronRules,
-    PlacementRules,
-    megatron_shape,
-)
+from everstep.elastic.planning.job_shape import GuestRules, JobShape, MegatronRules, PlacementRules
 
 
 def job(gpus, stages=1):
     replicas = gpus // 8 // stages
-    return megatron_shape(
+    return JobShape(
         tensor=8,
         stages=stages,
         replicas=replicas,
@@ -19,6 +14,4 @@ def job(gpus, stages=1):
         steps=1,
         rules=PlacementRules(tensor_across_nodes=False),
         megatron=MegatronRules(guests=GuestRules(tuple(range(1, 9)))),
-        start_seconds=None,
-        return_seconds=None,
     )

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.simulation.costs import FREE, HOST_SECONDS
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, Failure
@@ -33,7 +33,7 @@ def test_repair_takes_the_node_offline_by_default():
 
 
 def test_hangs_take_as_long_as_with_the_default_settings():
-    assert Scenario(job(8)).all_costs.hang == HEALTH["progress_floor_seconds"]
+    assert Scenario(job(8)).all_costs.hang == HealthConfig().progress_floor_seconds
 
 
 def test_tolerance_saves_a_microbatch_in_most_steps():

@@ -136,7 +136,7 @@ def job(tmp_path):
         "train": {"steps": 9, "global_batch_size": 256, "micro_batch_size": 1, "seq_length": 8},
         "checkpoint": {"location": str(tmp_path / "save"), "every_steps": 3},
     }
-    tree = job_settings(Script(str(script), (), 64), Flags(settings, [], (), ()), {})
+    tree = job_settings(Script(str(script), (), 64), Flags(settings, [], (), ()))
     (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(tree | {"cluster": {"nodes": 8}}))
     return job
 

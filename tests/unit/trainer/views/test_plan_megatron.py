@@ -10,8 +10,8 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.launch.script_job_file import dry_run_notes
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_formatting import after_a_loss
@@ -35,7 +35,7 @@ def plan(tmp_path):
             "train": {"steps": 9, "global_batch_size": 12, "micro_batch_size": 1, "seq_length": 8},
             "checkpoint": {"location": str(tmp_path / "save"), "every_steps": 3},
         }
-        tree = job_settings(Script(str(script), (), 8), Flags(settings, [], (), ()), {})
+        tree = job_settings(Script(str(script), (), 8), Flags(settings, [], (), ()))
         (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(tree | {"cluster": {"nodes": 2}}))
         result = CliRunner().invoke(app, ["plan", str(job), *options], env={"COLUMNS": "300"})
         return result.exit_code, " ".join(result.output.split())
@@ -90,7 +90,7 @@ def test_a_job_without_snapshots_needs_no_host_memory_for_them(plan):
 
 def test_the_dry_run_and_plan_say_the_same_about_memory(plan, tmp_path):
     text = plan(*WITH_A_GUEST, "--fail", "0.0", state_bytes=1 << 30, guests=GUESTS)[1]
-    *_, warning, need = loop_of(load(tmp_path / "job.yaml", WORTH_A_GUEST)).dry_run_notes()
+    *_, warning, need = dry_run_notes(load(tmp_path / "job.yaml", WORTH_A_GUEST))
     assert warning.startswith("WARNING: A guest may not fit") and warning in text
     assert need.startswith("Each node needs") and need in text
 
@@ -155,7 +155,7 @@ def test_a_job_with_one_expert_parallel_group_names_the_spares_that_the_planner_
         "train": {"steps": 9, "global_batch_size": 16, "micro_batch_size": 1, "seq_length": 8},
         "checkpoint": {"every_seconds": None},
     }
-    tree = job_settings(Script(__file__, (), 16), Flags(settings, [], (), ()), {})
+    tree = job_settings(Script(__file__, (), 16), Flags(settings, [], (), ()))
     config = RunConfig.model_validate(tree | {"cluster": {"nodes": 3, "spare_devices": 8}})
     assert f"a lost GPU needs {spares} spare GPU" in str(obstacles_of(config).protection)
     shape, devices = job_shape(config), cluster_devices(config)
