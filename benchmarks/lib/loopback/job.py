@@ -181,6 +181,7 @@ class _Job:
         began, key = time.monotonic(), keys.plan_key(JOB, generation)
         await self._until(lambda: self._received.get(key, set()) >= self._nodes.keys())
         plan = self._plans.newest()
+        assert plan is not None
         if (plan.generation, plan.resume_step) != (generation, len(self.steps)):
             raise RunError(f"The {event} cost steps or a further recovery: {plan.reason}")
         seconds, ranks = time.monotonic() - began, len(plan.placement)
