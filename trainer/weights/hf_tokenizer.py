@@ -14,10 +14,10 @@ from everstep.trainer.data.builder.tokenizers import (
     Ranks,
     hf_file,
     open_tokenizer,
-    tokenizer_file,
     tokenizer_name,
 )
 from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.hub import optional_file
 from everstep.trainer.weights import tokenizer_json
 
 GENERIC_CLASS: Final = "PreTrainedTokenizerFast"
@@ -178,10 +178,10 @@ def read_tokenizer(name: str, most_ids: int | None = None) -> HfTokenizer:
     if "dropout" in content["model"]:
         content["model"]["dropout"] = None
     tokens, settings, generation = (
-        read_object(tokenizer_file(place, f"{stem}.json"))
+        read_object(optional_file(place, f"{stem}.json"))
         for stem in ("special_tokens_map", "tokenizer_config", "generation_config")
     )
-    files = {TEMPLATE: tokenizer_file(place, TEMPLATE)}
+    files = {TEMPLATE: optional_file(place, TEMPLATE)}
     for path in file.parent.glob("additional_chat_templates/*.jinja"):
         files[str(path.relative_to(file.parent))] = path
     templates = {key: read_limited(path).decode("utf-8-sig") for key, path in files.items() if path}

@@ -1,4 +1,4 @@
-"""The results of a run of Megatron's loop, and the differences between two runs."""
+"""The results of a run of stock Megatron, and the differences between two runs."""
 
 import pickle
 import re

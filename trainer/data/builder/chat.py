@@ -27,8 +27,9 @@ from everstep.trainer.data.builder.messages import (
     with_parsed_arguments,
 )
 from everstep.trainer.data.builder.readers import Broken, Conversation
-from everstep.trainer.data.builder.tokenizers import HuggingFace, tokenizer_file
+from everstep.trainer.data.builder.tokenizers import HuggingFace
 from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.hub import optional_file
 
 GENERATION: Final = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 OTHER_TEMPLATE: Final = (
@@ -53,9 +54,9 @@ def read_template(tokenizer: str, file: str | None) -> Template:
     settings = dict[str, Any]()
     try:
         for file_name in ("special_tokens_map.json", "tokenizer_config.json"):
-            if found := tokenizer_file(name, file_name):
+            if found := optional_file(name, file_name):
                 settings |= read_json(found, MAX_INDEX_BYTES)
-        path: Path | None = located(file) if file else tokenizer_file(name, "chat_template.jinja")
+        path: Path | None = located(file) if file else optional_file(name, "chat_template.jinja")
         own = read_limited(path).decode("utf-8-sig") if path else settings.get("chat_template")
         named = {entry["name"]: entry["template"] for entry in own} if isinstance(own, list) else {}
     except (OSError, ValueError, TypeError, KeyError) as error:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from everstep.elastic.config.limits import MAX_INDEX_BYTES, LimitExceeded, read_json, read_limited
 from everstep.elastic.config.paths import located
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.hub import local_path, main_file, optional_file
 
@@ -66,8 +65,8 @@ class Tokenizer(Protocol):
     def decode(self, ids: Sequence[int]) -> str:
         """Return the text of a sequence of token ids."""
 
-    def vocabulary_digest(self, below: int | None = None) -> str:
-        """Return a digest of all tokens and their ids, or only of those with an id `below` a limit.
+    def vocabulary_digest(self) -> str:
+        """Return a digest of all tokens and their ids.
 
         The digest does not depend on the name or the formatting of the tokenizer's file.
         """
@@ -136,27 +135,18 @@ def hf_file(name: str) -> Path:
 
     Raises DataError.
     """
-    try:
-        file = main_file(name, "tokenizer.json")
-    except ModelRefused as error:
-        raise DataError(str(error)) from None
-    if file is None:
+    if (file := main_file(name, "tokenizer.json")) is None:
         raise DataError(
             f"There is no tokenizer.json at {name}. After hf:, give that file, its directory, or "
             "the OWNER/NAME of a hub model that has one."
         )
     # This file names the end-of-document token, and is later read from the same cache directory.
-    tokenizer_file(name, "tokenizer_config.json")
+    optional_file(name, "tokenizer_config.json")
     return file
 
 
-def tokenizer_file(name: str, file: str) -> Path | None:
-    """Return another file of the Hugging Face tokenizer `name`, or None if it has no such file."""
-    return optional_file(name, file)
-
-
-def _digest(ids: Mapping[Any, int], below: int | None) -> str:
-    by_id = sorted((n, token) for token, n in ids.items() if below is None or n < below)
+def _digest(ids: Mapping[Any, int]) -> str:
+    by_id = sorted((n, token) for token, n in ids.items())
     return hashlib.blake2b(ascii(by_id).encode(), digest_size=8).hexdigest()
 
 
@@ -183,9 +173,9 @@ class Bytes:
         """Decode token ids as UTF-8 bytes, ignoring ids above 255."""
         return bytes(byte for byte in ids if byte < 256).decode(errors="replace")
 
-    def vocabulary_digest(self, below: int | None = None) -> str:
-        """Return a hash of the 256 byte tokens, or only of those with an id `below` a limit."""
-        return _digest({bytes([byte]): byte for byte in range(256)}, below)
+    def vocabulary_digest(self) -> str:
+        """Return a hash of the 256 byte tokens."""
+        return _digest({bytes([byte]): byte for byte in range(256)})
 
 
 class Ranks:
@@ -226,9 +216,9 @@ class Ranks:
         """Return the text of a sequence of token ids."""
         return self._encoding.decode(list(ids))
 
-    def vocabulary_digest(self, below: int | None = None) -> str:
-        """Return a hash of all tokens and their ids, or only of the ids `below` a limit."""
-        return _digest(self.ranks, below)
+    def vocabulary_digest(self) -> str:
+        """Return a hash of all tokens and their ids."""
+        return _digest(self.ranks)
 
 
 class HuggingFace:
@@ -261,6 +251,6 @@ class HuggingFace:
         """Return the text of a sequence of token ids, including special tokens."""
         return str(self.backend.decode(list(ids), skip_special_tokens=False))
 
-    def vocabulary_digest(self, below: int | None = None) -> str:
-        """Return a hash of all tokens and their ids, or only of the ids `below` a limit."""
-        return _digest(self.named, below)
+    def vocabulary_digest(self) -> str:
+        """Return a hash of all tokens and their ids."""
+        return _digest(self.named)
