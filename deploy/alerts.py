@@ -39,7 +39,7 @@ class Thresholds:
     device_failures: int = 3
     """Number of failures of one GPU within six hours."""
     checkpoint_age: float = 7200.0
-    """Maximum age of the newest checkpoint on shared storage."""
+    """Maximum age of the newest checkpoint."""
     snapshot_interval: float = 1.5
     """Maximum number of steps between two snapshots."""
     snapshot_age: float = 900.0
@@ -90,13 +90,9 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The job cannot continue by itself." + FINAL_INCIDENT + FINAL_ADVICE,
     )
     usual = jobs.value("everstep_usual_step_seconds")
-    interval = jobs.value("everstep_snapshot_interval_steps")
     yield Alert(
         "EverstepNotStepping",
         f"{jobs.silence} > clamp_min(10 * {usual}, {limits.silence:g})\n"
-        # Jobs of earlier versions report steps only with their snapshots.
-        f"  unless ({jobs.silence} < 10 * {usual} * {interval}\n"
-        f"    unless {jobs.value('everstep_trained_timestamp_seconds')})\n"
         f"  unless {jobs.over}\n  unless {jobs.phase('starting')}",
         "0m",
         "critical",
@@ -148,29 +144,21 @@ def _not_starting(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
 
 
 def _incidents(jobs: Jobs) -> Iterator[Alert]:
-    def recent(incidents: str, older: str) -> str:
-        """Query the last ten minutes' incidents. Older versions of everstep have other series."""
-        known = jobs.series("everstep_attention")
-        return (
-            f"time() - (max by ({ONE_INCIDENT}) ({incidents})\n"
-            f"  or (max by ({JOB}, line) ({older}) unless on ({JOB}) {known})) < 600"
-        )
+    def recent(*matchers: str) -> str:
+        """Query the last ten minutes' incidents."""
+        return f"time() - max by ({ONE_INCIDENT}) ({jobs.series(incidents, *matchers)}) < 600"
 
     incidents = "everstep:incident_timestamp_seconds"
-    hang, failures, failure = (
-        jobs.series(f"everstep_{name}_timestamp_seconds")
-        for name in ("last_hang", "recent_failure", "last_failure")
-    )
     # By now, the job may need something for another reason than this incident.
     advice = quoted(*_ADVICE[:2], "Action for the job as a whole")
     line = looked_up(incidents, ONE_INCIDENT, "topk(1, %[1]s)", "{{ .Labels.line }}")
-    description = "{{ $labels.line }}" + line + advice
+    description = line + advice
     # The first sign of an incident may come from a bystander, such as a rank that lost its peer.
     until_cause_is_known = "1m"
     on_host = "{{ with $labels.host }} on {{ . }}{{ end }}"
     yield Alert(
         "EverstepHang",
-        recent(jobs.series(incidents, 'kind=~"hang|mismatch"'), hang),
+        recent('kind="hang"'),
         until_cause_is_known,
         "warning",
         "{{ $labels.job }} had a hang" + on_host,
@@ -178,7 +166,7 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
     )
     yield Alert(
         "EverstepFailure",
-        recent(jobs.series(incidents), f"{failures} or {failure}"),
+        recent(),
         until_cause_is_known,
         "info",
         "{{ $labels.job }} had a failure" + on_host,

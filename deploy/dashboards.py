@@ -82,11 +82,6 @@ def _gauge(name: str, *matchers: str) -> str:
     return f"max by (job) (everstep_{name}{{{', '.join(('JOB', *matchers))}}})"
 
 
-def _trained(name: str, committed: str) -> str:
-    """Return a query for a gauge of the last step. Older versions show only committed steps."""
-    return f"({_gauge(f'trained_{name}')} or {_gauge(committed)})"
-
-
 def _last_hour(name: str, label: str = "job") -> str:
     """Return a query for a recorded counter's increase in the last hour, by `label`."""
     return f"sum by ({label}) (increase(everstep:{name}{{JOB}}[1h]))"
@@ -128,11 +123,6 @@ def _with_job_column(panel: Panel) -> Panel:
 
 _KNOWN = "max by (job) (last_over_time(everstep:phase{JOB}[1d]))"
 _ENDED = f'max by (job, phase) (last_over_time(everstep:phase{{JOB, phase=~"{ENDS}"}}[1d]) == 1)'
-# Only the phase is known of a job that has ended, or that runs an older version.
-_TRAINS_BY_PHASE = (
-    '(everstep_phase{JOB, phase="running"} == 1) or on (job) 0 * (everstep_phase{JOB} == 1) '
-    f"or on (job) 0 * {_ENDED}"
-)
 _SILENT = f"({_KNOWN} unless on (job) everstep_phase{{JOB}})"
 _WAITING = _labeled("0 * everstep_waiting_for_agents{JOB}", "condition", "not started")
 _WHY_WAITING = (
@@ -149,7 +139,7 @@ TRAINING = _table(
     "Whether the job trains. A degraded job does, but with GPUs missing.",
     "max by (job, condition) (everstep_training{JOB} "
     f"or on (job) {_WAITING} "
-    f'or on (job) label_replace({_TRAINS_BY_PHASE}, "condition", "$1", "phase", "(.*)") '
+    f'or on (job) label_replace(0 * {_ENDED}, "condition", "$1", "phase", "(.*)") '
     f"or on (job) {_labeled(f'-{_KNOWN}', 'condition', 'no metrics')})",
     {
         "Value": _verdict(
@@ -198,10 +188,7 @@ GOODPUT = (
     "The time that the iterations of the last hour would have taken at full speed, as a fraction "
     "of that hour, or of a younger job's life."
 )
-# Older versions of everstep do not export the gauge.
-GOODPUT_QUERY = (
-    f"{_gauge('goodput_last_hour_ratio')} or max by (job) (everstep:goodput:ratio_rate1h{{JOB}})"
-)
+GOODPUT_QUERY = _gauge("goodput_last_hour_ratio")
 
 OVERVIEW = Board(
     "everstep-job",
@@ -213,12 +200,12 @@ OVERVIEW = Board(
         _number(
             "Iteration",
             "The last finished iteration, numbered as in Megatron's log.",
-            f"({_trained('step', 'step')} >= 0) + 1",
+            f"({_gauge('trained_step')} >= 0) + 1",
         ),
         _number(
             "Since the last iteration",
             "Many iteration times mean a start, a recovery, a save, a validation or a hang.",
-            f"time() - {_trained('timestamp_seconds', 'last_commit_timestamp_seconds')}",
+            f"time() - {_gauge('trained_timestamp_seconds')}",
             "s",
         ),
         _number("Goodput, last hour", GOODPUT, GOODPUT_QUERY, "percentunit"),
@@ -260,7 +247,7 @@ OVERVIEW = Board(
         Panel(
             "Loss",
             "A gap while the job trains means that the loss was NaN or infinite.",
-            {"loss": _trained("loss", "loss")},
+            {"loss": _gauge("trained_loss")},
             styles={"loss": {"custom.axisSoftMin": None}},
         ),
     ),

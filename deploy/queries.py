@@ -69,11 +69,8 @@ class Jobs:
 
     @property
     def silence(self) -> str:
-        """The seconds since a job's last step. Older versions show only commits."""
-        trained, committed = (
-            self.series(f"everstep_{name}_timestamp_seconds") for name in ("trained", "last_commit")
-        )
-        return f"time() - max by ({JOB}) ({trained} or {committed})"
+        """The seconds since a job's last step, or its start."""
+        return f"time() - {self.value('everstep_trained_timestamp_seconds')}"
 
 
 def quoted(series: str, label: str, title: str, window: str = "5m") -> str:

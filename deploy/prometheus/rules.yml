@@ -63,20 +63,20 @@ groups:
   - record: everstep:goodput:ratio_rate5m
     expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
       }[5m]))\n  / ((clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[5m]))\
-      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
-      \ > 60), 300)\n    or clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[5m])),\
+      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{}) > 60), 300)\n\
+      \    or clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[5m])),\
       \ 900)) > 0)"
   - record: everstep:goodput:ratio_rate1h
     expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
       }[1h]))\n  / ((clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[1h]))\
-      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
-      \ > 60), 3600)\n    or clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[1h])),\
+      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{}) > 60), 3600)\n\
+      \    or clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[1h])),\
       \ 4200)) > 0)"
   - record: everstep:goodput:ratio_rate1d
     expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
       }[1d]))\n  / ((clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[1d]))\
-      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
-      \ > 60), 86400)\n    or clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[1d])),\
+      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{}) > 60), 86400)\n\
+      \    or clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{}[1d])),\
       \ 87000)) > 0)"
   - record: everstep:mttr_seconds:1d
     expr: sum by (cluster, namespace, job) (increase(everstep:recovery_seconds_sum{kind!="return"}[1d]))
@@ -106,12 +106,9 @@ groups:
         Action: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepHalted of everstep's docs/runbook.md
   - alert: EverstepNotStepping
-    expr: "time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
-      \ > clamp_min(10 * max by (cluster, namespace, job) (everstep_usual_step_seconds{}), 300)\n  unless\
-      \ (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
-      \ < 10 * max by (cluster, namespace, job) (everstep_usual_step_seconds{}) * max by (cluster, namespace,\
-      \ job) (everstep_snapshot_interval_steps{})\n    unless max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{}))\n\
-      \  unless (max by (cluster, namespace, job) (last_over_time(everstep:phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+    expr: "time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{}) > clamp_min(10\
+      \ * max by (cluster, namespace, job) (everstep_usual_step_seconds{}), 300)\n  unless (max by (cluster,\
+      \ namespace, job) (last_over_time(everstep:phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
       }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
       }) == 1)\n  unless max by (cluster, namespace, job) (everstep_phase{phase=~\"starting\"}) == 1"
     for: 0m
@@ -180,38 +177,36 @@ groups:
         Action: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepNotStarting of everstep's docs/runbook.md
   - alert: EverstepHang
-    expr: "time() - (max by (cluster, namespace, job, host, gpu, iteration, kind) (everstep:incident_timestamp_seconds{kind=~\"\
-      hang|mismatch\"})\n  or (max by (cluster, namespace, job, line) (everstep_last_hang_timestamp_seconds{})\
-      \ unless on (cluster, namespace, job) everstep_attention{})) < 600"
+    expr: time() - max by (cluster, namespace, job, host, gpu, iteration, kind) (everstep:incident_timestamp_seconds{kind="hang"})
+      < 600
     for: 1m
     labels:
       severity: warning
     annotations:
       summary: '{{ $labels.job }} had a hang{{ with $labels.host }} on {{ . }}{{ end }}'
-      description: '{{ $labels.line }}{{ range printf "everstep:incident_timestamp_seconds{cluster=%q,
-        namespace=%q, job=%q, host=%q, gpu=%q, iteration=%q, kind=%q}" $labels.cluster $labels.namespace
-        $labels.job $labels.host $labels.gpu $labels.iteration $labels.kind | printf "topk(1, %[1]s)"
-        | query }}{{ .Labels.line }}{{ end }}{{ range printf "everstep_attention{cluster=%q, namespace=%q,
-        job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
-        * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.advice }}
+      description: '{{ range printf "everstep:incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q,
+        host=%q, gpu=%q, iteration=%q, kind=%q}" $labels.cluster $labels.namespace $labels.job $labels.host
+        $labels.gpu $labels.iteration $labels.kind | printf "topk(1, %[1]s)" | query }}{{ .Labels.line
+        }}{{ end }}{{ range printf "everstep_attention{cluster=%q, namespace=%q, job=%q}" $labels.cluster
+        $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0 * %[1]s + time())[5m:10s]))"
+        | query }}{{ with .Labels.advice }}
 
         Action for the job as a whole: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepHang of everstep's docs/runbook.md
   - alert: EverstepFailure
-    expr: "time() - (max by (cluster, namespace, job, host, gpu, iteration, kind) (everstep:incident_timestamp_seconds{})\n\
-      \  or (max by (cluster, namespace, job, line) (everstep_recent_failure_timestamp_seconds{} or everstep_last_failure_timestamp_seconds{})\
-      \ unless on (cluster, namespace, job) everstep_attention{})) < 600"
+    expr: time() - max by (cluster, namespace, job, host, gpu, iteration, kind) (everstep:incident_timestamp_seconds{})
+      < 600
     for: 1m
     labels:
       severity: info
     annotations:
       summary: '{{ $labels.job }} had a failure{{ with $labels.host }} on {{ . }}{{ end }}'
-      description: '{{ $labels.line }}{{ range printf "everstep:incident_timestamp_seconds{cluster=%q,
-        namespace=%q, job=%q, host=%q, gpu=%q, iteration=%q, kind=%q}" $labels.cluster $labels.namespace
-        $labels.job $labels.host $labels.gpu $labels.iteration $labels.kind | printf "topk(1, %[1]s)"
-        | query }}{{ .Labels.line }}{{ end }}{{ range printf "everstep_attention{cluster=%q, namespace=%q,
-        job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
-        * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.advice }}
+      description: '{{ range printf "everstep:incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q,
+        host=%q, gpu=%q, iteration=%q, kind=%q}" $labels.cluster $labels.namespace $labels.job $labels.host
+        $labels.gpu $labels.iteration $labels.kind | printf "topk(1, %[1]s)" | query }}{{ .Labels.line
+        }}{{ end }}{{ range printf "everstep_attention{cluster=%q, namespace=%q, job=%q}" $labels.cluster
+        $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0 * %[1]s + time())[5m:10s]))"
+        | query }}{{ with .Labels.advice }}
 
         Action for the job as a whole: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepFailure of everstep's docs/runbook.md

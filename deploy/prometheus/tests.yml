@@ -95,24 +95,21 @@ tests:
   - name: EverstepNotStepping
     interval: 1m
     input_series:
-      - {series: 'everstep_last_commit_timestamp_seconds{job="fires"}', values: '0x20'}
+      - {series: 'everstep_trained_timestamp_seconds{job="fires"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="fires"}', values: '20x20'}
       # This job has long steps.
-      - {series: 'everstep_last_commit_timestamp_seconds{job="nearly"}', values: '0x20'}
+      - {series: 'everstep_trained_timestamp_seconds{job="nearly"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="nearly"}', values: '60x20'}
       # This job is training between two snapshots.
       - {series: 'everstep_last_commit_timestamp_seconds{job="spaced"}', values: '0x20'}
       - {series: 'everstep_trained_timestamp_seconds{job="spaced"}', values: '0+60x20'}
       - {series: 'everstep_usual_step_seconds{job="spaced"}', values: '20x20'}
-      # A long interval is no excuse for a job that reports its steps in between.
-      - {series: 'everstep_trained_timestamp_seconds{job="fires"}', values: '0x20'}
-      - {series: 'everstep_snapshot_interval_steps{job="fires"}', values: '50x20'}
       # This job is waiting for its nodes.
-      - {series: 'everstep_last_commit_timestamp_seconds{job="starts"}', values: '0x20'}
+      - {series: 'everstep_trained_timestamp_seconds{job="starts"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="starts"}', values: '0x20'}
       - {series: 'everstep_phase{job="starts", phase="starting"}', values: '1x20'}
       # This job has ended.
-      - {series: 'everstep_last_commit_timestamp_seconds{job="over"}', values: '0x20'}
+      - {series: 'everstep_trained_timestamp_seconds{job="over"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="over"}', values: '20x20'}
       - {series: 'everstep_phase{job="over", phase="saved"}', values: '1x20'}
     promql_expr_test:
@@ -184,7 +181,7 @@ tests:
       - {series: 'everstep_state_seconds_total{job="new", state="productive"}', values: '_x100 0+60x20'}
       # This job trained for ten minutes, and has been stalled for as long.
       - {series: 'everstep_state_seconds_total{job="stalled", state="productive"}', values: '_x100 0+60x10 600x10'}
-      - {series: 'everstep_last_commit_timestamp_seconds{job="stalled"}', values: '_x100 6000+60x10 6600x10'}
+      - {series: 'everstep_trained_timestamp_seconds{job="stalled"}', values: '_x100 6000+60x10 6600x10'}
       # This job loses as much as the first, but commits only every ten minutes, and ends earlier.
       - {series: 'everstep_state_seconds_total{job="rare", state="productive"}', values: '0x9 480x9 960x9 1440x9 1920x9 2400x9 2880x9 3360x9 3840x9'}
       - {series: 'everstep_state_seconds_total{job="rare", state="degraded"}', values: '0x9 120x9 240x9 360x9 480x9 600x9 720x9 840x9 960x9'}
@@ -446,28 +443,21 @@ tests:
       - {series: 'everstep_attention{job="fires"}', values: '1x20'}
       - {series: 'everstep_incident_timestamp_seconds{job="fires", kind="hang", gpu="node1/2", line="hung"}', values: '500x20'}
       - {series: 'everstep_incident_timestamp_seconds{job="fires", kind="xid", line="node0/1"}', values: '500x20'}
-      - {series: 'everstep_last_hang_timestamp_seconds{job="fires", line="the same hang"}', values: '500x20'}
-      - {series: 'everstep_last_hang_timestamp_seconds{job="older", line="node1/2"}', values: '500x20'}
-      - {series: 'everstep_last_hang_timestamp_seconds{job="nearly", line="node1/2"}', values: '100x20'}
+      - {series: 'everstep_incident_timestamp_seconds{job="nearly", kind="hang", gpu="node1/2", line="hung"}', values: '100x20'}
     promql_expr_test:
-      - expr: sum by (job, gpu, line) (ALERTS{alertstate="firing", alertname="EverstepHang"})
+      - expr: sum by (job, gpu) (ALERTS{alertstate="firing", alertname="EverstepHang"})
         eval_time: 12m
-        exp_samples:
-          - {labels: '{job="fires", gpu="node1/2"}', value: 1}
-          - {labels: '{job="older", line="node1/2"}', value: 1}
+        exp_samples: [{labels: '{job="fires", gpu="node1/2"}', value: 1}]
 
   - name: EverstepFailure
     interval: 1m
     input_series:
-      - {series: 'everstep_last_failure_timestamp_seconds{job="fires", line="node1/2"}', values: '500x20'}
-      - {series: 'everstep_recent_failure_timestamp_seconds{job="fires", line="node1/2"}', values: '500x20'}
-      - {series: 'everstep_recent_failure_timestamp_seconds{job="fires", line="node0/1"}', values: '480x20'}
-      - {series: 'everstep_last_failure_timestamp_seconds{job="older", line="node1/2"}', values: '500x20'}
-      - {series: 'everstep_last_failure_timestamp_seconds{job="nearly", line="node1/2"}', values: '100x20'}
+      - {series: 'everstep_incident_timestamp_seconds{job="fires", gpu="node1/2"}', values: '500x20'}
+      - {series: 'everstep_incident_timestamp_seconds{job="fires", gpu="node0/1"}', values: '480x20'}
+      - {series: 'everstep_incident_timestamp_seconds{job="nearly", gpu="node1/2"}', values: '100x20'}
     promql_expr_test:
-      - expr: sum by (job, line) (ALERTS{alertstate="firing", alertname="EverstepFailure"})
+      - expr: sum by (job, gpu) (ALERTS{alertstate="firing", alertname="EverstepFailure"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{job="fires", line="node0/1"}', value: 1}
-          - {labels: '{job="fires", line="node1/2"}', value: 1}
-          - {labels: '{job="older", line="node1/2"}', value: 1}
+          - {labels: '{job="fires", gpu="node0/1"}', value: 1}
+          - {labels: '{job="fires", gpu="node1/2"}', value: 1}
