@@ -26,7 +26,7 @@ if ! buildah inspect --type image "$base" > /dev/null 2>&1; then
     rm -rf "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/*
     chroot "$root" python3 -m venv /opt/venv
     packages=$root/opt/venv/lib/python3.11/site-packages
-    cpu_index=$(sed -n 's/^ARG TORCH_INDEX=//p' deploy/Dockerfile)
+    cpu_index=$(sed -n 's/^CPU_INDEX := //p' Makefile)
     pip download --dest "$given" --no-deps --index-url "$cpu_index" --retries 2 --timeout 15 torch
     rm -r "$packages"/setuptools*
     pip install --upgrade --no-warn-conflicts --target "$packages" --compile torch numpy requests tensorboard

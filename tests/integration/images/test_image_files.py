@@ -1,9 +1,8 @@
-"""The source files of the container images, checked without building the images."""
+"""The source files of the container image, checked without building it."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -15,7 +14,6 @@ import pytest
 from everstep import __version__
 
 DEPLOY = Path("deploy")
-DOCKERFILES = ("Dockerfile", "Dockerfile.cuda")
 
 
 def wheel(folder: Path, name: str, version: str, needs: str = "") -> Path:
@@ -55,12 +53,5 @@ def test_packages_of_the_base_image_are_never_replaced(
     assert said in result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("name", DOCKERFILES)
-def test_images_carry_the_version_of_the_project(name: str) -> None:
-    assert f"\nARG VERSION={__version__}\n" in (DEPLOY / name).read_text()
-
-
-def test_the_cpu_image_has_a_pinned_base() -> None:
-    assert re.search(
-        r"^ARG BASE=.*@sha256:[0-9a-f]{64}$", (DEPLOY / "Dockerfile").read_text(), re.M
-    )
+def test_the_image_carries_the_version_of_the_project() -> None:
+    assert f"\nARG VERSION={__version__}\n" in (DEPLOY / "Dockerfile.cuda").read_text()
