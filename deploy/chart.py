@@ -86,6 +86,8 @@ def _typed(value: Any, path: str) -> dict[str, Any]:
     """Derive the schema of a value from its default."""
     name = path.rpartition(".")[2]
     match value:
+        case _ if path in CHOICES:
+            return {"enum": CHOICES[path]}
         case dict() if name == "podTemplate":
             return POD_TEMPLATE
         case str() if path == "volume.path":
@@ -105,8 +107,6 @@ def _typed(value: Any, path: str) -> dict[str, Any]:
             return {"type": "integer", "minimum": MIN_VALUES.get(path, 0)}
         case list():
             return {"type": "array"}
-        case _ if path in CHOICES:
-            return {"enum": CHOICES[path]}
         case _:
             return {"type": "string"}
 
@@ -145,8 +145,8 @@ README = """# The everstep Helm chart
 
 This chart runs a training job with one agent pod per node, two controllers, and either a bundled
 etcd or your own. [docs/kubernetes.md](../../docs/kubernetes.md) explains how to drain nodes,
-upgrade and uninstall. `examples/` has values for Megatron's `pretrain_gpt.py`, InfiniBand, EFA, a
-single machine, H100s with Kueue and JobSet, and spot instances.
+upgrade and uninstall. `examples/` has values for Megatron's `pretrain_gpt.py`, InfiniBand, EFA,
+H100s with Kueue and JobSet, and spot instances.
 
 `python -m deploy.chart` generates this page and values.schema.json.
 

@@ -13,10 +13,9 @@ minGpusPerNode: 0
 script: ""
 # -- Arguments of the script, as a list or as one string, which is split as a shell would split it.
 args: ""
-# -- Whether `helm upgrade` applies changes to the running job: true, false, or auto (with
-# `script`). The image must have `everstep upgrade`. With controller.apiAccess, the hook may list
-# and delete the pods of the namespace.
-upgradeHook: auto
+# -- Whether `helm upgrade` applies changes to the running job. `auto` means true. With
+# controller.apiAccess, the hook may list and delete the pods of the namespace.
+upgradeHook: true
 
 volume:
   # -- ReadWriteMany PersistentVolumeClaim for your data and checkpoints. It also holds the run
@@ -32,7 +31,7 @@ volume:
 job: {}
 
 image:
-  # -- Container image with everstep. deploy/Dockerfile builds one.
+  # -- Container image with everstep. deploy/Dockerfile.cuda builds one.
   repository: everstep
   # -- Image tag. If empty, the chart's appVersion is used.
   tag: ""
@@ -48,8 +47,7 @@ pods:
   group: 10001
   # -- Annotations of the controller and agent pods.
   annotations: {}
-  # -- Environment variables of all everstep containers, such as credentials for
-  # job.checkpoint.location.
+  # -- Environment variables of all everstep containers, such as NCCL's settings.
   env: []
   # -- Extra volumes of the controller and agent pods.
   volumes: []
@@ -59,12 +57,11 @@ pods:
   serviceAccountAnnotations: {}
 
 runDirectory:
-  # -- PersistentVolumeClaim for the run directory and checkpoints. If this and volume.claim are
+  # -- PersistentVolumeClaim for the run directory. If this and volume.claim are
   # empty, the chart creates one.
   existingClaim: ""
   # -- Access mode of the claim. ReadWriteMany allows any number of controllers and agents.
-  # ReadWriteOnce allows one controller, and needs a job.checkpoint.location that all nodes can
-  # reach.
+  # ReadWriteOnce allows one controller, and needs the script's --save on another volume.
   accessMode: ReadWriteMany
   # -- Storage class of the claim. If empty, the cluster's default is used.
   storageClass: ""
@@ -77,10 +74,10 @@ controller:
   # -- Number of controllers. One is the leader, and the others are standbys.
   replicas: 2
   # -- Let the controllers create Events, list pods to explain why one is Pending, and delete the
-  # release's pods that are stuck on a dead node or have no usable GPU, which takes a Role: true,
-  # false, or auto (with `script`, or another value that needs it). Agents get no API token. Events
-  # are dropped while the API server is down, but the journal has everything.
-  apiAccess: auto
+  # release's pods that are stuck on a dead node or have no usable GPU, which takes a Role. `auto`
+  # means true. Agents get no API token. Events are dropped while the API server is down, but the
+  # journal has everything.
+  apiAccess: true
   # -- Resources of each controller pod.
   resources:
     requests: {cpu: "1", memory: 1Gi}
@@ -102,11 +99,10 @@ agent:
   # -- Number of agent pods of a statefulset, or 0 for `nodes`. Raise it to grow a running
   # job up to job.parallel.max_replicas, and lower it after shrinking the job with `everstep scale`.
   pods: 0
-  # -- Resource name of the GPUs. Leave it empty to train on CPUs.
+  # -- Resource name of the GPUs. Leave it empty if agent.podTemplate claims them with DRA.
   deviceResource: nvidia.com/gpu
-  # -- Other resources of each agent pod, such as rdma/hca. The memory limit `auto` means none with
-  # `script`, and otherwise 256Gi plus, for a statefulset or with upgradeHook, the size of the
-  # snapshots.
+  # -- Other resources of each agent pod, such as rdma/hca. The memory limit `auto` means none or, if
+  # `job` is the output of a dry run, 256Gi plus the size of the snapshots.
   resources:
     requests: {cpu: "8", memory: 64Gi}
     limits: {memory: auto}
@@ -153,9 +149,7 @@ etcd:
   # -- Key prefix in an external etcd, such as /team-a.
   prefix: ""
   # -- Whether the bundled etcd requires TLS and a client certificate: auto (with hostNetwork or
-  # etcd.tlsSecret), always or never. An upgrade cannot change this. Argo CD and `helm template`
-  # cannot tell whether a job is new, so without `script` they turn it on only with always or
-  # etcd.tlsSecret.
+  # etcd.tlsSecret), always or never. An upgrade cannot change this.
   tls: auto
   # -- Secret with ca.crt, tls.crt and tls.key. If it is empty and the bundled etcd has TLS, the
   # chart generates one. That is RELEASE-etcd-tls, which is immutable, lasts ten years and outlives

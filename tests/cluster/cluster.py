@@ -16,7 +16,7 @@ from everstep.elastic.store.private_etcd import find_etcd
 from tests.add_ons import add_on
 from tests.cluster import cgroups
 from tests.cluster.gpus import Gpus
-from tests.cluster.images import TAGS, borrowed_mounts, write_images
+from tests.cluster.images import borrowed_mounts, write_images
 from tests.cluster.job import RealRelease
 from tests.cluster.pods import WATCH, Pods
 from tests.cluster.volumes import CLAIM, make_volumes
@@ -82,15 +82,15 @@ class RealCluster(Clients):
 
 
 @contextlib.contextmanager
-def running_cluster(folder, *, nodes=3, gpus=1, tags=TAGS, image=None, transformer_engine=False):
+def running_cluster(folder, *, nodes=3, gpus=1, image=None, transformer_engine=False):
     """Run up to nine nodes with so many `gpus` each until the end of the block, or skip the test.
 
-    The job's image has `tags`, unless `image` is the archive of `built_image`.
+    `image` is the archive of `built_image`, if the job is to use that.
     """
     skip_if_impossible()
     names = tuple(f"n{number + 1}" for number in range(nodes))
     devices = Gpus(folder, names, gpus, transformer_engine=transformer_engine)
-    write_images(folder / "images", tags, image)
+    write_images(folder / "images", image)
     mounts = [devices.mount] if image else [devices.mount, *borrowed_mounts()]
     (folder / "mounts.json").write_text(json.dumps(mounts))
     with contextlib.ExitStack() as stack:

@@ -24,8 +24,8 @@ from tests.emulator import ROOT
 from tests.integration.helm.charts import CHART
 
 REPOSITORY = FIRST_VALUES["image"]["repository"]
-TAGS = {"1": ROOT, "2": ROOT}
-"""The tags of the job's image, and the checkouts whose code they have."""
+TAGS = "1", "2"
+"""The tags of the job's image, so that a test can upgrade to another."""
 BORROWED = "/opt/borrowed"
 """The place of the tests' environment. Its own path may be below /tmp, which the chart hides."""
 PAUSE = """
@@ -53,17 +53,15 @@ def built_image():
     return folder / "image.tar"
 
 
-def write_images(folder, tags, built):
-    """Write archives of all images. `built` is an archive that replaces the job's `tags`."""
+def write_images(folder, built):
+    """Write archives of all images. `built` is an archive that replaces the job's image."""
     folder.mkdir()
     _write_pause(folder / "pause")
     _write_etcd(folder / "etcd")
     if built:
         (folder / "job.tar").symlink_to(built)
-        return
-    for number, checkout in enumerate({*tags.values()}):
-        names = [f"{REPOSITORY}:{tag}" for tag in tags if tags[tag] == checkout]
-        _write_job(folder / f"job{number}", checkout, names)
+    else:
+        _write_job(folder / "job", [f"{REPOSITORY}:{tag}" for tag in TAGS])
 
 
 def borrowed_mounts():
@@ -92,18 +90,18 @@ def _write_etcd(root):
     _pack(root, [name], Env=["PATH=/bin"])
 
 
-def _write_job(root, checkout, names):
+def _write_job(root, names):
     for name in "etc", "everstep", "tmp":
         (root / name).mkdir(parents=True)
     for name in "bin", "lib", "lib64", "sbin":
         (root / name).symlink_to(f"usr/{name}")
     (root / "etc/passwd").write_text("everstep:x:10001:10001::/tmp:/bin/sh\n")
-    _install_everstep(root / "opt/everstep", checkout)
+    _install_everstep(root / "opt/everstep")
     variables = ["PATH=/opt/everstep/bin:/usr/bin", "HOME=/tmp"]
     _pack(root, names, Entrypoint=["everstep"], Env=variables, User="10001", WorkingDir="/everstep")
 
 
-def _install_everstep(environment, checkout):
+def _install_everstep(environment):
     python = Path(sys.executable).resolve()
     (environment / "bin").mkdir(parents=True)
     (environment / "pyvenv.cfg").write_text(f"home = {python.parent}\n")
@@ -112,7 +110,7 @@ def _install_everstep(environment, checkout):
     (environment / "bin/everstep").chmod(0o755)
 
     packages = Path(sysconfig.get_path("purelib")).relative_to(sys.prefix)
-    shutil.copytree(checkout / "src/everstep", environment / packages / "everstep")
+    shutil.copytree(ROOT / "src/everstep", environment / packages / "everstep")
     compileall.compile_dir(environment / packages, quiet=2)
     paths = f"{BORROWED}/packages/megatron\n{BORROWED}/{packages}\n"
     (environment / packages / "borrowed.pth").write_text(paths)

@@ -76,11 +76,6 @@ class Pods:
         self._refresh()
         return [*self._crashes.values()]
 
-    def forget_restarts(self):
-        """Keep the restarts of pods that are gone from failing `Release.wait_until`."""
-        names = {pod.name for pod in self.named("")}
-        self._crashes = {it: name for it, name in self._crashes.items() if name in names}
-
     def logs(self, prefix):
         """The output of all pods whose names begin with `prefix`, including deleted ones."""
         self._keep_logs()

@@ -1,10 +1,21 @@
 # 17 spot instances, including one spare. AWS may reclaim each at two minutes' notice.
+image: {repository: registry.example.com/megatron, tag: "1"}
+nodes: 17
+gpusPerNode: 8
+volume: {claim: team-data, path: /data}
+script: /opt/Megatron-LM/pretrain_gpt.py
+args: |
+  --num-layers 32 --hidden-size 4096 --num-attention-heads 32
+  --seq-length 4096 --max-position-embeddings 4096
+  --tensor-model-parallel-size 8 --use-distributed-optimizer --bf16
+  --micro-batch-size 1 --global-batch-size 512 --train-iters 100000 --lr 3e-4
+  --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
+  --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
+  --save /data/checkpoints --load /data/checkpoints --save-interval 1000
+pods:
+  env: [{name: CUDA_DEVICE_MAX_CONNECTIONS, value: "1"}]    # Megatron needs this for TP before Blackwell
 job:
-  cluster: {nodes: 17, devices_per_node: 8, spare_devices: 8, start_timeout_seconds: 900}
-  parallel: {tensor: 8, replicas: 16}
-  model: {num_layers: 32, hidden_size: 4096, num_attention_heads: 32, num_query_groups: 8, vocab_size: 32000}
-  data: {kind: text, path: /var/lib/everstep/data}
-  train: {steps: 100000, global_batch_size: 512, micro_batch_size: 1, seq_length: 4096, dtype: bfloat16}
+  cluster: {spare_devices: 8, start_timeout_seconds: 900}
   health: {drain_timeout_seconds: 90}
   checkpoint: {every_seconds: 600}
   # Drain a node as soon as it is marked for reclaiming, instead of when its pod is terminated.

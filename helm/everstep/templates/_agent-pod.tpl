@@ -42,8 +42,7 @@ spec:
     {{- with .Values.agent.tolerations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-  {{- /* With --reuse-values, a release from before the alias has no antiAffinity. */}}
-  {{- $antiAffinity := and .Values.agent.apart (dig "antiAffinity" true .Values.agent) }}
+  {{- $antiAffinity := and .Values.agent.apart .Values.agent.antiAffinity }}
   {{- if or $antiAffinity .Values.agent.topologyKey }}
   affinity:
     {{- if $antiAffinity }}

@@ -1,12 +1,8 @@
-{{/* Whether controllers use the API server. With --reuse-values, apiAccess may be absent. */}}
+{{/* Whether controllers use the API server. */}}
 {{- define "everstep.hasApiAccess" -}}
-{{- $access := dig "apiAccess" "auto" .Values.controller | toString -}}
-{{- $needed := or .Values.minGpusPerNode (include "everstep.watches" .) (include "everstep.replacesLostPods" .) -}}
-{{- if eq $access "auto" -}}
-{{- if or $needed .Values.script (include "everstep.hasUpgradeHook" .) }}true{{ end -}}
-{{- else if eq $access "true" -}}
+{{- if ne (toString .Values.controller.apiAccess) "false" -}}
 true
-{{- else if $needed -}}
+{{- else if or .Values.minGpusPerNode (include "everstep.watches" .) (include "everstep.replacesLostPods" .) -}}
 {{- fail "minGpusPerNode, job.kubernetes.watch and job.kubernetes.replace_lost_pods_after_seconds need the API server. Remove them, or set controller.apiAccess to true." -}}
 {{- end -}}
 {{- end -}}

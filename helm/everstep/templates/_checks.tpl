@@ -7,18 +7,13 @@
 {{- include "everstep.checkScript" . -}}
 {{- include "everstep.checkVolume" . -}}
 {{- include "everstep.checkEtcdTls" . -}}
-{{- if not (include "everstep.readsScript" .) }}{{ include "everstep.checkLayout" . }}{{ end -}}
+{{- if include "everstep.isWholeJob" . }}{{ include "everstep.checkLayout" . }}{{ end -}}
 {{- if and .Values.agent.pods (ne .Values.agent.workload "statefulset") -}}
 {{- fail (printf "agent.pods is %v, but a %s workload has a fixed number of pods. Set agent.pods to 0, or agent.workload to statefulset." .Values.agent.pods .Values.agent.workload) -}}
 {{- end -}}
 {{- if not (include "everstep.isShared" .) -}}
 {{- if gt (.Values.controller.replicas | int) 1 -}}
 {{- fail (printf "controller.replicas is %v, but a %s volume serves only one controller. Set runDirectory.accessMode to ReadWriteMany, or controller.replicas to 1." .Values.controller.replicas .Values.runDirectory.accessMode) -}}
-{{- end -}}
-{{- $checkpoint := .Values.job.checkpoint | default dict -}}
-{{- $saves := or (not (hasKey $checkpoint "every_seconds")) $checkpoint.every_seconds $checkpoint.every_steps -}}
-{{- if and $saves (not $checkpoint.location) -}}
-{{- fail (printf "Agents cannot write checkpoints to a %s volume. Set job.checkpoint.location to storage that all nodes can reach, or runDirectory.accessMode to ReadWriteMany." .Values.runDirectory.accessMode) -}}
 {{- end -}}
 {{- end -}}
 {{- if and (eq .Values.etcd.mode "external") (not .Values.etcd.endpoints) -}}
@@ -48,19 +43,19 @@
 {{- end -}}
 {{- $script := .Values.job.script | default dict -}}
 {{- if .Values.script -}}
-{{- if or (hasKey .Values.job "model") $script.path $script.arguments (eq ($script.loop | default "") "everstep") -}}
-{{- fail "Both script and job say what to train. Remove script and args, or remove job.model and job.script." -}}
+{{- if or (include "everstep.isWholeJob" .) $script.path $script.arguments -}}
+{{- fail "Both script and job say what to train. Remove script and args, or remove job.script and job.train.steps." -}}
 {{- end -}}
 {{- else if .Values.args -}}
 {{- fail "args is set, but script is not. Set script to the path of the training script in the pods." -}}
-{{- else if not (or (hasKey .Values.job "model") (include "everstep.readsScript" .)) -}}
-{{- fail "Set script and args to your training script and its arguments, or set job to a job file with the sections model and train." -}}
+{{- else if not $script -}}
+{{- fail "Set script and args to your training script and its arguments, or set job to the output of `everstep megatron --dry-run`." -}}
 {{- end -}}
 {{- end -}}
 
 {{- define "everstep.checkVolume" -}}
-{{- $path := (.Values.volume).path | default "/data" -}}
-{{- if and (ne $path "/data") (not (.Values.volume).claim) -}}
+{{- $path := .Values.volume.path -}}
+{{- if and (ne $path "/data") (not .Values.volume.claim) -}}
 {{- fail (printf "volume.path is %s, but volume.claim is not set. Name the PersistentVolumeClaim to mount there." $path) -}}
 {{- end -}}
 {{- if and (eq (include "everstep.dataVolume" .) "run") (not (include "everstep.isShared" .)) -}}

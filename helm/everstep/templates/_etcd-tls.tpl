@@ -1,15 +1,8 @@
 {{/* Whether the values ask the bundled etcd for TLS with client certificates. */}}
 {{- define "everstep.wantsEtcdTls" -}}
-{{- $tls := .Values.etcd.tls | default "auto" -}}
+{{- $tls := .Values.etcd.tls -}}
 {{- $needed := or .Values.etcd.tlsSecret (include "everstep.usesHostNetwork" .) -}}
 {{- if and (eq .Values.etcd.mode "bundled") (or (eq $tls "always") (and (eq $tls "auto") $needed)) }}true{{ end -}}
-{{- end -}}
-
-{{/* Whether the values also rule out a job that an earlier chart installed without TLS. */}}
-{{- define "everstep.requiresEtcdTls" -}}
-{{- if or .Values.script .Values.etcd.tlsSecret (eq (toString .Values.etcd.tls) "always") -}}
-  {{- include "everstep.wantsEtcdTls" . -}}
-{{- end -}}
 {{- end -}}
 
 {{- define "everstep.etcdTlsWarning" -}}
@@ -27,12 +20,7 @@ each other's URLs, and running agents would lose their connections.
   {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-etcd" (include "everstep.name" .)) -}}
     {{- if has "--client-cert-auth" (first .spec.template.spec.containers).args }}true{{ end -}}
   {{- else -}}
-    {{- if include "everstep.requiresEtcdTls" . -}}
-      true
-    {{- else if include "everstep.wantsEtcdTls" . -}}
-      {{- /* Even an empty list shows that Helm sees the cluster, and thus that this etcd is new. */ -}}
-      {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}true{{ end -}}
-    {{- end -}}
+    {{- include "everstep.wantsEtcdTls" . -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -47,7 +35,7 @@ each other's URLs, and running agents would lose their connections.
 {{- end -}}
 
 {{- define "everstep.checkEtcdTls" -}}
-{{- $tls := .Values.etcd.tls | default "auto" -}}
+{{- $tls := .Values.etcd.tls -}}
 {{- $has := include "everstep.hasEtcdTls" . -}}
 {{- $remedy := "Run `helm uninstall`, which saves the job, and install it again." -}}
 {{- if eq .Values.etcd.mode "external" -}}
@@ -58,7 +46,7 @@ each other's URLs, and running agents would lose their connections.
   {{- fail "etcd.tlsSecret is set, but etcd.tls is never. Remove one of them." -}}
 {{- else if and (eq $tls "never") $has -}}
   {{- fail (print "An upgrade cannot turn off the TLS of the bundled etcd. " $remedy) -}}
-{{- else if and (include "everstep.requiresEtcdTls" .) (not $has) -}}
+{{- else if and (include "everstep.wantsEtcdTls" .) (not $has) -}}
   {{- /* A release that already runs without a NetworkPolicy only gets a warning. */ -}}
   {{- $policy := lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace (include "everstep.name" .) -}}
   {{- if or $policy (eq $tls "always") .Values.etcd.tlsSecret -}}

@@ -22,9 +22,9 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end -}}
 
-{{/* Whether the run directory is on `volume`, which is absent with an old release's values. */}}
+{{/* Whether the run directory is on `volume`. */}}
 {{- define "everstep.runsOnVolume" -}}
-{{- if and (.Values.volume).claim (not .Values.runDirectory.existingClaim) }}true{{ end -}}
+{{- if and .Values.volume.claim (not .Values.runDirectory.existingClaim) }}true{{ end -}}
 {{- end -}}
 
 {{- define "everstep.runDir" -}}
@@ -37,12 +37,12 @@ app.kubernetes.io/component: {{ index . 1 }}
 
 {{/* The claim of the run directory, unless the chart creates it. */}}
 {{- define "everstep.existingClaim" -}}
-{{ .Values.runDirectory.existingClaim | default (.Values.volume).claim | default "" }}
+{{ .Values.runDirectory.existingClaim | default .Values.volume.claim }}
 {{- end -}}
 
 {{/* The pod's name for `volume`. A pod that lists one claim twice can hang while mounting it. */}}
 {{- define "everstep.dataVolume" -}}
-{{- with (.Values.volume).claim }}{{ eq . (include "everstep.claim" $) | ternary "run" "everstep-data" }}{{ end -}}
+{{- with .Values.volume.claim }}{{ eq . (include "everstep.claim" $) | ternary "run" "everstep-data" }}{{ end -}}
 {{- end -}}
 
 {{- define "everstep.claim" -}}
@@ -56,7 +56,7 @@ app.kubernetes.io/component: {{ index . 1 }}
 
 {{- define "everstep.podSecurity" -}}
 {{- /* With fsGroup, the kubelet could change the group of every file on the user's own volume. */ -}}
-{{- include "everstep.runAs" (set (pick .Values.pods "user" "group") "keepOwners" (.Values.volume).claim) -}}
+{{- include "everstep.runAs" (set (pick .Values.pods "user" "group") "keepOwners" .Values.volume.claim) -}}
 {{- end -}}
 
 {{/* Pod Security "restricted", unless the user is root. */}}

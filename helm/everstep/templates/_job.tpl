@@ -6,15 +6,13 @@
 {{- .Values.gpusPerNode | default (dig "cluster" "devices_per_node" 0 .Values.job) | int -}}
 {{- end -}}
 
-{{/* Whether the agents derive the model and its layout from the script's arguments. */}}
-{{- define "everstep.readsScript" -}}
-{{- $megatron := or .Values.script (eq (dig "script" "loop" "" .Values.job) "megatron") -}}
-{{- if and $megatron (not (hasKey .Values.job "model")) }}true{{ end -}}
+{{/* Whether `job` is the output of a dry run, with the settings that follow from the script's arguments. */}}
+{{- define "everstep.isWholeJob" -}}
+{{- if dig "train" "steps" 0 .Values.job }}true{{ end -}}
 {{- end -}}
 
 {{- define "everstep.graceSeconds" -}}
-{{- $default := empty (include "everstep.readsScript" .) | ternary 25 600 -}}
-{{- add (ceil (dig "health" "drain_timeout_seconds" $default .Values.job)) 30 -}}
+{{- add (ceil (dig "health" "drain_timeout_seconds" 600 .Values.job)) 30 -}}
 {{- end -}}
 
 {{- define "everstep.etcdEndpoints" -}}

@@ -11,14 +11,11 @@
 {{- define "everstep.agentResources" -}}
 {{- $resources := deepCopy .Values.agent.resources -}}
 {{- if eq (toString ($resources.limits).memory) "auto" -}}
-  {{- if include "everstep.readsScript" . -}}
+  {{- if include "everstep.isWholeJob" . -}}
+    {{- $_ := set $resources.limits "memory" (printf "%dGi" (add 256 (include "everstep.snapshotGiB" .))) -}}
+  {{- else -}}
     {{- /* The model's size is unknown here, so the ranks fit the snapshots to the node's memory. */ -}}
     {{- $_ := unset $resources.limits "memory" -}}
-  {{- else if and (ne .Values.agent.workload "statefulset") (not (include "everstep.hasUpgradeHook" .)) -}}
-    {{- /* A Job is immutable, so it keeps the limit that earlier charts gave it. */ -}}
-    {{- $_ := set $resources.limits "memory" "256Gi" -}}
-  {{- else -}}
-    {{- $_ := set $resources.limits "memory" (printf "%dGi" (add 256 (include "everstep.snapshotGiB" .))) -}}
   {{- end -}}
 {{- end -}}
 {{- toYaml $resources -}}

@@ -1,7 +1,5 @@
-{{/* Values without `script` may belong to an image or a running job from before the hook. */}}
 {{- define "everstep.hasUpgradeHook" -}}
-{{- $hook := toString .Values.upgradeHook -}}
-{{- if or (eq $hook "true") (and .Values.script (ne $hook "false")) }}true{{ end -}}
+{{- if ne (toString .Values.upgradeHook) "false" }}true{{ end -}}
 {{- end -}}
 
 {{/* Rejects an upgrade that the API server would reject halfway, and says what to do. */}}

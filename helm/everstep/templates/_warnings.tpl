@@ -7,7 +7,7 @@
 {{- end -}}
 {{- end -}}
 
-{{/* Earlier versions of the chart accepted these values, so they are not errors. */}}
+{{/* These values do no harm, so they are not errors. */}}
 {{- define "everstep.ignoredValues" -}}
 {{- if and .Values.agent.queue (eq .Values.agent.workload "statefulset") }}
 WARNING: agent.queue has no effect on a StatefulSet. Set agent.workload to job or jobset.
@@ -55,7 +55,7 @@ WARNING: The agents select their nodes, but the controllers pull the same image 
 {{- $job := include "everstep.job" . | fromYaml -}}
 {{- $attached := pick ($pod.metadata.annotations | default dict) "k8s.v1.cni.cncf.io/networks" "networking.gke.io/interfaces" -}}
 {{- $isNamed := or $job.cluster.network $job.cluster.snapshot_network -}}
-{{- if and $attached .Values.networkPolicy.enabled (eq (dig "script" "loop" "" $job) "megatron") (not $isNamed) }}
+{{- if and $attached .Values.networkPolicy.enabled (not $isNamed) }}
 WARNING: Snapshots and the job's password may cross the agents' secondary networks, which the NetworkPolicy does not cover. Set job.cluster.snapshot_network to an interface that you trust, such as eth0.
 {{- end -}}
 {{- $needed := include "everstep.snapshotGiB" . -}}

@@ -1,4 +1,4 @@
-"""The manual's Helm commands and values for a small job on Megatron's loop."""
+"""The manual's Helm commands and values for a small job."""
 
 import shlex
 from pathlib import Path

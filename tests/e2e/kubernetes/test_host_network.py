@@ -1,7 +1,6 @@
 """What installs and upgrades do to the TLS of the bundled etcd. No pod runs in these tests."""
 
 import json
-import subprocess
 from functools import partial
 
 import pytest
@@ -49,24 +48,16 @@ def test_the_certificate_outlives_an_upgrade_and_an_uninstall(cluster, helm):
     assert get(cluster, "secret/new-etcd-tls")["data"] == certificate
 
 
-def test_a_new_install_of_a_whole_job_file_gets_tls(cluster):
-    install = "install", "whole", CHART, HOST_NETWORK, "--dry-run=server", "--namespace=empty"
-    assert "--client-cert-auth" in cluster.helm(*install, values=values("values-local-cpu"))
-
-
 def test_an_upgrade_does_not_expose_an_etcd_without_tls(helm):
     helm("install", "plain", CHART, values=values("values-megatron"))
     with pytest.raises(CommandFailed, match="cannot turn on"):
         helm("upgrade", "plain", CHART, "--reuse-values", HOST_NETWORK)
 
 
-def test_a_released_install_keeps_its_etcd_and_gets_a_warning(cluster, helm, tmp_path):
-    packed = tmp_path / "everstep.tgz"
-    pack = ["git", "archive", f"--output={packed}", "1b928f8:helm"]
-    if subprocess.run(pack, cwd=CHART.parents[1], check=False).returncode:
-        pytest.skip("this checkout lacks the commit 1b928f8")
-    helm("install", "old", packed, HOST_NETWORK, values=values("values-local-cpu"))
-    before = etcd_arguments(cluster, "old")
-    assert "installed without TLS" in helm("upgrade", "old", CHART, "--reuse-values")
-    assert etcd_arguments(cluster, "old") == before
-    assert "tls.crt" not in get(cluster, "configmap/old-job")["data"]["job.yaml"]
+def test_an_etcd_that_no_network_policy_has_protected_only_gets_a_warning(cluster, helm):
+    no_policy = "--set=networkPolicy.enabled=false"
+    helm("install", "open", CHART, no_policy, values=values("values-megatron"))
+    before = etcd_arguments(cluster, "open")
+    assert "installed without TLS" in helm("upgrade", "open", CHART, "--reuse-values", HOST_NETWORK)
+    assert etcd_arguments(cluster, "open") == before
+    assert "tls.crt" not in get(cluster, "configmap/open-job")["data"]["job.yaml"]

@@ -1,4 +1,4 @@
-"""A job on Megatron's loop, installed as the manual says, goes through a cluster's daily events.
+"""A job, installed as the manual says, goes through a cluster's daily events.
 
 The tests share the job and run in order. It has two pods with two emulated GPUs each, the bundled
 etcd, and a third node for a pod that has to move.

@@ -1,4 +1,4 @@
-"""A job on Megatron's loop trains on a node whose device plugin offers one GPU too few."""
+"""A job trains on a node whose device plugin offers one GPU too few."""
 
 import pytest
 

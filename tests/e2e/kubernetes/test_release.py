@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
 from functools import partial
-from pathlib import Path
 
 import pytest
 from kubernetes import client
@@ -12,7 +10,7 @@ from kubernetes import client
 from tests.e2e.kubernetes.cluster import Cluster
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.kubernetes.programs import CommandFailed
-from tests.integration.helm.charts import CHART, Values, example, merged
+from tests.integration.helm.charts import CHART, SMALL, merged
 
 NAMESPACE = "release"
 KINDS = (
@@ -29,14 +27,8 @@ def helm(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory):
     cluster.kubectl("create", "namespace", NAMESPACE)
     cluster.make_volumes(12)
     files = tmp_path_factory.mktemp("release")
-    with Kubelet(cluster, ("a", "b", "c"), files, starts=False).serving():
+    with Kubelet(cluster, ("a", "b", "c"), files, starts=False, gpus=2).serving():
         yield partial(cluster.helm, "-n", NAMESPACE)
-
-
-@pytest.fixture
-def values() -> Values:
-    """Those of a small job."""
-    return example("values-local-cpu")
 
 
 def there(cluster: Cluster) -> set[str]:
@@ -54,13 +46,11 @@ def image(cluster: Cluster) -> str:
     )
 
 
-def test_controllers_have_the_rights_that_they_use_and_no_others(
-    cluster: Cluster, values: Values
-) -> None:
+def test_controllers_have_the_rights_that_they_use_and_no_others(cluster: Cluster) -> None:
     signals = {"watch": True, "replace_lost_pods_after_seconds": 60.0}
     # The next test's etcd would otherwise race with the deletion of this one's claims.
     own = "rights"
-    values = merged(values, {"job": {"kubernetes": signals}})
+    values = merged(SMALL, {"job": {"kubernetes": signals}})
     cluster.helm("-n", own, "install", "run1", CHART, "--create-namespace", values=values)
 
     asks = client.AuthorizationV1Api(cluster.connect())
@@ -80,9 +70,8 @@ def test_controllers_have_the_rights_that_they_use_and_no_others(
     cluster.helm("-n", own, "uninstall", "run1", *WAIT)
 
 
-def test_a_release_from_its_install_to_its_end(cluster: Cluster, helm, values: Values) -> None:
-    values["upgradeHook"] = True
-    helm("install", "run1", CHART, *WAIT, values=values)
+def test_a_release_from_its_install_to_its_end(cluster: Cluster, helm) -> None:
+    helm("install", "run1", CHART, *WAIT, values=SMALL)
     assert {
         "deployment.apps/run1-controller",
         "statefulset.apps/run1-agent",
@@ -92,19 +81,14 @@ def test_a_release_from_its_install_to_its_end(cluster: Cluster, helm, values: V
         "persistentvolumeclaim/run1-run",
     } <= there(cluster)
 
-    longer = merged(values, {"job": {"train": {"steps": 20_000}}})
+    longer = SMALL | {"args": "--train-iters 20000"}
     helm("upgrade", "run1", CHART, *WAIT, values=longer)
     job = cluster.kubectl("-n", NAMESPACE, "get", "configmap", "run1-job", "-o", "yaml")
-    assert "steps: 20000" in job
+    assert "--train-iters 20000" in job
 
     with pytest.raises(CommandFailed, match="cannot be changed to ReadWriteOnce"):
         other = {"runDirectory": {"accessMode": "ReadWriteOnce"}, "controller": {"replicas": 1}}
-        elsewhere = {"job": {"checkpoint": {"location": "/elsewhere"}}}
-        helm("upgrade", "run1", CHART, values=merged(longer, {**other, **elsewhere}))
-    with pytest.raises(CommandFailed, match="The job needs 6 GPUs"):
-        helm(
-            "upgrade", "run1", CHART, values=merged(longer, {"job": {"parallel": {"replicas": 3}}})
-        )
+        helm("upgrade", "run1", CHART, values=merged(longer, other))
 
     good = image(cluster)
     broken = merged(longer, {"image": {"tag": "broken"}})
@@ -122,26 +106,3 @@ def test_a_release_from_its_install_to_its_end(cluster: Cluster, helm, values: V
     claims = [f"pvc/data-run1-etcd-{number}" for number in range(3)]
     cluster.kubectl("-n", NAMESPACE, "wait", "--for=delete", *claims, f"--timeout={WAIT_SECONDS}s")
     assert there(cluster) == {"persistentvolumeclaim/run1-run"}
-
-
-def test_a_release_of_the_chart_before_is_upgraded(
-    cluster: Cluster, helm, values: Values, tmp_path: Path
-) -> None:
-    packed = tmp_path / "everstep.tgz"
-    pack = ["git", "archive", f"--output={packed}", "34fa3e2:helm"]
-    if subprocess.run(pack, cwd=CHART.parents[1], check=False).returncode:
-        pytest.skip("this checkout lacks the commit 34fa3e2")
-
-    def address(service: str) -> str:
-        return cluster.kubectl(
-            "-n", NAMESPACE, "get", "service", service, "-o", "jsonpath={.spec.clusterIP}"
-        )
-
-    # The released chart knows this value only by its first name, which must keep working.
-    values["agent"]["apart"] = values["agent"].pop("antiAffinity")
-    helm("install", "old", packed, values=values)
-    before = address("old-etcd")
-    helm("upgrade", "old", CHART, values=values)
-    assert address("old-etcd") == before != "None", "agents that run still use it"
-    assert address("old-etcd-ready") == "None"
-    helm("uninstall", "old")

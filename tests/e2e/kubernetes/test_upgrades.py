@@ -1,4 +1,4 @@
-"""`helm upgrade` of a job on Megatron's loop with two pods and an etcd that outlives the release.
+"""`helm upgrade` of a job with two pods and an etcd that outlives the release.
 
 The tests share the job and run in order.
 """

@@ -22,6 +22,23 @@ CHART = HERE.parents[2] / "helm" / "everstep"
 EXAMPLES = tuple(sorted(path.stem for path in (CHART / "examples").glob("*.yaml")))
 RDMA = ("values-efa", "values-infiniband")
 VERSIONS = ("1.28", "1.31", "1.34", kubernetes_validate.latest_version())
+SMALL: Values = {
+    "nodes": 2,
+    "gpusPerNode": 2,
+    "script": "/code/pretrain_gpt.py",
+    "args": "--train-iters 10000",
+    "agent": {"antiAffinity": False, "resources": {"requests": {"cpu": "1", "memory": "4Gi"}}},
+}
+"""A job for which the chart creates the claim."""
+DRY_RUN: Values = {
+    "job": {
+        "script": {"path": "/code/pretrain_gpt.py", "loop": "megatron", "world_size": 4},
+        "cluster": {"nodes": 2, "devices_per_node": 2},
+        "parallel": {"tensor": 2, "replicas": 2},
+        "train": {"steps": 10000, "global_batch_size": 8, "micro_batch_size": 4, "seq_length": 64},
+    }
+}
+"""The part of `everstep megatron --dry-run`'s output that the chart looks at."""
 
 
 def example(name: str) -> Values:

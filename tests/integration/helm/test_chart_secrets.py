@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from charts import EXAMPLES, example, merged, objects, pods, render
+from charts import EXAMPLES, SMALL, example, merged, objects, pods, render
 
 from tests.e2e.kubernetes.programs import CommandFailed
 
@@ -23,13 +23,13 @@ EXTERNAL = {"mode": "external", "endpoints": ["10.0.0.1:2379"], "user": "run1"}
 )
 def test_a_password_among_the_values_is_refused(changes: Any) -> None:
     with pytest.raises(CommandFailed, match=r"store|password|location") as caught:
-        render(merged(example("values-local-cpu"), changes))
+        render(merged(SMALL, changes))
     assert SECRET not in str(caught.value)
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_pods_get_the_password_from_a_secret_of_the_cluster(name: str) -> None:
-    changes = {"etcd": EXTERNAL | {"authSecret": "login"}, "upgradeHook": True}
+    changes = {"etcd": EXTERNAL | {"authSecret": "login"}}
     found = objects(merged(example(name), changes))
     assert "Secret" not in {each["kind"] for each in found}
     given = [

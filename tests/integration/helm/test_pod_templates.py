@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from charts import RDMA, Object, Values, example, find, merged, objects, pods, validate
+from charts import DRY_RUN, RDMA, Object, Values, example, find, merged, objects, pods, validate
 
-LARGE_JOB = merged(example("values-spot"), {"job": {"megatron": {"state_bytes": 1700 << 30}}})
 MEGATRON = example("values-megatron")
 RECIPE = yaml.safe_load("""
 metadata: {labels: {team: a}}
@@ -112,10 +111,8 @@ def test_the_agent_replaces_the_shell_that_sourced_the_script(tmp_path: Path) ->
     [
         (MEGATRON, None),
         (merged(MEGATRON, {"agent": {"resources": {"limits": {"memory": "1Ti"}}}}), "1Ti"),
-        (example("values-spot"), "256Gi"),
-        (LARGE_JOB, "256Gi"),
-        (merged(LARGE_JOB, {"upgradeHook": True}), "756Gi"),
-        (merged(LARGE_JOB, {"agent": {"workload": "statefulset"}}), "756Gi"),
+        (DRY_RUN, "256Gi"),
+        (merged(DRY_RUN, {"job": {"megatron": {"state_bytes": 200 << 30}}}), "756Gi"),
     ],
 )
 def test_the_memory_limit_leaves_room_for_snapshots(values: Values, limit: str | None) -> None:

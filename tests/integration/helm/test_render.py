@@ -11,9 +11,11 @@ import pytest
 import yaml
 from charts import (
     CHART,
+    DRY_RUN,
     EXAMPLES,
     HERE,
     RDMA,
+    SMALL,
     VERSIONS,
     Values,
     example,
@@ -26,16 +28,16 @@ from charts import (
 )
 
 from deploy.chart import readme, rules, schema
-from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.store.etcd_services import VARIABLE, member_services
 from everstep.trainer.config.file import load
+from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.script import Script
+from everstep.trainer.config.short_job import load_as_written
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from tests.e2e.kubernetes.programs import CommandFailed, run
 
 WORKLOADS = ("statefulset", "job", "jobset")
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
-CPU = example("values-local-cpu")
 OPERATOR = {"monitoring": {"operator": "always", "dashboards": True}}
 
 
@@ -66,21 +68,21 @@ def test_examples_are_rendered_as_they_are_kept(name: str) -> None:
     assert kept.read_text() == text
 
 
-@pytest.mark.parametrize("name", [each for each in EXAMPLES if "script" not in example(each)])
+@pytest.mark.parametrize("name", EXAMPLES)
 def test_everstep_reads_the_configuration_that_the_chart_writes(name: str, tmp_path: Path) -> None:
     values = example(name)
     written = find(objects(values), "ConfigMap", "-job")["data"]["job.yaml"]
     (tmp_path / "job.yaml").write_text(written)
-    config = load(tmp_path / "job.yaml", ())
+    config = load_as_written(tmp_path / "job.yaml")
     assert config.job == "run1"
     assert config.store.kind == "etcd" and config.store.endpoints
-    assert config.cluster.devices == config.parallel.devices + config.cluster.spare_devices
+    assert config.script.path == values["script"]
 
 
 @pytest.mark.parametrize(
     "saves", [{"location": "/save", "every_steps": 9}, {"every_seconds": None}]
 )
-def test_a_job_on_megatrons_loop_passes_through_the_chart(saves: Values, tmp_path: Path) -> None:
+def test_the_job_file_of_a_dry_run_passes_through_the_chart(saves: Values, tmp_path: Path) -> None:
     sections = {
         "script": {"world_size": 16},
         "parallel": {"tensor": 2, "pipeline": 1, "replicas": 8},
@@ -105,7 +107,7 @@ def test_a_job_on_megatrons_loop_passes_through_the_chart(saves: Values, tmp_pat
 def test_each_pod_is_restricted(workload: str) -> None:
     """As Pod Security says it; the API server of the tests has no such admission."""
     for name in set(EXAMPLES) - set(RDMA):
-        values = merged(example(name), {"agent": {"workload": workload}, "upgradeHook": True})
+        values = merged(example(name), {"agent": {"workload": workload}})
         for spec in pods(objects(values)):
             whole = spec["securityContext"]
             assert whole["runAsNonRoot"] and whole["runAsUser"] == 10001
@@ -125,7 +127,7 @@ def test_each_pod_is_restricted(workload: str) -> None:
 
 def test_a_pod_may_take_as_long_to_end_as_its_agent_to_hand_over() -> None:
     for values, seconds in (
-        (example("values-h100"), HealthConfig().drain_timeout_seconds),
+        (example("values-h100"), HEALTH["drain_timeout_seconds"]),
         (example("values-spot"), 90.0),
     ):
         (spec,) = [
@@ -148,7 +150,7 @@ def test_what_users_add_is_in_all_pods_of_everstep() -> None:
     volume = {"name": "disk", "emptyDir": {}}
     mount = {"name": "disk", "mountPath": "/disk"}
     added = {"env": [env], "volumes": [volume], "volumeMounts": [mount]}
-    found = pods(objects(merged(CPU, {"pods": added, "upgradeHook": True})))
+    found = pods(objects(merged(SMALL, {"pods": added})))
     ours = [each for each in found if each["containers"][0]["name"] != "etcd"]
     assert len(ours) == 4
     for spec in ours:
@@ -164,22 +166,12 @@ def test_anti_affinity_is_turned_off_under_either_name(name: str) -> None:
     assert "podAntiAffinity" not in render(merged(values, {"agent": {name: False}}))["agents.yaml"]
 
 
-def test_the_job_may_use_aliases(tmp_path: Path) -> None:
-    values = merged(example("values-spot"), {"job": {"train": {"use_distributed_optimizer": True}}})
-    path = tmp_path / "job.yaml"
-    path.write_text(find(objects(values), "ConfigMap", "-job")["data"]["job.yaml"])
-    assert load(path).train.shard_optimizer
-
-
 def test_each_port_says_its_protocol() -> None:
     """Helm applies on the server's side, and old API servers refuse list items without it."""
     for name in EXAMPLES:
         for spec in pods(objects(example(name))):
             ports = [port for each in spec["containers"] for port in each.get("ports", ())]
             assert all(port["protocol"] == "TCP" for port in ports)
-
-
-FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "ReadWriteOnce"}}
 
 
 @pytest.mark.parametrize(
@@ -208,7 +200,6 @@ FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "
         ),
         ({"agent": {"pods": 99}}, "agent.pods is 99, .* raise job.parallel.max_replicas"),
         ({"agent": {"pods": 1, "workload": "job"}}, "a job workload has a fixed number of pods"),
-        (FEWER, "Agents cannot write checkpoints .* Set job.checkpoint.location"),
         ({"etcd": {"mode": "external"}}, "host:port of each etcd member, or set etcd.mode"),
         (
             {"etcd": {"mode": "external", "endpoints": ["a:1"], "user": "u"}},
@@ -218,12 +209,12 @@ FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "
 )
 def test_what_cannot_work_is_refused_with_the_remedy(changes: Any, message: str) -> None:
     with pytest.raises(CommandFailed, match=message):
-        render(merged(CPU, changes))
+        render(merged(DRY_RUN, changes))
 
 
 def test_a_release_name_with_a_dot_is_refused() -> None:
     with pytest.raises(CommandFailed, match="Choose a name such as llama-3-1"):
-        render(CPU, "llama-3.1")
+        render(SMALL, "llama-3.1")
 
 
 def test_the_manuals_values_for_nvl72_claim_the_channel_of_its_compute_domain() -> None:
@@ -241,18 +232,16 @@ def test_the_manuals_values_for_nvl72_claim_the_channel_of_its_compute_domain() 
 
 
 def test_a_job_with_a_range_gets_further_pods_and_keeps_its_configuration() -> None:
-    ranged = merged(
-        CPU, {"job": {"parallel": {"max_replicas": 2 * CPU["job"]["parallel"]["replicas"]}}}
-    )
-    more = 2 * CPU["job"]["cluster"]["nodes"]
+    ranged = merged(DRY_RUN, {"job": {"parallel": {"max_replicas": 4}}, "upgradeHook": False})
+    more = 4
     before, after = objects(ranged), objects(merged(ranged, {"agent": {"pods": more}}))
-    (changed,) = (each for each in after if each not in before and each["kind"] != "Secret")
+    (changed,) = (each for each in after if each not in before and each["kind"] != "Role")
     assert (changed["kind"], changed["spec"]["replicas"]) == ("StatefulSet", more)
 
 
 def test_one_controller_serves_a_volume_of_one_node() -> None:
-    place = {"job": {"checkpoint": {"location": "s3://bucket/run1"}}}
-    found = objects(merged(merged(CPU, FEWER), place))
+    changes = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "ReadWriteOnce"}}
+    found = objects(merged(SMALL, changes))
     assert find(found, "Deployment", "-controller")["spec"]["strategy"] == {"type": "Recreate"}
 
 
@@ -266,23 +255,22 @@ def test_schema_and_readme_are_what_the_program_says() -> None:
 
 
 def test_the_linter_finds_nothing() -> None:
-    report = run("helm", "lint", "--strict", CHART, "--values=-", input=yaml.safe_dump(CPU))
+    report = run("helm", "lint", "--strict", CHART, "--values=-", input=yaml.safe_dump(SMALL))
     assert "0 chart(s) failed" in report
 
 
 def test_a_secret_is_only_named() -> None:
     etcd = {"mode": "external", "endpoints": ["a:1"], "user": "u", "authSecret": "etcd-login"}
-    rendered = "".join(render(merged(CPU, {"etcd": etcd})).values())
+    rendered = "".join(render(merged(SMALL, {"etcd": etcd})).values())
     assert re.search(r"secretKeyRef:\s+name: etcd-login\s+key: password", rendered)
-    assert yaml.safe_load(render(merged(CPU, {"etcd": etcd}))["job-config.yaml"])
+    assert yaml.safe_load(render(merged(SMALL, {"etcd": etcd}))["job-config.yaml"])
 
 
-def test_clients_reach_each_member_of_etcd_and_the_released_service_keeps_its_address() -> None:
-    found = objects(CPU)
+def test_clients_reach_each_member_of_etcd_through_the_headless_service() -> None:
+    found = objects(SMALL)
     job = yaml.safe_load(find(found, "ConfigMap", "-job")["data"]["job.yaml"])
     assert job["store"]["endpoints"] == ["run1-etcd-ready.prod.svc:2379"]
     assert find(found, "Service", "-etcd-ready")["spec"]["clusterIP"] == "None"
-    assert "clusterIP" not in find(found, "Service", "-etcd")["spec"]
 
 
 def test_every_pod_knows_a_service_with_a_fixed_address_for_each_member(monkeypatch) -> None:

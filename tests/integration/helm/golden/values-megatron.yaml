@@ -427,7 +427,7 @@ spec:
   ports:
     - {name: client, port: 2379, protocol: TCP}
 ---
-# This is the name in store.endpoints and in certificates. Earlier images connect through it.
+# This is the name in store.endpoints and in certificates.
 apiVersion: v1
 kind: Service
 metadata:
@@ -448,7 +448,7 @@ spec:
   ports:
     - {name: client, port: 2379, protocol: TCP}
 ---
-# This Service is for etcdctl, and for agents started with its address. Its clusterIP is immutable.
+# This Service is for etcdctl.
 apiVersion: v1
 kind: Service
 metadata:

@@ -2,20 +2,21 @@
 Job run1 runs on 17 nodes with 8 GPUs each.
 
 To see the job's status:
-  kubectl -n prod exec deploy/run1-controller -- everstep status /var/lib/everstep/run
+  kubectl -n prod exec deploy/run1-controller -- everstep status /data/everstep/run1
+
+To follow Megatron's log (its last rank prints the iterations, and may move to another pod):
+  kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent --max-log-requests=34 --ignore-errors
 
 To follow failures, plans and recoveries:
   kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
   kubectl -n prod get events --watch --field-selector source=everstep
 
-To change the settings or the image, stop the job, upgrade the release, and restart the agents:
-  kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
-  helm upgrade run1 ...
-  kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+To change flags or the image, edit the values and run `helm upgrade`. If it fails, this says why:
+  kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=upgrade
 
 If etcd's pods stay Pending, the cluster may have no default StorageClass. Uninstall, and set etcd.storageClass.
 
-Uninstalling the release keeps the PersistentVolumeClaim run1-run and its checkpoints.
+Uninstalling the release keeps the PersistentVolumeClaim team-data and its checkpoints.
 # agents.yaml
 apiVersion: batch/v1
 kind: Job
@@ -29,7 +30,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: 1541e45b846c4e495f9ab4dc25ce8246f5c6da068a424268ae91a30995b16963
+    everstep/pods: dea08d096c3e34829a0aab2a09d874cd65f185748a9bc6e36fd1d3f458f73009
 spec:
   completionMode: Indexed
   completions: 17
@@ -54,7 +55,7 @@ spec:
         onExitCodes:
           containerName: agent
           operator: In
-          values: [3, 4, 16, 17, 18, 130]
+          values: [3, 4, 16, 17]
   template:
     metadata:
       labels:
@@ -74,9 +75,6 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001
-        # Checking the owner of every file in the run directory would take minutes.
-        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       
@@ -104,12 +102,12 @@ spec:
                   app.kubernetes.io/component: agent
       containers:
         - name: agent
-          image: everstep:0.9.0
+          image: registry.example.com/megatron:1
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
             - --node=auto
-            - --run-dir=/var/lib/everstep/run
+            - --run-dir=/data/everstep/run1
             - --drained-exit-code=75
           env:
             # Other nodes connect to the pod's IP address, so they need no DNS lookup.
@@ -120,8 +118,12 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
             - {name: HOME, value: /tmp}
+            - {name: EVERSTEP_JOIN, value: "1"}
+            - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
             - name: EVERSTEP_ETCD_MEMBERS
               value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
+            - name: CUDA_DEVICE_MAX_CONNECTIONS
+              value: "1"
           ports:
             - {name: metrics, containerPort: 9401, protocol: TCP}
           startupProbe:
@@ -145,7 +147,6 @@ spec:
               drop: [ALL]
           resources:
             limits:
-              memory: 256Gi
               nvidia.com/gpu: 8
             requests:
               cpu: "8"
@@ -157,7 +158,7 @@ spec:
             - name: scratch
               mountPath: /tmp
             - name: run
-              mountPath: /var/lib/everstep
+              mountPath: /data
             - name: shared-memory
               mountPath: /dev/shm
       volumes:
@@ -172,7 +173,7 @@ spec:
             sizeLimit: 64Gi
         - name: run
           persistentVolumeClaim:
-            claimName: run1-run
+            claimName: team-data
 # controller.yaml
 apiVersion: apps/v1
 kind: Deployment
@@ -204,7 +205,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/component: controller
       annotations:
-        checksum/job: 460adc9953f9dc617197893759c7293043564b77e8068e38c8e057173f95bc58
+        # Other changes reach the running job through the upgrade hook.
+        checksum/job: 8507570542618dbcedd469f038eb3dbbd3df5e56181d434de51636fcf91c32a7
     spec:
       serviceAccountName: run1-controller
       # The leader stays for as long as nodes drain, in order to save the job.
@@ -214,9 +216,6 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001
-        # Checking the owner of every file in the run directory would take minutes.
-        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       
@@ -231,10 +230,10 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.9.0
+          image: registry.example.com/megatron:1
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
-          args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
+          args: [--run-dir, /data/everstep/run1, --name, $(POD_NAME), --linger]
           env:
             - name: POD_NAME
               valueFrom:
@@ -248,8 +247,12 @@ spec:
             - name: EVERSTEP_KUBE_GPU_RESOURCE
               value: nvidia.com/gpu
             - {name: HOME, value: /tmp}
+            - {name: EVERSTEP_JOIN, value: "1"}
+            - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
             - name: EVERSTEP_ETCD_MEMBERS
               value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
+            - name: CUDA_DEVICE_MAX_CONNECTIONS
+              value: "1"
           ports:
             - {name: metrics, containerPort: 9400, protocol: TCP}
           startupProbe:
@@ -284,7 +287,7 @@ spec:
             - name: scratch
               mountPath: /tmp
             - name: run
-              mountPath: /var/lib/everstep
+              mountPath: /data
       volumes:
         - name: job
           configMap:
@@ -293,7 +296,7 @@ spec:
           emptyDir: {}
         - name: run
           persistentVolumeClaim:
-            claimName: run1-run
+            claimName: team-data
 # disruption-budgets.yaml
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -416,7 +419,7 @@ spec:
   ports:
     - {name: client, port: 2379, protocol: TCP}
 ---
-# This is the name in store.endpoints and in certificates. Earlier images connect through it.
+# This is the name in store.endpoints and in certificates.
 apiVersion: v1
 kind: Service
 metadata:
@@ -437,7 +440,7 @@ spec:
   ports:
     - {name: client, port: 2379, protocol: TCP}
 ---
-# This Service is for etcdctl, and for agents started with its address. Its clusterIP is immutable.
+# This Service is for etcdctl.
 apiVersion: v1
 kind: Service
 metadata:
@@ -612,9 +615,6 @@ data:
       return_timeout_seconds: 86400
       spare_devices: 8
       start_timeout_seconds: 900
-    data:
-      kind: text
-      path: /var/lib/everstep/data
     health:
       drain_timeout_seconds: 90
     job: run1
@@ -626,25 +626,21 @@ data:
     metrics:
       agent_port: 9401
       port: 9400
-    model:
-      hidden_size: 4096
-      num_attention_heads: 32
-      num_layers: 32
-      num_query_groups: 8
-      vocab_size: 32000
-    parallel:
-      replicas: 16
-      tensor: 8
+    script:
+      arguments: |
+        --num-layers 32 --hidden-size 4096 --num-attention-heads 32
+        --seq-length 4096 --max-position-embeddings 4096
+        --tensor-model-parallel-size 8 --use-distributed-optimizer --bf16
+        --micro-batch-size 1 --global-batch-size 512 --train-iters 100000 --lr 3e-4
+        --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
+        --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
+        --save /data/checkpoints --load /data/checkpoints --save-interval 1000
+      loop: megatron
+      path: /opt/Megatron-LM/pretrain_gpt.py
     store:
       endpoints:
       - run1-etcd-ready.prod.svc:2379
       kind: etcd
-    train:
-      dtype: bfloat16
-      global_batch_size: 512
-      micro_batch_size: 1
-      seq_length: 4096
-      steps: 100000
 # network-policy.yaml
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -736,26 +732,6 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-controller}
 subjects:
   - {kind: ServiceAccount, name: run1-controller, namespace: prod}
-# run-claim.yaml
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: run1-run
-  labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: run
-  annotations:
-    # Checkpoints outlive the release.
-    helm.sh/resource-policy: keep
-spec:
-  accessModes: [ReadWriteMany]
-  resources:
-    requests:
-      storage: 1Ti
 # service-accounts.yaml
 apiVersion: v1
 kind: ServiceAccount
@@ -804,20 +780,21 @@ spec:
     runAsNonRoot: true
     runAsUser: 10001
     runAsGroup: 10001
-    fsGroup: 10001
-    # Checking the owner of every file in the run directory would take minutes.
-    fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
   
   containers:
     - name: status
-      image: everstep:0.9.0
+      image: registry.example.com/megatron:1
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
+        - {name: EVERSTEP_JOIN, value: "1"}
+        - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
         - name: EVERSTEP_ETCD_MEMBERS
           value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
+        - name: CUDA_DEVICE_MAX_CONNECTIONS
+          value: "1"
       terminationMessagePolicy: FallbackToLogsOnError
       securityContext:
         allowPrivilegeEscalation: false
@@ -834,7 +811,7 @@ spec:
         - name: scratch
           mountPath: /tmp
         - name: run
-          mountPath: /var/lib/everstep
+          mountPath: /data
   volumes:
     - name: job
       configMap:
@@ -843,3 +820,163 @@ spec:
       emptyDir: {}
     - name: run
       emptyDir: {}
+# upgrade.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: run1-upgrade
+  labels:
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: run1-upgrade
+  labels:
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list, deletecollection]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: run1-upgrade
+  labels:
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-upgrade}
+subjects:
+  - {kind: ServiceAccount, name: run1-upgrade, namespace: prod}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # A Job is immutable, and tools that only render the chart do not delete the previous one.
+  name: run1-upgrade-47f365e9
+  labels:
+    helm.sh/chart: everstep-0.9.0
+    app.kubernetes.io/version: "0.9.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+  annotations:
+    helm.sh/hook: post-upgrade,post-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
+spec:
+  ttlSecondsAfterFinished: 300
+  # This ends an upgrade whose image cannot be pulled.
+  activeDeadlineSeconds: 7200
+  backoffLimit: 3
+  podFailurePolicy:
+    rules:
+      # An update that was refused or reverted is not tried again.
+      - action: FailJob
+        onPodConditions: []
+        onExitCodes: {containerName: upgrade, operator: In, values: [2, 4]}
+  template:
+    metadata:
+      annotations:
+        checksum/job: 8507570542618dbcedd469f038eb3dbbd3df5e56181d434de51636fcf91c32a7
+      labels:
+        app.kubernetes.io/component: upgrade
+        app.kubernetes.io/instance: run1
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: everstep
+        app.kubernetes.io/version: 0.9.0
+        helm.sh/chart: everstep-0.9.0
+    spec:
+      automountServiceAccountToken: true
+      containers:
+      - args:
+        - --run-dir
+        - /data/everstep/run1
+        - --image=$(EVERSTEP_IMAGE)
+        - --namespace=prod
+        - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
+        - --checksum=29bbe1e9ccf34840e327bb586051d37af2b058f3ac68c29e880935c42709181a
+        command:
+        - everstep
+        - upgrade
+        - /etc/everstep/job.yaml
+        env:
+        - name: POD_NAME
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        - name: EVERSTEP_KUBE_NAMESPACE
+          value: prod
+        - name: EVERSTEP_KUBE_PODS
+          value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+        - name: EVERSTEP_KUBE_ETCD_PODS
+          value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=etcd
+        - name: EVERSTEP_KUBE_GPU_RESOURCE
+          value: nvidia.com/gpu
+        - name: HOME
+          value: /tmp
+        - name: EVERSTEP_JOIN
+          value: "1"
+        - name: EVERSTEP_IMAGE
+          value: registry.example.com/megatron:1
+        - name: EVERSTEP_ETCD_MEMBERS
+          value: run1-etcd-ready.prod.svc:2379=run1-etcd-0.prod.svc,run1-etcd-1.prod.svc,run1-etcd-2.prod.svc
+        - name: CUDA_DEVICE_MAX_CONNECTIONS
+          value: "1"
+        image: registry.example.com/megatron:1
+        imagePullPolicy: IfNotPresent
+        name: upgrade
+        resources:
+          limits:
+            memory: 4Gi
+          requests:
+            cpu: "1"
+            memory: 1Gi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+        terminationMessagePolicy: FallbackToLogsOnError
+        volumeMounts:
+        - mountPath: /etc/everstep
+          name: job
+          readOnly: true
+        - mountPath: /tmp
+          name: scratch
+        - mountPath: /data
+          name: run
+      restartPolicy: Never
+      securityContext:
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: run1-upgrade
+      terminationGracePeriodSeconds: 1
+      volumes:
+      - configMap:
+          name: run1-job
+        name: job
+      - emptyDir: {}
+        name: scratch
+      - name: run
+        persistentVolumeClaim:
+          claimName: team-data
