@@ -26,8 +26,7 @@ ETCD_MEMBERS = 3
 class Runtime:
     """What all pods share. Their logs and volumes are in `files`."""
 
-    def __init__(self, cluster, files, environment, everstep):
-        self.everstep = everstep
+    def __init__(self, cluster, files, environment):
         self.cluster, self.files, self.environment = cluster, files, environment
         self.core = client.CoreV1Api(cluster.connect())
         self._hosts, self._claims = {}, {}
@@ -182,8 +181,7 @@ class Container:
         def expand(word):
             return re.sub(r"\$\((\w+)\)", lambda it: self._environment.get(it[1], it[0]), word)
 
-        first, *rest = (self._translate(expand(word)) for word in words)
-        return [*(self._runtime.everstep if first == "everstep" else [first]), *rest]
+        return [self._translate(expand(word)) for word in words]
 
     def _translate(self, text):
         for path, folder in self._folders.items():

@@ -37,7 +37,7 @@ class Kubelet:
     """The kubelets of `nodes`, which have `gpus` each. Logs and volumes are in `files`.
 
     Unless it `starts` processes, pods are only reported as running. `environment` returns the
-    variables that a pod's image and node would add, and `everstep` replaces that command.
+    variables that a pod's image and node would add.
     """
 
     def __init__(
@@ -49,14 +49,13 @@ class Kubelet:
         starts=True,
         gpus=0,
         environment=lambda _pod: {},
-        everstep=("everstep",),
     ):
         self.nodes, self.files = nodes, files
         self.killed = []
         """The pods that were still running at the end of their grace period."""
         self.restarted = []
         self._starts, self._gpus = starts, gpus
-        self._runtime = Runtime(cluster, files, environment, everstep)
+        self._runtime = Runtime(cluster, files, environment)
         self._core = self._runtime.core
         self._leases = client.CoordinationV1Api(self._core.api_client)
         self._pods, self._lost = {}, set()

@@ -1,4 +1,4 @@
-"""A job on etcd under a real Prometheus, which loses a worker and then its leader."""
+"""A job on etcd under a real Prometheus, which loses a GPU and then its leader."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
-import yaml
 from observe_queries import filled
 
 from deploy.alerts import Thresholds, alerts
@@ -26,15 +25,11 @@ from everstep.elastic.run_files.lines import read_lines, read_summary
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.monitoring.panels import check_panels
 from tests.e2e.monitoring.servers import HERE, free_ports, monitoring
-from tests.own_loop.jobs.paced import PACED
-from tests.support.launcher import EVERSTEP, FOUR_WORKERS, Launch, launch, pause
+from tests.e2e.torchrun.conftest import job
+from tests.e2e.torchrun.jobs import until
+from tests.support.launcher import EVERSTEP
 
-FAULTS = [
-    {"at_step": 40, "kind": "sigkill", "target": {"replica": 1, "slot": 1}, "heal_at_step": 70},
-    # Devices are missing for longer than the alert waits, however fast the machine is.
-    pause(50, seconds=3),
-]
-
+__all__ = ["job"]
 
 SECONDS = 240.0
 """For the job to lose a device and get it back; spent only by a test that fails."""
@@ -65,16 +60,10 @@ def status(*arguments: str) -> dict[str, Any]:
     return found
 
 
-def lines(path: Path) -> list[dict[str, Any]]:
-    return [line for _, line in read_lines(path, dict)]
-
-
 @pytest.mark.chaos
-def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str) -> None:
-    run_dir, config = tmp_path / "run", tmp_path / "job.yaml"
-    peak = {"model": {**FOUR_WORKERS["model"], "peak_flops": 1e11}}
-    config.write_text(yaml.safe_dump(FOUR_WORKERS | peak))
-    (tmp_path / "faults.yaml").write_text(yaml.safe_dump(FAULTS))
+def test_prometheus_sees_one_job_whatever_is_lost(job, tmp_path: Path, endpoint: str) -> None:
+    job.write("--save-interval 10", store={"kind": "etcd", "endpoints": [endpoint]})
+    run_dir = job.run_dir
     rules = tmp_path / "rules.yml"
     # Devices that are missing for two seconds are worth an alert here.
     quick = ("--degraded", "2")
@@ -85,55 +74,47 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
     ports = free_ports(4)
     leaders, agents = ports[:2], ports[2:]
 
-    def part(command: str, port: str, *arguments: str) -> list[str]:
-        settings = (
-            f"store.endpoints=[{endpoint}]",
-            "faults.allowed=true",
-            "train.steps=100000",
-            "checkpoint.every_steps=30",
-            f"metrics.address={HERE}",
-            port,
-        )
-        sets = [word for each in settings for word in ("--set", each)]
-        files = ["--run-dir", str(run_dir), "--faults", str(tmp_path / "faults.yaml")]
-        return [command, str(config), *sets, *files, *arguments]
+    def start(name: str, command: str, port: str, *arguments: str):
+        settings = "faults.allowed=true", "model.peak_flops=1e11", f"metrics.address={HERE}", port
+        line = EVERSTEP, command, *job.words, *arguments, *(f"--set={each}" for each in settings)
+        return held.enter_context(job.launch(name, *line))
 
     with ExitStack() as held:
         prometheus, received = held.enter_context(monitoring(tmp_path, [*leaders, *agents], rules))
-        controllers: dict[int, Launch] = {
-            port: held.enter_context(
-                launch(part("controller", f"metrics.port={port}", "--name", f"c{port}"))
-            )
+        controllers = {
+            port: start(f"c{port}", "controller", f"metrics.port={port}", f"--name=c{port}")
             for port in leaders
         }
         nodes = [
-            held.enter_context(
-                launch(part("agent", f"metrics.agent_port={port}", "--node", str(node)), PACED)
-            )
+            start(f"node{node}", "agent", f"metrics.agent_port={port}", f"--node={node}")
             for node, port in enumerate(agents)
         ]
+        job.trains_on(0, 1)
+        subprocess.run([EVERSTEP, "inject", run_dir, "sigkill", "--slot=1.0", "--yes"], check=True)
+        received.wait_for(("EverstepDegradedLong", "observed", "firing"), SECONDS)
+        subprocess.run([EVERSTEP, "inject", run_dir, "heal"], check=True)
         received.wait_for(("EverstepDegradedLong", "observed", "resolved"), SECONDS)
+        job.trains_on(0, 1)
         (leader,) = [port for port in leaders if "everstep_leader 1.0" in page(port)]
         (other,) = set(leaders) - {leader}
         standby = page(other)
         assert "everstep_leader 0.0" in standby and "everstep_failures" not in standby
-        stored = ["--set", f"store.endpoints=[{endpoint}]"]
-        found = status(str(config), *stored)
+        found = status(str(job.config))
         assert (found["leader"], found["standbys"]) == (f"c{leader}", [f"c{other}"])
-        assert status(str(run_dir))["step"] >= 70
         check_panels(prometheus, lambda: status(str(run_dir)))
 
         os.kill(controllers[leader].process.pid, signal.SIGKILL)
-        journal_file, steps_file = run_dir / "journal.jsonl", run_dir / "steps.jsonl"
-        nodes[0].wait_for(journal_file, lambda: '"took_over"' in journal_file.read_text())
-        nodes[0].wait_for_lines(steps_file, steps_file.read_bytes().count(b"\n") + 30)
-        last_commit = lines(steps_file)[-1]["at"]
-        subprocess.run([EVERSTEP, "stop", str(config), "--save", *stored], check=True)
+        until(lambda: job.entries("took_over"), job.logs)
+        # The rules and the panels need a few scrapes of the new leader.
+        steps = len(job.steps())
+        until(lambda: len(job.steps()) > steps + 30, job.logs)
+        last_commit = job.steps()[-1]["at"]
+        subprocess.run([EVERSTEP, "stop", job.config, "--save"], check=True)
         for each in (*nodes, controllers[other]):
-            each.output.read()
-            assert each.process.wait() == 18
+            assert each.process.wait(SECONDS) == 18, job.logs()
 
-        journal, summary = lines(journal_file), read_summary(run_dir)
+        journal = [line for _, line in read_lines(run_dir / "journal.jsonl", dict)]
+        summary = read_summary(run_dir)
         after = journal[-1]["at"] + 3
         counted = {
             "failures_total": len(summary["failures"]),
@@ -161,10 +142,7 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         empty = [each for each in asked if not prometheus.query(filled(each), last_commit)]
         for alert in alerts(Jobs(), Thresholds()):
             prometheus.query(alert.expression, last_commit)
-        print(f"{len(asked)} expressions run, {len(empty)} empty: {empty}")
-        # Only Megatron's loop has these.
-        absent = "snapshot", "protection"
-        assert [each for each in empty if not any(name in each for name in absent)] == []
+        assert empty == []
         # That one fires if the job lasts another minute.
         alerted = {each for each in received.alerts if each[0] != "EverstepFailure"}
     assert alerted == {

@@ -1,4 +1,4 @@
-"""The manual's batch scripts, for a small job on Megatron's loop."""
+"""The manual's batch scripts, for a small job."""
 
 import re
 from pathlib import Path

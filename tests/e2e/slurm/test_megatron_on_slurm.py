@@ -1,4 +1,4 @@
-"""The manual's batch scripts run Megatron's loop under a real Slurm, on emulated GPUs.
+"""The manual's batch scripts run a job under a real Slurm, on emulated GPUs.
 
 `make slurm-test` puts a recent Megatron on the path.
 """

@@ -8,20 +8,24 @@ import pytest
 from everstep.elastic.store.job_clock import HostClocks
 from tests.e2e.monitoring.panels import query_of
 from tests.e2e.monitoring.servers import free_ports, scraping
+from tests.e2e.slurm.batch_scripts import has_gpus
 from tests.e2e.slurm.requeues import ends, start_again
-from tests.e2e.torchrun.jobs import Job, until
-from tests.own_loop.jobs.paced import PACED
+from tests.e2e.torchrun.endless import EndlessJob, node_variables
+from tests.e2e.torchrun.jobs import until
 from tests.support.launcher import EVERSTEP
+
+__all__ = ["has_gpus"]
 
 
 @pytest.mark.chaos
 def test_prometheus_follows_a_requeue_to_other_nodes(slurm, tmp_path):
     port, agent_port = free_ports(2)
-    job = Job(tmp_path).write(metrics={"port": port, "agent_port": agent_port})
+    slurm.environment |= node_variables()
+    job = EndlessJob(tmp_path).write(metrics={"port": port, "agent_port": agent_port})
     script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{tmp_path}/%j.out", "-N2")
     # All nodes are this host, so node n1 gets the address 127.0.0.11.
     own_address = 'exec "$@" --set metrics.address=127.0.0.1${SLURMD_NODENAME#n}'
-    command = shlex.join(["bash", "-c", own_address, "-", *PACED])
+    command = shlex.join(["bash", "-c", own_address, "-", str(EVERSTEP)])
     script = script.replace(f"{sys.executable} -m everstep", command)
 
     with scraping(tmp_path, (), run_dir=job.run_dir) as prometheus:

@@ -1,4 +1,4 @@
-"""Jobs under a real Slurm."""
+"""Job files under a real Slurm, with the batch script of `everstep slurm`."""
 
 import asyncio
 import json
@@ -17,35 +17,43 @@ from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.slurm import node_states, report_broken
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.health.events import DeviceId
+from tests.e2e.slurm.batch_scripts import has_gpus
 from tests.e2e.slurm.requeues import CHECK, check_failed_for_good, ends, start_again, with_hold
-from tests.e2e.torchrun.jobs import Job, until
-from tests.own_loop.jobs.paced import PACED
+from tests.e2e.torchrun.endless import EndlessJob, node_variables
+from tests.e2e.torchrun.jobs import until
 from tests.support.launcher import EVERSTEP
+
+__all__ = ["has_gpus"]
+
+
+@pytest.fixture
+def job(slurm, tmp_path):
+    slurm.environment |= node_variables()
+    return EndlessJob(tmp_path).write()
 
 
 def submit(slurm, job, *options, without=""):
     script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{job.folder}/%j.out", *options)
     slurm("bash", "-n", input=script)
     slurm("sbatch", "--test-only", input=script)
-    paced = script.replace(f"{sys.executable} -m everstep", shlex.join(PACED))
-    return slurm("sbatch", "--parsable", input=with_hold(paced.replace(without, "")))
+    return slurm("sbatch", "--parsable", input=with_hold(script.replace(without, "")))
 
 
 def drain_requests(job):
     return [(each["node"], each["reason"]) for each in job.entries("drain_requested")]
 
 
-def leader(job, start):
-    command = [EVERSTEP, "status", job.run_dir / f"allocations/{start}/job0.yaml", "--json"]
+def leader(job):
+    command = [EVERSTEP, "status", job.run_dir / "allocations/1/job0.yaml", "--json"]
     until(command[2].exists, job.logs)
     asked = partial(subprocess.run, command, capture_output=True)
     name = until(lambda: json.loads(asked().stdout or "{}").get("leader"), job.logs)
     return int(name[-1])
 
 
-def depose(slurm, job, node, start):
+def depose(slurm, job, node):
     """Have the controller of another node lead; returns that node."""
-    while (leading := leader(job, start)) == node:
+    while (leading := leader(job)) == node:
         for each in slurm.tasks(node):
             with suppress(psutil.NoSuchProcess):
                 if f"controller{node}" in each.cmdline():
@@ -54,8 +62,7 @@ def depose(slurm, job, node, start):
 
 
 @pytest.mark.chaos
-def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
-    job = Job(tmp_path).write()
+def test_a_job_follows_slurms_drains_and_survives_the_loss_of_its_leader(slurm, job):
     number = submit(slurm, job, "-N", "2-3", "--time=60")
     job.trains_on(0, 1)
 
@@ -76,39 +83,20 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     until(lambda: drain_requests(job) == asked, lambda: drain_requests(job))
     assert not job.entries("failure")
 
-    # Without accounting, Slurm changes no job that has lost a node, so the time limit comes first.
-    minutes = int(slurm.job(number)["RunTime"].split(":")[1]) + 2
-    slurm("scontrol", "update", f"JobId={number}", f"TimeLimit={minutes}")
-    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
-    start_again(slurm, number)
-
-    depose(slurm, job, 1, start=2)
-    job.trains_on(0, 1)
-    slurm.lose(1)
-    job.trains_on(0, 2)
-    until(lambda: slurm.state(1).startswith("down"))
-    slurm.boot(1)
-    slurm("scontrol", "requeue", number)
-    assert ends(slurm, job, number)[::2] == ("PENDING", "2"), job.logs()
-
-    job.write(steps=len(job.steps()) + 60, replicas=3)
-    start_again(slurm, number)
-    leading = depose(slurm, job, 0, start=3)
-    job.trains_on(0, 1, 2)
+    leading = depose(slurm, job, 0)
     slurm.lose(leading)
-    assert ends(slurm, job, number) == ("COMPLETED", "0:0", "2"), job.logs()
-    assert job.entries("took_over") and job.entries("failure")[-1]["device"] == f"node{leading}/0"
-    finishes = [(each["outcome"], each["reason"].split()[-1]) for each in job.entries("finish")]
-    assert finishes == [("saved", "limit"), ("saved", "SIGTERM"), ("completed", "committed")]
-    assert "WARNING" not in (tmp_path / f"{number}.out").read_text()
-    job.check_like_calm()
+    job.trains_on(0, 3 - leading)
+    assert job.entries("took_over")
+    slurm(EVERSTEP, "stop", job.run_dir, "--save")
+    assert ends(slurm, job, number) == ("FAILED", "18:0", "0"), job.logs()
+    job.check_like_stock()
 
 
 @pytest.mark.chaos
 def test_without_the_variable_a_reset_connection_kills_the_step_and_the_job_is_requeued(
-    slurm, tmp_path
+    slurm, job, tmp_path
 ):
-    job = Job(tmp_path).write(checkpoint={"every_steps": 2})
+    job.write("--save-interval 2")
     number = submit(slurm, job, "-N2", without="SLURM_PTY_PORT=0")
     saved = until(lambda: job.entries("checkpoint"), job.logs)[-1]["step"]
     slurm.reset_connection(1)
@@ -120,8 +108,7 @@ def test_without_the_variable_a_reset_connection_kills_the_step_and_the_job_is_r
     assert int(noted.removeprefix("checkpoint ")) >= saved
 
 
-def test_a_job_that_is_cancelled_before_it_trains_is_not_requeued(slurm, tmp_path):
-    job = Job(tmp_path).write()
+def test_a_job_that_is_cancelled_before_it_trains_is_not_requeued(slurm, job, tmp_path):
     script = slurm(EVERSTEP, "slurm", *job.words, "-N2", f"-o{tmp_path}/1.out")
     # The tasks die of the signal, as agents do while they import.
     script = script.replace(f"{sys.executable} -m everstep", "sh -c 'touch $0; exec sleep 1d' up")
@@ -132,8 +119,8 @@ def test_a_job_that_is_cancelled_before_it_trains_is_not_requeued(slurm, tmp_pat
     assert "srun ended with code 143" in (tmp_path / "1.out").read_text()
 
 
-def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):
-    job = Job(tmp_path).write(cluster={"network": "ib9"}, replicas=3)
+def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, job, tmp_path):
+    job.write(nodes=3, cluster={"network": "ib9"})
     options = "--submit", "-N3", "--parsable", f"--output={tmp_path}/1.out"
     number = slurm(EVERSTEP, "slurm", *job.words, *options).split()[-1]
     until((tmp_path / "1.out").exists)
@@ -143,11 +130,14 @@ def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):
     check_failed_for_good(slurm, number)
 
 
-def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(slurm, tmp_path):
-    job = Job(tmp_path).write(health={"spawn_timeout_seconds": 15})
+def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(
+    slurm, job, tmp_path
+):
+    job.write(health={"spawn_timeout_seconds": 15})
     task = f"exec {EVERSTEP} agent --slurm {job.config} --run-dir {tmp_path}/$((SLURM_NODEID / 2))"
+    options = "-N3", "--gpus-per-node=1", f"-o{tmp_path}/1.out"
     wrapped = f"srun sh -c {shlex.quote(task)}"
-    number = slurm("sbatch", "--parsable", "-N3", f"-o{tmp_path}/1.out", "--wrap", wrapped)
+    number = slurm("sbatch", "--parsable", *options, "--wrap", wrapped)
     until((tmp_path / "1.out").exists)
     assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
     said = (tmp_path / "1.out").read_text()
@@ -170,56 +160,28 @@ def test_a_broken_device_is_reported_and_its_node_is_not_left(slurm, monkeypatch
 
 
 @pytest.mark.chaos
-def test_the_loss_of_the_batch_host_a_second_allocation_and_scancel(slurm, tmp_path):
-    job = Job(tmp_path).write(checkpoint={"every_steps": 10})
-    number = submit(slurm, job, "-N", "2-3")
-    job.trains_on(0, 1)
-    slurm.lose(0)
-    job.trains_on(1, 2)
-    until(lambda: slurm.state(0).startswith("down"))
-    slurm("scancel", "--signal=USR1", number)
-    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
-    start_again(slurm, number)
-    until(lambda: job.entries("restart"), job.logs)
-    job.trains_on(0, 1)
-
-    slurm.boot(0)
-    second = submit(slurm, job, "-N1", "--set=parallel.replicas=1")
+def test_a_second_allocation_is_refused_and_scancel_saves_the_first(slurm, job, tmp_path):
+    job.write(nodes=1)
+    number = submit(slurm, job, "-N1")
+    job.trains_on(0)
+    second = submit(slurm, job, "-N1")
     until(lambda: slurm.job(second)["ExitCode"] == "2:0", job.logs)
-    assert f"in use by Slurm job {number}.0 (start 1)" in (tmp_path / f"{second}.out").read_text()
+    assert f"in use by Slurm job {number}.0" in (tmp_path / f"{second}.out").read_text()
 
     slurm("scancel", number)
-    assert ends(slurm, job, number) == ("CANCELLED", "18:0", "1"), job.logs()
-    assert [node_info["name"] for node_info in job.membership(2)["cards"]] == ["n1", "n2"]
-    job.check_like_calm()
+    assert ends(slurm, job, number) == ("CANCELLED", "18:0", "0"), job.logs()
+    job.check_like_stock()
 
 
 @pytest.mark.chaos
-def test_a_job_that_loses_its_etcd_is_queued_again_and_one_that_is_stopped_is_not(slurm, tmp_path):
-    job = Job(tmp_path).write(checkpoint={"every_steps": 10})
-    number = submit(slurm, job, "-N3")
-    job.trains_on(0, 1)
-    slurm.lose(1)
-    slurm.lose(2)
-    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
-    assert "etcd on n0, n1, n2 is not responding" in (tmp_path / f"{number}.out").read_text()
-    slurm.boot(1, 2)
-    start_again(slurm, number)
-    job.trains_on(0, 1)
-    slurm(EVERSTEP, "stop", job.run_dir / "config.yaml", "--save", timeout=60)
-    assert ends(slurm, job, number) == ("FAILED", "18:0", "1"), job.logs()
-    job.check_like_calm(may_lose=True)
-
-
-@pytest.mark.chaos
-def test_a_bad_node_is_a_spare_after_a_requeue_and_can_be_excluded(slurm, tmp_path):
+def test_a_bad_node_is_a_spare_after_a_requeue_and_can_be_excluded(slurm, job, tmp_path):
     (tmp_path / "site_checks.py").write_text(CHECK)
     slurm.environment |= {
         "EVERSTEP_BAD_NODES": str(tmp_path / "bad-nodes"),
-        "PYTHONPATH": f"{tmp_path}:{slurm.environment.get('PYTHONPATH', '')}",
+        "PYTHONPATH": f"{slurm.environment['PYTHONPATH']}:{tmp_path}",
     }
     checks = {"extra_checks": ["site_checks:fans"], "extra_check_seconds": 1}
-    job = Job(tmp_path).write(health=checks | {"heartbeat_timeout_seconds": 20})
+    job.write(health=checks)
     bad_nodes = partial(slurm, EVERSTEP, "health", "bad-nodes", "--names")
     number = submit(slurm, job, "-N", "3", "--time=60")
     job.trains_on(0, 1)

@@ -1,21 +1,14 @@
-"""A job with one device per node that trains until the test stops it."""
+"""Reads a job's run directory, and waits for what happens in it."""
 
 import json
 import time
 from dataclasses import dataclass
 from pathlib import Path
 
-import yaml
-
 from everstep.elastic.run_files.lines import read_lines
-from everstep.trainer.config.file import load
-from everstep.trainer.own_loop.model.metadata import model_metadata
-from tests.own_loop.jobs.checks import check_comparison
-from tests.support.launcher import ONE_PIECE, SMALL_JOB, run_job
 
 SECONDS = 240.0
 """For anything to happen; spent only by a test that fails."""
-SMALL = {"decay_steps": 100, "seq_length": 8}
 
 
 def until(happened, told=str, seconds=SECONDS):
@@ -30,20 +23,6 @@ def until(happened, told=str, seconds=SECONDS):
 @dataclass
 class Job:
     folder: Path
-
-    def write(self, steps=100_000, replicas=2, **sections):
-        own = {
-            "cluster": {"nodes": replicas},
-            "parallel": {"replicas": replicas},
-            "train": SMALL_JOB["train"] | SMALL | {"steps": steps},
-            # Other tests share the cores.
-            "health": {"agent_timeout_seconds": 5, "heartbeat_timeout_seconds": 20},
-            "slurm": {"sinfo_seconds": 1},
-        }
-        self.config.write_text(yaml.safe_dump(SMALL_JOB | own | sections))
-        # Else each node would measure it.
-        model_metadata(load(self.config))
-        return self
 
     @property
     def config(self):
@@ -85,9 +64,3 @@ class Job:
             return is_new and used == {*nodes}
 
         until(does, self.logs)
-
-    def check_like_calm(self, may_lose=False):
-        assert may_lose or not any(each["steps"] for each in self.entries("taken_back"))
-        train = SMALL | {"steps": len(self.steps())}
-        settings = [*ONE_PIECE, *(f"train.{name}={value}" for name, value in train.items())]
-        check_comparison(self.run_dir, run_job(self.folder / "calm", (), settings).directory, 1e-9)

@@ -1,41 +1,44 @@
 """Real agents of torchrun, with everstep and with a plain script."""
 
+import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.torchrun.jobs import SECONDS, Job, until
+from tests.e2e.torchrun.endless import PACED, node_variables
+from tests.e2e.torchrun.jobs import SECONDS, until
 from tests.integration.store.servers import etcd_members, free_ports
-from tests.own_loop.jobs.paced import PACED
 from tests.support.launcher import launch, lose
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 
 
-def test_a_job_loses_an_agent_and_is_saved_by_a_signal(tmp_path):
-    elastic_job(tmp_path, comes_back=False)
+def test_a_job_loses_an_agent_and_is_saved_by_a_signal(job):
+    elastic_job(job, comes_back=False)
 
 
 @pytest.mark.chaos
-def test_a_new_round_of_torchrun_loses_no_step(tmp_path, monkeypatch):
+def test_a_new_round_of_torchrun_loses_no_step(job, monkeypatch):
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
-    elastic_job(tmp_path, comes_back=True)
+    elastic_job(job, comes_back=True)
 
 
-def elastic_job(tmp_path, comes_back):
-    job, (port,) = Job(tmp_path).write(replicas=3), free_ports(1)
+def elastic_job(job, comes_back):
+    job.write(nodes=3)
+    (port,) = free_ports(1)
     with ExitStack() as held:
 
         def start(node):
             # Ranks follow the addresses.
             options = (
                 f"--nnode=2:3 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:{port} --rdzv-id a "
-                f"--local-addr 127.0.0.{node + 1} --no-python "
-                f"--rdzv-conf is_host={not node},last_call_timeout=100"
+                f"--local-addr 127.0.0.{node + 1} "
+                f"--rdzv-conf is_host={not node},last_call_timeout=100 -m everstep"
             )
-            return held.enter_context(launch([*options.split(), *PACED, *job.words], TORCHRUN))
+            command = *TORCHRUN, *options.split(), *job.words
+            return held.enter_context(job.launch(f"node{node}", *command))
 
         agents = [start(node) for node in range(3)]
         job.trains_on(0, 1, 2)
@@ -47,56 +50,28 @@ def elastic_job(tmp_path, comes_back):
         for agent in agents:
             agent.process.terminate()
         for agent in agents:
-            agent.process.communicate(timeout=SECONDS)
+            agent.process.wait(SECONDS)
         until(lambda: not any(agent.left_over() for agent in agents))
     outcomes = [each["outcome"] for each in job.entries("finish")]
     assert outcomes == ["saved"] * (1 + comes_back), job.logs()
-    job.check_like_calm()
+    job.check_like_stock()
 
 
 @pytest.mark.chaos
-def test_a_job_that_the_user_stops_is_not_restarted_by_torchrun(tmp_path):
-    job = Job(tmp_path).write(replicas=1)
-    options = "--standalone --local-addr 127.0.0.1 --no-python"
-    with launch([*options.split(), *PACED, *job.words], TORCHRUN) as agent:
-        job.trains_on(0)
-        with launch(["stop", str(job.run_dir / "config.yaml")]) as stopping:
-            stopping.process.communicate(timeout=SECONDS)
-        said, _ = agent.process.communicate(timeout=SECONDS)
-    assert agent.process.returncode == 0 and "interrupted: everstep stop was called" in said, said
-
-
-@pytest.mark.chaos
-def test_a_script_is_started_once_for_all_devices_of_a_node(tmp_path):
-    words = (
-        "--standalone --local-addr 127.0.0.1 --nproc-per-node 4 -m everstep script --set "
-        f"train.steps=3 --run-dir {tmp_path}/run examples/custom_training/my_training.py"
+def test_one_process_starts_all_ranks_of_a_node_and_a_stop_is_not_restarted(job, monkeypatch):
+    for name, value in node_variables(gpus=2).items():
+        monkeypatch.setenv(name, value)
+    line = (
+        "--standalone --local-addr 127.0.0.1 --nproc-per-node 2 --max-restarts 1 -m everstep "
+        f"megatron --run-dir {job.run_dir} --set megatron.max_snapshot_overhead=null {PACED}"
     )
-    for end in ("are committed", "were already committed"):
-        with launch(words.split(), TORCHRUN) as agent:
-            said, _ = agent.process.communicate(timeout=SECONDS)
-            assert agent.process.returncode == 0 and f"completed: all 3 steps {end}" in said, said
-    assert [each["workers"] for each in Job(tmp_path).entries("start")] == [4]
-
-
-@pytest.mark.chaos
-def test_a_script_runs_on_the_hosts_that_node_rank_and_master_addr_name(tmp_path):
-    with ExitStack() as held:
-        hosts = [
-            held.enter_context(
-                launch(
-                    f"script --nproc_per_node 2 --nnodes 2 --node_rank {rank} --master_addr "
-                    f"127.0.0.1 --master_port 6000 --set train.steps=3 --run-dir {tmp_path}/run "
-                    "examples/custom_training/my_training.py".split()
-                )
-            )
-            for rank in range(2)
-        ]
-        said = "".join(host.process.communicate(timeout=SECONDS)[0] for host in hosts)
-        assert [host.process.returncode for host in hosts] == [0, 0], said
-    assert f"Node 1 logs to {tmp_path}/run/logs/agent1.log" in said
-    assert [node_info["node"] for node_info in Job(tmp_path).membership(1)["cards"]] == [0, 1]
-    assert [each["workers"] for each in Job(tmp_path).entries("start")] == [4]
+    with job.launch("node0", *TORCHRUN, *line.split(), *job.arguments()) as agent:
+        job.trains_on(0)
+        subprocess.run(["everstep", "stop", job.run_dir], check=True)
+        assert agent.process.wait(SECONDS) == 0, job.logs()
+    assert "everstep stop was called" in (job.folder / "node0.out").read_text()
+    assert [each["workers"] for each in job.entries("start")] == [2]
+    assert not job.entries("restart")
 
 
 @pytest.mark.chaos
