@@ -395,14 +395,6 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
 
 def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
     yield Alert(
-        "EverstepReplicasUnequal",
-        f"{jobs.increase('everstep:replicas_unequal_total', '1h')} > 0",
-        "0m",
-        "critical",
-        "Replicas of {{ $labels.job }} have different weights",
-        'Weight checksums differed after {{ $value | printf "%.0f" }} iterations in the last hour.',
-    )
-    yield Alert(
         "EverstepLossStaysHigh",
         f"{jobs.value('everstep_loss_spike_steps')} > {limits.spike_steps}\n  unless {jobs.over}",
         "0m",

@@ -20,6 +20,7 @@ import yaml
 from deploy.alerts import Thresholds
 from deploy.queries import Jobs
 from deploy.rules import rule_file
+from everstep.trainer.config.earlier_releases import NEVER_USED
 from everstep.trainer.config.schema import json_schema
 
 CHART = Path(__file__).resolve().parents[1] / "helm" / "everstep"
@@ -61,12 +62,11 @@ def schema() -> dict[str, Any]:
         del job["properties"][name]
     definitions = job.pop("$defs")
     job.pop("$schema", None)
-    # Without a model, the script's arguments provide the required settings.
-    job["if"] = {"required": ["model"]}
-    job["then"] = {
-        "required": job.pop("required"),
-        "properties": {"train": {"required": definitions["TrainConfig"].pop("required")}},
-    }
+    # In a short job file, the script's arguments provide the required settings.
+    del job["required"], definitions["TrainConfig"]["required"]
+    for section, names in NEVER_USED.items():
+        definition = job["properties"][section]["$ref"].rpartition("/")[2]
+        definitions[definition]["properties"] |= {name: {"deprecated": True} for name in names}
     # Helm reads an unquoted 1e-5 as a number, which the chart turns back into a string.
     words = {"items": {"type": ["string", "number"]}}
     definitions["ScriptConfig"]["properties"]["arguments"] |= words

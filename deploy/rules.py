@@ -34,7 +34,6 @@ COUNTERS = {
     "recovery_seconds_bucket": "kind, le",
     "recovery_seconds_count": "kind",
     "recovery_seconds_sum": "kind",
-    "replicas_unequal_total": "",
     "rollbacks_total": "",
     "samples_redone_total": "",
     "state_seconds_total": "state",

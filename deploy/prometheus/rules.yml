@@ -46,8 +46,6 @@ groups:
     expr: max by (cluster, namespace, job, kind) (last_over_time(everstep_recovery_seconds_count{}[5m]))
   - record: everstep:recovery_seconds_sum
     expr: max by (cluster, namespace, job, kind) (last_over_time(everstep_recovery_seconds_sum{}[5m]))
-  - record: everstep:replicas_unequal_total
-    expr: max by (cluster, namespace, job) (last_over_time(everstep_replicas_unequal_total{}[5m]))
   - record: everstep:rollbacks_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_rollbacks_total{}[5m]))
   - record: everstep:samples_redone_total
@@ -506,16 +504,6 @@ groups:
       summary: The network or host memory limits the snapshots of {{ $labels.job }}
       description: A snapshot is taken every {{ $value }} iterations, and a failure repeats about as many.
       runbook: Section EverstepSnapshotsRare of everstep's docs/runbook.md
-  - alert: EverstepReplicasUnequal
-    expr: sum by (cluster, namespace, job) (increase(everstep:replicas_unequal_total{}[1h])) > 0
-    for: 0m
-    labels:
-      severity: critical
-    annotations:
-      summary: Replicas of {{ $labels.job }} have different weights
-      description: Weight checksums differed after {{ $value | printf "%.0f" }} iterations in the last
-        hour.
-      runbook: Section EverstepReplicasUnequal of everstep's docs/runbook.md
   - alert: EverstepLossStaysHigh
     expr: "max by (cluster, namespace, job) (everstep_loss_spike_steps{}) > 50\n  unless (max by (cluster,\
       \ namespace, job) (last_over_time(everstep:phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\

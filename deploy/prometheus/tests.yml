@@ -143,17 +143,6 @@ tests:
         exp_samples: &misses [{labels: '{alertname="EverstepTargetMissing", job="fires"}', value: 1}]
       - {expr: *missing, eval_time: 50m, exp_samples: *misses}
 
-  - name: EverstepReplicasUnequal
-    interval: 1m
-    input_series:
-      - {series: 'everstep_replicas_unequal_total{job="fires"}', values: '0x5 1x10'}
-      # This job's replicas differed long ago.
-      - {series: 'everstep_replicas_unequal_total{job="nearly"}', values: '1x20'}
-    promql_expr_test:
-      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepReplicasUnequal"})
-        eval_time: 10m
-        exp_samples: [{labels: '{alertname="EverstepReplicasUnequal", job="fires"}', value: 1}]
-
   - name: EverstepStepsLost
     interval: 1m
     input_series:

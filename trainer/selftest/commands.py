@@ -1,4 +1,4 @@
-"""Subprocesses that cannot leak, progress lines, and complete runs of everstep.
+"""Subprocesses that cannot leak, their logs, and progress lines.
 
 Each command leads its own session. However its caller ends, the command gets SIGTERM, and then its
 process group is killed. Its output goes to a log, and an error includes the end of that log.
@@ -16,11 +16,8 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
-
-DEMO_CONFIG = Path(__file__).parents[2] / "configs" / "demo.yaml"
 
 STOP_SECONDS = 45.0
 """Time that a command may take to exit after SIGTERM. torchrun gives its ranks 30 s."""
@@ -31,16 +28,8 @@ LOG_TAIL_BYTES = 3000
 EVERSTEP = ("-m", "everstep")
 
 
-REFUSED = 2
-"""Exit code of `everstep run` for a configuration or faults file that it rejects."""
-
-
 class RunError(RuntimeError):
     """A program could not run, or has failed. The message then includes the end of its log."""
-
-
-class RefusedError(RunError):
-    """A configuration or faults file that everstep rejected."""
 
 
 def progress(text: str) -> None:
@@ -142,70 +131,6 @@ def children_of(pid: int) -> list[int]:
         with contextlib.suppress(OSError):  # The thread ended; another one has its children now.
             found += (int(child) for child in listing.read_text().split())
     return found
-
-
-@dataclass(frozen=True, slots=True)
-class EverstepRun:
-    """The files of a finished run, parsed."""
-
-    summary: dict[str, Any]
-    journal: list[dict[str, Any]]
-    steps: list[dict[str, Any]]
-
-
-def everstep_command(
-    config: Path, overrides: Sequence[str], run_dir: Path, program: Sequence[str] = EVERSTEP
-) -> list[str]:
-    """Return the command line of `everstep run`. `program` holds the interpreter's arguments."""
-    arguments = [sys.executable, *program, "run", str(config), "--run-dir", str(run_dir)]
-    for override in overrides:
-        arguments += ["--set", override]
-    return arguments
-
-
-def run_everstep(
-    config: Path,
-    overrides: Sequence[str],
-    faults: list[dict[str, Any]],
-    run_dir: Path,
-    limit_seconds: float = math.inf,
-    program: Sequence[str] = EVERSTEP,
-    checkout: Path | None = None,
-) -> EverstepRun:
-    """Run `everstep run` to its end. `faults` are the entries of its faults file.
-
-    The job uses the code in `checkout` if that is given, and otherwise the installed code.
-
-    Raises:
-        RefusedError: everstep rejected the configuration or the faults.
-        RunError: The run failed, took longer than `limit_seconds`, or did not complete.
-    """
-    run_dir.mkdir(parents=True)
-    arguments = everstep_command(config, overrides, run_dir, program)
-    if faults:
-        faults_file = run_dir.with_suffix(".faults.yaml")
-        # JSON is YAML.
-        faults_file.write_text(json.dumps(faults))
-        arguments += ["--faults", str(faults_file)]
-    log = run_dir.with_suffix(".log")
-    steps_file = run_dir / "steps.jsonl"
-    environment = {"PYTHONPATH": str(checkout / "src")} if checkout else None
-    with command(arguments, log, environment) as process:
-        try:
-            wait_for(
-                process,
-                log,
-                lambda: f"everstep: {line_count(steps_file)} steps committed",
-                limit_seconds,
-            )
-        except RunError as error:
-            if process.returncode == REFUSED:
-                raise RefusedError(log_tail(log)) from error
-            raise
-    summary = json.loads((run_dir / "summary.json").read_text())
-    if summary["outcome"] != "completed":
-        raise RunError(f"everstep ended as {summary['outcome']}:\n{log_tail(log)}")
-    return EverstepRun(summary, read_lines(run_dir / "journal.jsonl"), read_lines(steps_file))
 
 
 def line_count(file: Path) -> int:

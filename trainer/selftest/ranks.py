@@ -7,7 +7,6 @@ Each rank sends the caller one result.
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -23,7 +22,6 @@ from everstep.trainer.selftest.commands import RunError, log_tail
 from everstep.trainer.selftest.rendezvous import serve
 
 LOOPBACK = "127.0.0.1"
-STORE_TIMEOUT_SECONDS = 60.0
 
 RankMain = Callable[..., None]
 """A rank's entry point, called as ``main(connection, rank, size, store_address, *arguments)``."""
@@ -45,7 +43,7 @@ def run_forked(
     size: int,
     logs: Path,
     *args: Any,
-    limit_seconds: float = math.inf,
+    limit_seconds: float,
 ) -> list[Any]:
     """Run `main` on `size` ranks that `server` forks, and return their results by rank.
 
@@ -100,8 +98,7 @@ def _results(children: list[Child], logs: list[Path], limit_seconds: float) -> l
     results: dict[int, Any] = {}
     waiting = {child.connection: rank for rank, child in enumerate(children)}
     while waiting:
-        left = None if math.isinf(deadline) else max(0.0, deadline - time.monotonic())
-        ready = wait(list(waiting), left)
+        ready = wait(list(waiting), max(0.0, deadline - time.monotonic()))
         if not ready:
             for rank in waiting.values():
                 with os.fdopen(open_log(logs[rank]), "ab") as log:

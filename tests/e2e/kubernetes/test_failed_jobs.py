@@ -152,7 +152,7 @@ def test_the_job_of_the_manifests_fails_for_a_misspelled_flag_and_for_a_bug(job)
     local = {"PET_NNODES": "1", "PET_MASTER_ADDR": "127.0.0.1"}
     node["env"] += [{"name": name, "value": value} for name, value in local.items()]
     for name, flags, code in (("typo", "--wieght-decay 0.1", 2), ("bug", "", 3)):
-        script = {"path": VALUES["script"], "loop": "megatron", "arguments": f"{ARGS} {flags}"}
+        script = {"path": VALUES["script"], "arguments": f"{ARGS} {flags}"}
         settings = VALUES["job"] | {"script": script, "cluster": {"nodes": 1}}
         (shared / "job.yaml").write_text(yaml.safe_dump(settings))
         spec["template"]["metadata"] = {"labels": {"jobset.sigs.k8s.io/jobset-name": name}}

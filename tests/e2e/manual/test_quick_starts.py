@@ -1,7 +1,7 @@
 """The commands of the README and the first commands of each page of docs/ work as they are printed.
 
-They run in a shell, in a folder with the job of `everstep init`, shortened to a few steps. A new
-command in such a place is run too, unless `NOT_RUN` says why it cannot be.
+They run in a shell, in a folder with a stored run. A new command in such a place is run too, unless
+`NOT_RUN` says why it cannot be.
 """
 
 import json
@@ -15,36 +15,32 @@ from pathlib import Path
 import pytest
 from typer.main import get_command
 
-from everstep.elastic.allocation.torchrun import of_torchrun
-from everstep.elastic.allocation.torchrun_parser import parse
 from everstep.trainer.cli.main import app
-from everstep.trainer.config.file import load
-from everstep.trainer.own_loop.model.metadata import model_metadata
 from tests.support.launcher import EVERSTEP
 
 ROOT = Path(__file__).parents[3]
+STORED_RUN = ROOT / "tests/released/1b928f8/megatron_loop/run"
 PROGRAM = r"(venv/bin/)?(everstep|torchrun|make|git|pip|python|sbatch|srun|docker|helm|etcdctl|\.) "
 NOT_RUN = {
     r"git clone|pip |python -m (pip|venv)|\. ": "installs; make test-installed does so",
     r"make |everstep (demo|gpu-check)": "CI runs these targets, and through them the commands",
     r"docker |helm |etcdctl ": "needs a daemon or a cluster, and has tests of its own",
     r"sbatch |.*--submit|.*status runs/job$": "needs Slurm: tests/e2e/slurm submits such a script",
-    r"torchrun ": "needs 30 hosts; its options are checked below, and tests/e2e/torchrun runs it",
+    r"torchrun ": "needs 30 hosts; tests/e2e/torchrun runs it",
     r"everstep megatron": "needs Megatron-LM and Python 3.12: tests/e2e/scripts",
     r"everstep emulate": "needs Megatron-LM: make test-wheel runs it with the example",
-    r"everstep logs": "needs a run on Megatron's loop: tests/megatron/shrinking",
+    r"everstep logs": "needs the logs of ranks: tests/megatron/shrinking",
     r"everstep verify": "needs GPUs: tests/megatron/operations/test_verify.py",
     r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
     r"everstep (controller|agent|stop|drain|profile)": "needs an etcd, or a running job",
     r"python -m deploy": "needs a checkout: tests/e2e/monitoring checks the rules",
-    r"everstep rollback": "needs a run on Megatron's loop: tests/megatron",
+    r"everstep rollback": "needs a running job: tests/megatron",
     r".*(hf:HuggingFaceTB|data/chat)": "needs the Hub; the tests of the examples do the same",
     r"(srun .*)?everstep health": "depends on the devices of the host",
 }
 WHOLE = (
     "README.md",
     "checkpoints.md",
-    "clusters.md",
     "faults.md",
     "monitoring.md",
     "multi-node.md",
@@ -86,23 +82,14 @@ def shell(line, folder):
         text=True,
     )
     assert ended.returncode == 0, f"{line}\n{ended.stdout}{ended.stderr}"
-    assert "idle spares" not in ended.stderr
 
 
 @pytest.fixture(scope="module")
 def prepared(tmp_path_factory):
-    """A folder after the first run of a job file, with the files that the pages ask for."""
+    """A folder with two finished runs, and the files that the pages ask for."""
     folder = tmp_path_factory.mktemp("quick-start")
-    shell("everstep init", folder)
-    job = folder / "job.yaml"
-    job.write_text(job.read_text().replace("steps: 200", "steps: 2"))
-    model_metadata(load(job))
-    commands = commands_of(ROOT / "docs/own-loop/job-files.md")
-    shell(next(each for each in commands if "everstep run" in each), folder)
-    shutil.copytree(folder / "runs/mine", folder / "runs/other")
-    (folder / "faults.yaml").write_text(
-        "- {at_step: 1, phase: forward, kind: sigkill, target: {replica: 1, slot: 0}}"
-    )
+    for name in "mine", "other":
+        shutil.copytree(STORED_RUN, folder / "runs" / name)
     (folder / "texts").mkdir()
     (folder / "texts/a.jsonl").write_text('{"text": "one two"}\n')
     words = {"[UNK]": 0, "<|endoftext|>": 1, "one": 2, "two": 3}
@@ -111,8 +98,6 @@ def prepared(tmp_path_factory):
         "model": {"type": "WordLevel", "vocab": words, "unk_token": "[UNK]"},
     }
     (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
-    shutil.copy(ROOT / "examples/custom_model/my_model.py", folder)
-    shutil.copy(ROOT / "examples/custom_training/my_training.py", folder)
     (folder / "docs").mkdir()
     (folder / "configs").symlink_to(ROOT / "configs")
     (folder / "venv").symlink_to(EVERSTEP.parents[1])
@@ -123,8 +108,6 @@ def prepared(tmp_path_factory):
 @pytest.mark.parametrize(("page", "line"), [*cases(is_run=True)])
 def test_a_command_works(page, line, prepared, tmp_path):
     shutil.copytree(prepared, tmp_path, symlinks=True, dirs_exist_ok=True)
-    if line.endswith("everstep init"):
-        (tmp_path / "job.yaml").unlink()
     if line.startswith("everstep data inspect"):
         shell(commands_of(page)[0], tmp_path)
     shell(line.replace("RUN_DIR", "runs/mine"), tmp_path)
@@ -136,21 +119,3 @@ def test_a_command_that_cannot_run_here_has_valid_options(page, line):
     while hasattr(command, "commands"):
         command = command.commands[words.pop(0)]
     assert command.make_context(command.name, words).args == []
-
-
-def test_the_job_of_init_fits_the_nodes_of_the_torchrun_page():
-    commands = commands_of(ROOT / "docs/own-loop/clusters.md")
-    (command,) = (each for each in commands if "-m everstep job.yaml" in each)
-    line = parse(shlex.split(command)[1:], {})
-    options, (module, config, *words) = line["options"], line["script"]
-    assert (module, line["unknown"]) == ("everstep", [])
-    own = get_command(app).commands["agent"].make_context("agent", [config, *words]).params
-    environment = {
-        "GROUP_WORLD_SIZE": options["nnodes"].rpartition(":")[2],
-        "LOCAL_WORLD_SIZE": options["nproc_per_node"],
-        "GROUP_RANK": "0",
-        "TORCHELASTIC_RUN_ID": options["rdzv_id"],
-        "MASTER_ADDR": options["rdzv_endpoint"],
-    }
-    job = load(ROOT / "configs" / config, own["overrides"] or (), of_torchrun(environment, options))
-    assert job.cluster.spare_devices == 0

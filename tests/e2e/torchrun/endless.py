@@ -36,7 +36,7 @@ class EndlessJob(Job):
         """Write the job file."""
         settings = {
             "job": "run1",
-            "script": {"path": str(PACED), "arguments": self.arguments(flags), "loop": "megatron"},
+            "script": {"path": str(PACED), "arguments": self.arguments(flags)},
             "cluster": {"nodes": nodes, "devices_per_node": 1, **dict(cluster)},
             # Each step is committed at once, so that a test need not wait for a snapshot.
             "megatron": {"max_snapshot_overhead": None},

@@ -32,7 +32,7 @@ SMALL: Values = {
 """A job for which the chart creates the claim."""
 DRY_RUN: Values = {
     "job": {
-        "script": {"path": "/code/pretrain_gpt.py", "loop": "megatron", "world_size": 4},
+        "script": {"path": "/code/pretrain_gpt.py", "world_size": 4},
         "cluster": {"nodes": 2, "devices_per_node": 2},
         "parallel": {"tensor": 2, "replicas": 2},
         "train": {"steps": 10000, "global_batch_size": 8, "micro_batch_size": 4, "seq_length": 64},

@@ -28,9 +28,9 @@ from charts import (
 )
 
 from deploy.chart import readme, rules, schema
+from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.store.etcd_services import VARIABLE, member_services
 from everstep.trainer.config.file import load
-from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.short_job import load_as_written
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
@@ -91,7 +91,7 @@ def test_the_job_file_of_a_dry_run_passes_through_the_chart(saves: Values, tmp_p
         "checkpoint": saves,
     }
     script = Script("/code/pretrain_gpt.py", ("--lr", "1e-4", "--train-iters", "10000000"), 16)
-    job = job_settings(script, Flags(sections, [], (), ()), {})
+    job = job_settings(script, Flags(sections, [], (), ()))
     job["cluster"] = {"nodes": 2, "devices_per_node": 8}
     (tmp_path / "given.yaml").write_text(yaml.safe_dump(job))
     found = objects({"job": yaml.safe_load(yaml.safe_dump(job))})
@@ -101,6 +101,18 @@ def test_the_job_file_of_a_dry_run_passes_through_the_chart(saves: Values, tmp_p
         assert getattr(written, section) == getattr(given, section)
     agent = find(found, "StatefulSet", "-agent")["spec"]["template"]["spec"]
     assert agent["terminationGracePeriodSeconds"] > given.checkpoint.grace_seconds
+
+
+def test_the_job_file_of_an_earlier_dry_run_passes_through_the_chart(tmp_path: Path) -> None:
+    ignored = {
+        "script": {"loop": "megatron", "fallback": False},
+        "model": {"provider": "__main__:model"},
+        "data": {"kind": "script"},
+        "checkpoint": {"retry_after_failure": False},
+    }
+    found = objects(merged(DRY_RUN, {"job": ignored}))
+    (tmp_path / "job.yaml").write_text(find(found, "ConfigMap", "-job")["data"]["job.yaml"])
+    assert load(tmp_path / "job.yaml", ()).train.steps == 10000
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)
@@ -127,7 +139,7 @@ def test_each_pod_is_restricted(workload: str) -> None:
 
 def test_a_pod_may_take_as_long_to_end_as_its_agent_to_hand_over() -> None:
     for values, seconds in (
-        (example("values-h100"), HEALTH["drain_timeout_seconds"]),
+        (example("values-h100"), HealthConfig().drain_timeout_seconds),
         (example("values-spot"), 90.0),
     ):
         (spec,) = [

@@ -11,8 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby
-
-from everstep.trainer.selftest.commands import EverstepRun
+from typing import Any
 
 ROUNDING = 1e-4
 """The largest difference of a loss that another order of float32 additions explains."""
@@ -30,6 +29,15 @@ class Event(StrEnum):
     LOSS = "GPU lost"
     RETURN = "GPU returned"
     OTHER = "other restart"
+
+
+@dataclass(frozen=True, slots=True)
+class EverstepRun:
+    """The files of a finished run, parsed."""
+
+    summary: dict[str, Any]
+    journal: list[dict[str, Any]]
+    steps: list[dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)

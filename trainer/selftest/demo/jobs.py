@@ -22,14 +22,18 @@ from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
 from everstep.elastic.run_files.run_dir import CHECKPOINTS, RunDirTaken, held
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.selftest.commands import (
-    EverstepRun,
     RunError,
     command,
     log_tail,
     read_lines,
     scratch_folder,
 )
-from everstep.trainer.selftest.demo.comparison import Comparison, compare, printed_losses
+from everstep.trainer.selftest.demo.comparison import (
+    Comparison,
+    EverstepRun,
+    compare,
+    printed_losses,
+)
 from everstep.trainer.selftest.demo.machine import GPUS
 from everstep.trainer.selftest.offspring import no_offspring
 

@@ -51,12 +51,10 @@ class Launcher:
     spares: int = 0
 
 
-def everstep(
-    program: Sequence[str] = commands.EVERSTEP, *, settings: Sequence[str] = (), spares: int = 0
-) -> Launcher:
+def everstep(*, settings: Sequence[str] = (), spares: int = 0) -> Launcher:
     """Return the everstep launcher, with its defaults apart from `settings`."""
     settings = f"cluster.spare_devices={spares}", *settings
-    line = *program, "megatron", "--loop=megatron", *(f"--set={it}" for it in settings)
+    line = *commands.EVERSTEP, "megatron", *(f"--set={it}" for it in settings)
     return Launcher("everstep", lambda folder: (*line, f"--run-dir={folder}/run"), spares=spares)
 
 

@@ -12,7 +12,5 @@ MUON = (
 )
 NVRX = "Install nvidia-resiliency-ext, which is everstep's extra nvrx."
 PROFILER = "Use real GPUs, on which CUPTI is available and no other profiler runs."
-SHARING = "Select one real GPU with CUDA_VISIBLE_DEVICES, and use a torch with NCCL 2.30 or newer."
 IN_PLACE = "Run `everstep verify` on your own script, with at least two GPUs."
-PEAK_FLOPS = "Use a GPU that docs/throughput.md lists. In your own jobs, set model.peak_flops."
 MORE_TIME = "Increase --seconds, or select the check with --only."

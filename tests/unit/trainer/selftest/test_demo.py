@@ -11,9 +11,8 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config import versions
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.selftest import requirements
-from everstep.trainer.selftest.commands import EverstepRun
 from everstep.trainer.selftest.demo import command, jobs
-from everstep.trainer.selftest.demo.comparison import Event, compare, printed_losses
+from everstep.trainer.selftest.demo.comparison import Event, EverstepRun, compare, printed_losses
 from everstep.trainer.selftest.demo.machine import Machine
 
 TORCHRUN = {iteration: 5 - iteration / 7 for iteration in range(1, 9)}
