@@ -98,6 +98,7 @@ def prepared(tmp_path_factory):
         "model": {"type": "WordLevel", "vocab": words, "unk_token": "[UNK]"},
     }
     (folder / "tokenizer.json").write_text(json.dumps(tokenizer))
+    shutil.copy(ROOT / "configs/llama-3.1-70b.yaml", folder / "job.yaml")
     (folder / "docs").mkdir()
     (folder / "configs").symlink_to(ROOT / "configs")
     (folder / "venv").symlink_to(EVERSTEP.parents[1])
