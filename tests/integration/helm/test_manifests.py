@@ -3,13 +3,13 @@
 from pathlib import Path
 
 import yaml
-from charts import validate
+from charts import DRY_RUN, validate
 from kubeflow_trainer_api import models
 from typer.main import get_command
 
 from everstep.elastic.allocation.torchrun import of_variables
 from everstep.trainer.cli.main import app
-from everstep.trainer.config.file import load
+from everstep.trainer.config.file import load_settings
 
 
 def manifest(name):
@@ -36,7 +36,8 @@ def test_both_job_sets_are_valid_and_start_an_agent():
         (node,) = job["template"]["spec"]["containers"]
         _, name, *words = node["command"] + node["args"]
         options = get_command(app).commands[name].make_context(name, words).params
-        assert options["torchrun"] and load(Path("configs/job.yaml"), options["overrides"])
+        assert options["torchrun"]
+        load_settings(DRY_RUN["job"], "job.yaml", options["overrides"])
     variables = {each["name"]: each.get("value", "0") for each in node["env"]}
     assert of_variables(variables, 8).nodes == job["completions"] == job["parallelism"]
 

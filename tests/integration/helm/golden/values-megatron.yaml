@@ -633,7 +633,6 @@ data:
         --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
         --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
         --save /data/checkpoints --load /data/checkpoints --save-interval 1000
-      loop: megatron
       path: /opt/Megatron-LM/pretrain_gpt.py
     store:
       endpoints:
@@ -845,7 +844,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-e403db3e
+  name: run1-upgrade-8f84d31b
   labels:
     helm.sh/chart: everstep-0.9.0
     app.kubernetes.io/version: "0.9.0"
@@ -889,7 +888,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=6ff0c60a84e1bfe0950be47f35fcb0218a1efa76d88cf41d4386e68c3a0489fa
+        - --checksum=56835657f5f7aa85c6c562c1310e7ea72a406d0367d95732e431d6c9ced494af
         command:
         - everstep
         - upgrade

@@ -635,7 +635,6 @@ data:
         --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
         --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
         --save /data/checkpoints --load /data/checkpoints --save-interval 1000
-      loop: megatron
       path: /opt/Megatron-LM/pretrain_gpt.py
     store:
       endpoints:
@@ -867,7 +866,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-47f365e9
+  name: run1-upgrade-ff6e49ed
   labels:
     helm.sh/chart: everstep-0.9.0
     app.kubernetes.io/version: "0.9.0"
@@ -910,7 +909,7 @@ spec:
         - --image=$(EVERSTEP_IMAGE)
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        - --checksum=29bbe1e9ccf34840e327bb586051d37af2b058f3ac68c29e880935c42709181a
+        - --checksum=96a280b33807052bf696a80883d01f4fb2980a5177f73c055f13f965324673f6
         command:
         - everstep
         - upgrade
