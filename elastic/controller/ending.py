@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from everstep.elastic.controller.events import Effect, Finish, Send
 from everstep.elastic.controller.phases import Phases, Transition
@@ -22,8 +22,6 @@ class Ending:
 
     outcome: str
     reason: str
-    after: int
-    """The step that the job's final checkpoint must be newer than."""
     deadline: float
     """The time at which the job ends even without its final checkpoint."""
     asked_in: int = 0
@@ -33,13 +31,6 @@ class Ending:
     asked_at: float = math.inf
     is_urgent: bool = False
     """Whether the job may be killed before its deadline."""
-
-    def after_rollback(self, step: int) -> Ending | None:
-        """Return what remains of this shutdown once the job has rolled back to `step`.
-
-        A job that had finished training must repeat its unsaved last steps, and so does not end.
-        """
-        return None if self.outcome == "completed" else replace(self, after=min(self.after, step))
 
     def record_request(self, generation: int, at: float) -> None:
         """Record that the workers of `generation` were asked for the final checkpoint."""

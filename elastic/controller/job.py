@@ -507,19 +507,17 @@ class Job(ABC):
             return self.limits.lease_seconds
         return self.limits.spawn_timeout_seconds
 
-    def may_get_workers(self, now: float, unannounced_seconds: float) -> bool:
-        """Return whether a job with too few workers should wait for more and resume from disk.
+    def may_get_workers(self, now: float) -> bool:
+        """Return whether a job with too few workers for its first plan should wait for more.
 
         Right after a worker fails, its node may not yet have reported whether it is starting a
-        replacement. The job waits up to `unannounced_seconds` for that report.
+        replacement. The job waits up to health.corroboration_seconds for that report.
         """
         if not self.saves.is_on or self.members.complete:
             return False
         if self._short_since is None:
             self._short_since = now
-        waits = unannounced_seconds
-        if self.members.may_grow:
-            waits = self.return_seconds
+        waits = self.return_seconds if self.members.may_grow else self.limits.corroboration_seconds
         return now < self._short_since + waits
 
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
@@ -538,7 +536,6 @@ class Job(ABC):
         self.commits = Commits(self.placed, {}, plan.resume_step - 1)
         if plan.rolls_back:
             self.history_since = plan.generation
-            self.ending = self.ending and self.ending.after_rollback(plan.resume_step - 1)
         self.saves.record_plan(plan)
         entry = self.plan_entry(plan, before, lost_steps)
         self.phases.move(Transition.PLAN)
@@ -709,10 +706,10 @@ class Job(ABC):
     # The end.
 
     def begin_ending(
-        self, outcome: str, reason: str, after: int, deadline: float, *, is_urgent: bool = False
+        self, outcome: str, reason: str, deadline: float, *, is_urgent: bool = False
     ) -> Ending:
-        """Have the job end once a later step than `after` is saved, or else at `deadline`."""
-        self.ending = Ending(outcome, reason, after, deadline, is_urgent=is_urgent)
+        """Have the job end once its state is saved, or else at `deadline`."""
+        self.ending = Ending(outcome, reason, deadline, is_urgent=is_urgent)
         return self.ending
 
     def stop_saved(
@@ -726,9 +723,7 @@ class Job(ABC):
         """
         deadline = now + self.checkpoint_settings.grace_seconds
         if self.ending is None:
-            # No step follows the last one.
-            after = min(self.commits.newest, self.shape.steps - 2)
-            self.ending = Ending(outcome, reason, after, deadline)
+            self.ending = Ending(outcome, reason, deadline)
         self.ending.deadline = min(self.ending.deadline, deadline)
         self.ending.is_urgent |= is_urgent
         return self.end_if_saved(now)

@@ -123,11 +123,10 @@ class MegatronEnding:
         """Begin shutting the job down. The deadline of an earlier stop request still applies."""
         job = self._job
         before = self._job.ending
-        after = self._states.committed
         if before is None:
-            job.begin_ending(outcome, reason, after, deadline)
+            job.begin_ending(outcome, reason, deadline)
         elif before.outcome not in FINAL_OUTCOMES:
-            job.begin_ending(outcome, reason, after, before.deadline, is_urgent=before.is_urgent)
+            job.begin_ending(outcome, reason, before.deadline, is_urgent=before.is_urgent)
 
     def take_over(self, request: SaveRequested | None) -> None:
         """Continue ending the job, if the previous leader had begun to."""
@@ -137,7 +136,7 @@ class MegatronEnding:
         job.phases.record_stop(job.phases.stopped_by or request.stopped_by)
         is_final = request.outcome in FINAL_OUTCOMES
         deadline = math.inf if is_final else request.at + self._checkpoints.grace_seconds
-        ending = job.begin_ending(request.outcome, request.reason, request.after, deadline)
+        ending = job.begin_ending(request.outcome, request.reason, deadline)
         ending.record_request(request.generation, request.at)
 
     def store(self, now: float, generation: int = 0) -> list[Effect]:

@@ -125,7 +125,7 @@ class PlanChoice:
             return self._end.by_writing(state, reason, now)
         if job.plans:
             return self._shortage.wait(state, reason, now)
-        if job.may_get_workers(now, job.limits.corroboration_seconds):
+        if job.may_get_workers(now):
             return []
         return self._end.halt(reason, now)
 

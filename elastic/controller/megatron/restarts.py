@@ -97,7 +97,7 @@ class RestartsJob(Job):
             if note.is_early and self.ending is None:
                 # Slurm signals all processes, so this may precede the request to stop.
                 deadline = now + self.checkpoint_settings.grace_seconds
-                self.begin_ending("interrupted", "the command exited after a signal", -1, deadline)
+                self.begin_ending("interrupted", "the command exited after a signal", deadline)
         if isinstance(note, ScriptRaised) and note.generation == self.generation:
             failure = f"the command failed on {note.member.device} with {note.error}"
             self._failure = self._failure or failure

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.leader import last_resort
 from everstep.elastic.leader.last_resort import Patience
-from everstep.elastic.protocol.megatron_plan import MegatronPlan
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
@@ -22,6 +21,7 @@ from everstep.elastic.protocol.messages import (
     StopRequested,
     WorkerStatus,
 )
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
 
 PLAN = first_plan()
@@ -87,7 +87,7 @@ def test_an_error_that_recurs_is_logged_ever_more_rarely(caplog):
 
 @pytest.mark.parametrize(("saved", "note"), [(5, ""), (1, "; this discards up to 4 iterations")])
 def test_an_ending_without_a_controller_counts_what_it_discards(monkeypatch, saved, note):
-    plan = Mock(spec=MegatronPlan, generation=1, resume_step=0, checkpoint=None)
+    plan = Mock(spec=Plan, generation=1, resume_step=0, checkpoint=None)
     monkeypatch.setattr(last_resort, "history_of", lambda _: Mock(newest=lambda: plan))
     stored = job(5, finalized=Finalized(CheckpointId(saved, 1), RANKS[0], 0))
     assert last_resort.with_discard_note(Stop("", "interrupted"), stored).reason == note

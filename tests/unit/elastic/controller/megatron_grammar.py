@@ -464,6 +464,7 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     # Agents.
     "{WORKERS} is fenced": _fence,
     "{WORKERS} has a warning": _warn,
+    "{GPU} is degraded": lambda stage, gpu: stage.record(gpu.node, degraded=(gpu,)),
     "{GPU} is repaired": _repair,
     "node{NODE} is gone": MegatronStage.lose_node,
     "node{NODE} loses its link": lambda stage, node: stage.broken_links.add(node),

@@ -11,9 +11,8 @@ from everstep.elastic.planning.job_shape import LaunchedNodes
 from everstep.elastic.protocol.bans import bans_for_mismatches
 from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
-from everstep.trainer.config.megatron_defaults import HEALTH
 
-LIMITS = HealthConfig(**HEALTH)
+LIMITS = HealthConfig()
 WRONG = tuple(bans_for_mismatches({RecoveryKind.FEWER_REPLICAS: "another loss"}))
 
 

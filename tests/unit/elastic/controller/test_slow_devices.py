@@ -1,0 +1,43 @@
+"""A GPU that stays slow is left out for a while, and then tried again."""
+
+from builders import limits, step_done
+from megatron_stage import MegatronStage, shape_of
+
+from everstep.elastic.protocol.messages import Quiesce
+from everstep.health.events import DeviceId
+
+SLOW = DeviceId(1, 0)
+
+
+def train_until_a_pause(stage, slowness):
+    for step in range(100):
+        for member in stage.ranks:
+            seconds = slowness if member.device == SLOW else 1.0
+            done = step_done(1, member, step, stage.now, own_seconds=seconds)
+            stage.report(member.device.node, done)
+        stage.wait(1.0)
+        if stage.sent(Quiesce):
+            return step
+    return None
+
+
+def test_a_straggler_is_left_out_and_returns_after_its_rest():
+    stage = MegatronStage(shape_of(tensor=1), limits=limits(straggler_seconds=10))
+    stage.commit(train_until_a_pause(stage, 3.0) + 1)
+    assert stage.sent(Quiesce)[0].cause == "the job is 100% faster without node1/0"
+    stage.answer()
+    stage.run()
+    stage.commit(stage.plan.resume_step)
+    assert SLOW not in [member.device for member in stage.ranks]
+    stage.wait(99)
+    assert len(stage.sent(Quiesce)) == 1
+    stage.wait(1)
+    stage.wait()
+    assert stage.entries("straggler")[-1]["reason"] == "node1/0 may be tried again"
+    assert stage.sent(Quiesce)[-1].cause == "node1/0 can join the job"
+
+
+def test_a_straggler_stays_if_the_job_would_be_slower_without_it():
+    stage = MegatronStage(shape_of(tensor=1), limits=limits(straggler_seconds=10))
+    assert train_until_a_pause(stage, 1.4) is None
+    assert [entry["device"] for entry in stage.entries("straggler")] == [str(SLOW)]
