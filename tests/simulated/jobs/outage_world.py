@@ -34,7 +34,7 @@ from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.launch.megatron.resume import look_at_save
-from everstep.trainer.launch.resume import NotResumable
+from everstep.trainer.launch.megatron.start import NotResumable
 
 if TYPE_CHECKING:
     from outage_run import OutageRun
@@ -161,7 +161,7 @@ class StartingCandidate(SimCandidate):
         """The product's own, which journals that the job was started again."""
         world = self.world
         given = JOB, self.shape, world.config.cluster, world.limits, (), world.run_dir, None, (), ""
-        run = RunSpec(*given, restart=self._found.restart({}), loop="megatron")
+        run = RunSpec(*given, restart=self._found.restart({}))
         with patch.object(FollowedDir, "open_file", world.disk.open):
             return make_candidate(run, None, "", listen, self.clocks.job)._open_recorder(controller)
 

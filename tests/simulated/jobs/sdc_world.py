@@ -46,10 +46,9 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.classify import Fenced, classify
 from everstep.health.events import DeviceId
-from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 
-LIMITS = HealthConfig(**HEALTH)
-SAVES = CheckpointConfig(location="/save", every_steps=10**9, **CHECKPOINT)
+LIMITS = HealthConfig()
+SAVES = CheckpointConfig(location="/save", every_steps=10**9)
 IN_PLACE = 0.2
 """The time of a recovery that needs no new process, as a share of that of a start."""
 PAUSE_STEPS = 2

@@ -12,12 +12,12 @@ import asyncio
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import TYPE_CHECKING
 
 from sim_clocks import SimClocks
 from sim_hardware import SimHardware
 from sim_loop import SimLoop
-from sim_node_disk import SimNodeDisk
 from sim_process import Process
 from sim_ranks import SimWorker
 from sim_watch import Watch
@@ -65,14 +65,13 @@ class SimAgent:
             self.clocks,
             0.0,
             rules=RULES,
-            has_snapshots=True,
             rack=f"rack{node % 3}" if world.clock.seed % 2 else "",
             save=world.checkpoints.location if world.checkpoints.is_on else "",
             save_seconds=world.checkpoints.timeout_seconds,
         )
         self.devices = devices
         self.hardware: SimHardware | None = None
-        self.disk = SimNodeDisk(self)
+        self.rng = Random(f"{world.clock.seed} disk {node}")
         self._returns_after: float | None = None
         self.life = 0
         self._listens = False
@@ -90,7 +89,6 @@ class SimAgent:
             self.fork_server,
             make_processes=lambda *args: SimProcesses(self, *args),
             make_rendezvous=lambda _: _SimRendezvous(self),
-            make_disk=lambda *_: self.disk,
             make_hardware=lambda _, deliver: SimHardware(self, deliver),
             make_snapshots=self.world.new_memory,
         )
@@ -226,7 +224,9 @@ class _SimRendezvous:
         self._host = host
 
     async def start(self, host: str) -> str:
-        return self._host.listen()
+        address = self._host.listen()
+        await asyncio.sleep(0.1 * self._host.rng.random())
+        return address
 
     async def close(self) -> None:
         if not self._host.process.dead:

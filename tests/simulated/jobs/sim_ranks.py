@@ -62,7 +62,6 @@ from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker import restarts
 from everstep.health.error_causes import cause_in
 from everstep.health.hangs import StackSnapshot
-from everstep.health.hangs import Wait as Operation
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.votes import step_end
 from everstep.trainer.megatron_loop.votes.step_end import EXIT, PAUSE, SAVE, Facts, StepEnd, Then
@@ -175,7 +174,7 @@ class SimWorker:
 
     def rank_paused(self) -> None:
         """All ranks have committed their step, and stop."""
-        self.hear(Quiesced(self.rank.plan.generation, self.member, None, False, 0.0))
+        self.hear(Quiesced(self.rank.plan.generation, self.member, 0.0))
 
     def _rank_ended(self, ended: restarts.RankEnded) -> None:
         self.rank = None
@@ -304,9 +303,12 @@ class SimRank:
 
     def stack_snapshot(self) -> StackSnapshot:
         """Where its heartbeats say that it is."""
-        is_waiting = self.waits_since and not self.is_stuck
-        wait = Operation("world", self.begun, "all_reduce") if is_waiting else None
-        return StackSnapshot(self.member.device, wait=wait, begun={"world": self.begun})
+        return StackSnapshot(
+            self.member.device,
+            begun={"world": self.begun},
+            rank=self.number,
+            is_waiting=self.waits_since is not None and not self.is_stuck,
+        )
 
     def get_stuck(self) -> None:
         """Its GPU hangs, which looks like a wait for others."""

@@ -42,7 +42,6 @@ from everstep.elastic.planning.job_shape import (
     JobShape,
     MegatronRules,
     PlacementRules,
-    megatron_shape,
 )
 from everstep.elastic.protocol.keys import job_prefix
 from everstep.elastic.protocol.pair_tests import RunPairTest
@@ -132,8 +131,16 @@ class World:
         )
         batch, steps = replicas // context * rng.randint(1, 3), rng.randint(8, 14)
         placement = PlacementRules(tensor_across_nodes=rng.random() < 0.7)
-        return megatron_shape(
-            tensor, stages, replicas, batch, 1, steps, placement, rules, None, RETURN_SECONDS
+        return JobShape(
+            tensor=tensor,
+            stages=stages,
+            replicas=replicas,
+            global_batch_size=batch,
+            micro_batch_size=1,
+            steps=steps,
+            rules=placement,
+            return_seconds=RETURN_SECONDS,
+            megatron=rules,
         )
 
     def draw_devices(self) -> tuple[DeviceId, ...]:

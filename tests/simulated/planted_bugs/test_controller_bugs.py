@@ -16,11 +16,9 @@ from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.controller.events import Effect, ForgetPlan
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.job import MegatronJob
-from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.membership import Membership
-from everstep.elastic.controller.phases import Transition
+from everstep.elastic.controller.saves import MegatronSaves
 from everstep.elastic.controller.stalls import Stalls
-from everstep.elastic.controller.takeover import JobSnapshot, newest_plan_entries
 from everstep.elastic.protocol.messages import Adopt
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
@@ -29,16 +27,10 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.liveness import Stalled
 
 
-def test_a_take_over_that_counts_on_the_living_alone_is_found(
+def test_a_take_over_that_overlooks_who_was_lost_meanwhile_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def go_on(job: Job, recorded: JobSnapshot, now: float) -> list[Effect]:
-        """Nobody looks who was lost while nobody led."""
-        job.await_adoption(job.involved() & job.members.alive())
-        job.phases.move(Transition.PLAN)
-        return [*newest_plan_entries(job, recorded)]
-
-    monkeypatch.setattr("everstep.elastic.controller.takeover._continue_adoption", go_on)
+    monkeypatch.setattr("everstep.elastic.controller.takeover._announce_lost", lambda *_: [])
     assert_found(monkeypatch, "^stuck")
 
 

@@ -7,9 +7,9 @@ from guest_world import GuestWorld
 from msgspec.structs import replace
 from violations import first_violation
 
+from everstep.elastic.controller import draining
 from everstep.elastic.controller.megatron import repeated_steps
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
-from everstep.elastic.planning.planner import Planner
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.plan import Plan
 
@@ -29,14 +29,12 @@ def test_a_guest_that_computes_samples_of_whole_replicas_too_is_found(monkeypatc
 
 
 def test_a_guest_that_never_grows_back_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    newcomers = Planner.newcomers
+    newcomers = draining.newcomers
 
-    def unless_all_replicas_run(planner, situation, plan):
-        return (
-            () if len(plan.rows) == planner.shape.replicas else newcomers(planner, situation, plan)
-        )
+    def unless_all_replicas_run(shape, situation, plan):
+        return () if len(plan.rows) == shape.replicas else newcomers(shape, situation, plan)
 
-    monkeypatch.setattr(Planner, "newcomers", unless_all_replicas_run)
+    monkeypatch.setattr(draining, "newcomers", unless_all_replicas_run)
     assert "does not grow back" in first_violation(3, world=GuestWorld)[0]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 from in_place_world import InPlaceUpdateWorld, LosingWorld
-from violations import first_violation
+from violations import assert_found, first_violation
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.megatron.job import MegatronJob
@@ -36,8 +36,7 @@ def test_a_missing_safeguard_is_found(monkeypatch, bug):
         return world
 
     monkeypatch.setattr(*patch)
-    found = first_violation(seeds=20, world=world_of)[0]
-    assert any(words in found for words in expected.split("|")), found
+    assert_found(monkeypatch, expected, world_of=world_of)
 
 
 def test_a_process_that_is_kept_through_an_update_is_found(monkeypatch):

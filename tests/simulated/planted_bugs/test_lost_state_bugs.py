@@ -12,7 +12,8 @@ from violations import first_violation
 
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
-from everstep.elastic.controller.checkpointing import refuse_checkpoint
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.controller.megatron.job import MegatronJob
 from everstep.elastic.controller.megatron.policy import restrictions
 from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
 from everstep.elastic.controller.megatron.policy.history import History
@@ -20,10 +21,9 @@ from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.quiescence import Quiescence
-from everstep.elastic.controller.tiers import Tiers
+from everstep.elastic.controller.saves import MegatronSaves
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.leader.term import Term
-from everstep.trainer.config import megatron_defaults
 
 
 def violation(since=0):
@@ -54,7 +54,13 @@ def violation_with(monkeypatch, *faults, script=""):
 
 
 def test_half_a_second_to_answer_a_slow_leader_is_found(monkeypatch):
-    monkeypatch.setitem(megatron_defaults.HEALTH, "agent_timeout_seconds", 0.5)
+    draw_config = OutageRun._draw_config
+
+    def impatient(run, rng):
+        health = HealthConfig(agent_timeout_seconds=0.5)
+        return draw_config(run, rng).model_copy(update={"health": health})
+
+    monkeypatch.setattr(OutageRun, "_draw_config", impatient)
     monkeypatch.setattr(Term, "_lag", lambda _: 0.0)
     monkeypatch.setattr(Quiescence, "excuse_majority", lambda *_: [])
     assert "is dropped, but is only slow" in violation()
@@ -90,16 +96,17 @@ def test_a_leader_that_knows_only_reported_checkpoints_is_found(monkeypatch):
 
 
 def test_a_read_error_that_counts_as_damage_is_found(monkeypatch):
+    refuse_checkpoint = MegatronJob.refuse_checkpoint
+
     def as_damaged(job, refused, now):
         return refuse_checkpoint(job, structs.replace(refused, is_damaged=True), now)
 
-    for caller in "controller", "takeover":
-        monkeypatch.setattr(f"everstep.elastic.controller.{caller}.refuse_checkpoint", as_damaged)
+    monkeypatch.setattr(MegatronJob, "refuse_checkpoint", as_damaged)
     assert "was intact in a" in violation()
 
 
 def test_a_return_to_the_initial_weights_is_found(monkeypatch):
-    monkeypatch.setattr(Tiers, "has_saved", False)
+    monkeypatch.setattr(MegatronSaves, "has_saved", False)
     found = violation_with(monkeypatch, Faults._damage_checkpoint, Faults._lose_nodes)
     assert "a run that has saved starts anew" in found
 

@@ -26,13 +26,13 @@ def first_violation(since: int = 0, seeds: int = SEEDS, world: type[World] = Wor
     raise AssertionError(f"{seeds} seeds did not find it")
 
 
-def assert_found(monkeypatch, pattern: str, *having: Kind) -> None:
+def assert_found(monkeypatch, pattern: str, *having: Kind, world_of=World) -> None:
     """Play seeds until one breaks the invariant that `pattern` matches, and passes without the bug.
 
     To save time on a rare bug, only the seeds are played that have drawn the faults in `having`.
     """
     for seed in range(SEEDS):
-        if not (world := World(seed)).injector.has(*having):
+        if not (world := world_of(seed)).injector.has(*having):
             continue
         try:
             world.run()
@@ -41,7 +41,7 @@ def assert_found(monkeypatch, pattern: str, *having: Kind) -> None:
             print(f"seed {seed}: {found}")
             if re.search(pattern, found):
                 monkeypatch.undo()
-                World(seed).run()
+                world_of(seed).run()
                 return
     raise AssertionError(f"{SEEDS} seeds did not find it")
 
