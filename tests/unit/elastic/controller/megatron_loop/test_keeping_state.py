@@ -1,4 +1,4 @@
-"""Megatron's loop keeps its newest state through slow nodes, storage faults and endings."""
+"""A job keeps its newest state through slow nodes, storage faults and endings."""
 
 from dataclasses import replace
 from functools import partial

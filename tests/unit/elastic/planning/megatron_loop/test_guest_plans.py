@@ -1,4 +1,4 @@
-"""The choice between spare, guest and dropped replica under Megatron's own loop."""
+"""The choice between spare, guest and dropped replica."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Plans for Megatron's own loop: who runs which rank, the batch, and where snapshots are."""
+"""Plans: who runs which rank, the batch, and where snapshots are."""
 
 from dataclasses import replace
 
