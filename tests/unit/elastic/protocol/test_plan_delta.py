@@ -102,14 +102,14 @@ def test_whoever_comes_late_gets_the_same_plans(plans: Sequence[Plan], data: st.
 
 def test_a_change_is_only_as_long_as_what_changes() -> None:
     sizes = []
-    for replicas in (4, 64):
+    for replicas in (4, 256):
         before, after = two_plans(replicas)
         change = publication({1: before}, after)
         sizes.append((len(encode(change)), len(msgspec.msgpack.encode(Adopt(after)))))
     (few, whole_of_few), (many, whole_of_many) = sizes
     assert whole_of_many > 10 * whole_of_few
-    # A reduced replica does less, and all others share that.
-    assert many < few + 64 * 4
+    # Every change names the snapshot server and the buddy of each node.
+    assert many < few + 256 * 4
 
 
 def test_a_change_without_its_base_is_refused() -> None:
