@@ -3,21 +3,20 @@
     python -m tests.released.surface > tests/released/COMMIT/surface.json
 
 This command stores the list for a released commit. `test_released.py` then checks that every name
-still exists.
+still exists, unless the changelog has since given an upgrade step for it.
 """
 
 from __future__ import annotations
 
-import inspect
 import json
 from collections.abc import Iterator, Mapping
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import typer
 import yaml
 
-import everstep
 from docs.reference.metrics import series
 from everstep.ntp.layout import compat
 from everstep.trainer.cli.main import app
@@ -34,8 +33,8 @@ def surface() -> dict[str, list[str]]:
         "metrics": sorted(_metrics()),
         "values of the chart": sorted(_keys(chart, "")),
         "exit codes": [f"{code.value} {code.name}" for code in ExitCode],
-        "arguments of train": [*inspect.signature(everstep.train).parameters],
-        "python": [
+        "python": ["everstep.register_state"]
+        + [
             f"{compat.__name__}.{name}"
             for name, value in sorted(vars(compat).items())
             if getattr(value, "__module__", None) == compat.__name__ and name[0] != "_"
@@ -69,4 +68,4 @@ def _keys(tree: Mapping[str, Any], name: str) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(surface(), indent=1))
+    print(json.dumps({"release": version("everstep"), **surface()}, indent=1))

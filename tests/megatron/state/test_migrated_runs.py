@@ -14,6 +14,7 @@ from everstep.trainer.migration.training import DISTRIBUTED
 from everstep.trainer.weights.megatron_flags import FLAGS
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
 from tests.gpu.stock_megatron.oracle import run_stock
+from tests.megatron.support.jobs import kill, run_job
 from tests.released.checks import steps_of
 
 RELEASED = Path(__file__).parents[2] / "released"
@@ -25,24 +26,30 @@ EP2 = "--expert-model-parallel-size 2"
 SAMPLES_BEFORE = {"dense": 3 * 2 + 5 * 4, "experts": 8 * 4, "overflows": 8 * 2}
 
 
-def continued(folder, job, flags="", *, ranks=1, load="", engine=True):
-    """Return stock Megatron's run from the export of `job`, and the steps of 0.9.0."""
+def exported(folder, job):
+    """Export `job` to `out`. Return its flags, the steps of 0.9.0 and the script's variables."""
     export(RELEASED / "3f491d9/runs" / job, folder / "out")
     then = steps_of(RELEASED / f"3f491d9/{job}.steps.jsonl")
     rows = [row for step in then for row in step["samples"]]
     # Megatron must skip as many samples as the run has consumed.
     (folder / "samples.json").write_text(json.dumps([[0] * 17] * SAMPLES_BEFORE[job] + rows))
-    exported = (folder / "out" / FLAGS).read_text()
+    variables = {"STORED_SAMPLES": str(folder / "samples.json")}
+    return (folder / "out" / FLAGS).read_text(), then, variables
+
+
+def continued(folder, job, flags="", *, ranks=1, load="", engine=True):
+    """Return stock Megatron's run from the export of `job`, and the steps of 0.9.0."""
+    its_flags, then, variables = exported(folder, job)
     if not engine:
-        exported = exported.replace(DISTRIBUTED, LOCAL_LAYERS)
+        its_flags = its_flags.replace(DISTRIBUTED, LOCAL_LAYERS)
     now = run_stock(
         folder / "stock",
-        *(OWN_FLAGS, exported, flags),
+        *(OWN_FLAGS, its_flags, flags),
         f"--load {folder / 'out' / load}",
         ranks=ranks,
         script=SCRIPT,
         transformer_engine=engine,
-        environment={"STORED_SAMPLES": str(folder / "samples.json")},
+        environment=variables,
     )
     assert list(now.steps) == [step["step"] + 1 for step in then]
     return now, then
@@ -104,3 +111,23 @@ def test_a_megatron_command_continues_with_its_own_flags(tmp_path):
 
     then = steps_of(stored / "runs/focal/steps.jsonl")[4:]
     assert now.losses == pytest.approx([step["loss"] for step in then], abs=1e-4)
+
+
+@pytest.mark.chaos
+def test_an_everstep_job_continues_from_the_export_and_survives_a_failure(tmp_path, monkeypatch):
+    flags, then, variables = exported(tmp_path, "dense")
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+    job = run_job(
+        tmp_path / "job",
+        *(OWN_FLAGS, flags, f"--load {tmp_path / 'out'} --save saved --save-interval 4"),
+        faults=[kill(10, "backward", replica=1, heal_at_step=0)],
+        script=SCRIPT,
+        transformer_engine=True,
+    )
+
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert len(job.run.summary["failures"]) == 1
+    losses = {step["step"]: step["loss"] for step in job.run.steps}
+    assert losses == pytest.approx({step["step"]: step["loss"] for step in then}, abs=1e-4)

@@ -22,14 +22,16 @@ from tests.released.checks import steps_of
 
 RELEASED = Path(__file__).parents[2] / "released"
 RUNS = [
-    # The run of 0.7.0 has the same kinds of state as that of 0.5.0.
-    pytest.param(run, marks=[pytest.mark.chaos] if run.parent.name == "da2bb91" else [])
+    # Later runs have the same kinds of state as those of 0.5.0 and 0.8.0.
+    pytest.param(
+        run, marks=[pytest.mark.chaos] if run.parent.name in ("da2bb91", "5db56e1") else []
+    )
     for run in sorted(RELEASED.glob("*/megatron_loop"))
 ]
 STOCK_SCRIPT = RELEASED / "1b928f8/megatron_loop/pretrain_focal.py"
 """It trains like the later scripts, which stock Megatron cannot run as they import everstep."""
 LOAD_FLAGS = {"4a4ee80": "--ckpt-step 4"}
-MICROBATCHES = {"da2bb91": 20, "4a4ee80": 12, "c468852": 20, "5db56e1": 20}
+MICROBATCHES = {"da2bb91": 20, "4a4ee80": 12, "c468852": 20, "5db56e1": 20, "3f491d9": 20}
 """The registered count at the end: two for each iteration since a checkpoint was last loaded."""
 
 
@@ -48,6 +50,8 @@ def test_a_stored_run_resumes_and_ends_on_stock_weights(stock, tmp_path, stored,
     folder = copy_of(stored, tmp_path)
     if source == "checkpoint":
         shutil.rmtree(folder / "saved/everstep")
+    elif stored.parent.name == "3f491d9":
+        step -= 1  # The GPU was lost before the last iteration's snapshot was complete.
     flags = (stored / "focal.args").read_text()
     release = stored.parent.name
     load_flags = LOAD_FLAGS.get(release, "")
