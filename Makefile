@@ -290,7 +290,7 @@ test-conformance: $(STAMP) conda-setup
 
 # The runs of stock Megatron, and the other tests that need its scripts.
 test-stock-megatron: conda-setup
-	$(call conda-pytest) tests/gpu/stock_megatron tests/e2e/scripts/test_megatron_lm_loop.py
+	$(call conda-pytest) tests/gpu/stock_megatron tests/e2e/scripts/test_dry_runs.py
 
 test-oldest-megatron: conda-setup
 	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/megatron/scripts/test_any_version.py

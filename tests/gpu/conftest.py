@@ -6,9 +6,9 @@ from tests.emulator.environment import level
 
 @pytest.fixture(scope="session", autouse=True)
 def _gpus():
-    """These tests are never skipped, as a suite would then pass without Megatron's loop."""
+    """These tests are never skipped, as a suite would then pass without a Megatron job."""
     try:
         level().variables()
     except CannotEmulate as error:
-        message = f"Megatron's loop and the CUDA code cannot be tested. {error}"
+        message = f"Megatron jobs and the CUDA code cannot be tested. {error}"
         raise pytest.fail.Exception(message, pytrace=False) from None

@@ -1,1 +1,1 @@
-"""What the real jobs of both loops share."""
+"""Starts everstep's real commands, and reads what they leave."""

@@ -45,8 +45,7 @@ def server() -> spawn.ForkServer:
 
 @cache
 def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.ForkServer:
-    preload = ("everstep.trainer.own_loop.step.preload", "everstep.trainer.launch.local", __name__)
-    preload += ("everstep.trainer.own_loop.step.script_preload",)
+    preload = ("torch.distributed", "everstep.trainer.launch.local", __name__)
     if is_emulated and find_spec("megatron.training"):
         preload += (
             "everstep.trainer.megatron_loop.preload",

@@ -23,61 +23,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-import yaml
-
 from everstep.elastic.linux.system_calls import pidfd_open
-from tests.support.forked import Command, run_everstep
+from tests.support.forked import Command
 
 IN_MODIFY, IN_MOVED_TO, IN_CREATE = 0x2, 0x80, 0x100
 TOKEN = "EVERSTEP_TEST_TOKEN"
 EVERSTEP = Path(sys.executable).with_name("everstep")
-
-SMALL_JOB: dict[str, Any] = {
-    "job": "chaos",
-    "cluster": {"nodes": 2, "devices_per_node": 4},
-    "parallel": {"tensor": 4, "replicas": 2},
-    "model": {
-        "num_layers": 2,
-        "hidden_size": 64,
-        "num_attention_heads": 8,
-        "num_query_groups": 4,
-        "ffn_hidden_size": 170,
-        "vocab_size": 257,
-    },
-    "data": {"kind": "builtin_text"},
-    "train": {
-        "steps": 30,
-        "global_batch_size": 8,
-        "micro_batch_size": 4,
-        "seq_length": 32,
-        "dtype": "float64",
-        "weights_digest_every": 1,
-    },
-    "health": {"quiesce_timeout_seconds": 20.0, "rebuild_timeout_seconds": 10.0},
-}
-
-FOUR_WORKERS: dict[str, Any] = SMALL_JOB | {
-    "cluster": {"nodes": 2, "devices_per_node": 2},
-    "parallel": {"tensor": 2, "replicas": 2},
-}
-"""For tests of what is around a job: a step takes less than half of the processor time."""
-
-ONE_PIECE = (
-    "cluster.nodes=1",
-    "cluster.devices_per_node=1",
-    "parallel.tensor=1",
-    "parallel.replicas=1",
-    "parallel.pipeline=1",
-    "parallel.sequence_parallel=false",
-    "train.micro_batch_size=8",
-)
-"""For a calm run: one worker has the losses of any number, and is far quicker."""
-
-LONGER = "train.steps=50"
-"""For the small job with many failures."""
-
-SHORT_QUARANTINE = ("health.quarantine_seconds=0.01", "health.quarantine_max_seconds=0.01")
-"""For jobs whose devices fail again and again, and are to be used again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,40 +236,11 @@ class Run:
         return _lines(self.directory / "journal.jsonl")
 
 
-def shape(nodes=1, **parallel):
-    """The settings of a job with these `parallel` degrees, and just enough devices."""
-    devices = parallel["replicas"] * parallel.get("tensor", 1) * parallel.get("pipeline", 1)
-    cluster = {"nodes": nodes, "devices_per_node": devices // nodes}
-    return f"cluster={json.dumps(cluster)}", f"parallel={json.dumps(parallel)}"
-
-
 def pause(step: int, seconds: float) -> dict[str, Any]:
     """A fault that holds the job up at a step, so that it is not over before something happens."""
     arguments = {"seconds": seconds}
     target = {"replica": 0, "slot": 0}
     return {"at_step": step, "kind": "slow", "target": target, "args": arguments}
-
-
-def run_job(
-    directory: Path,
-    faults: Sequence[dict[str, Any]] = (),
-    overrides: Sequence[str] = (),
-    patches: Sequence[Callable[[], None]] = (),
-) -> Run:
-    """Run the small job to its end with the given faults, or resume the one in `directory`."""
-    directory.mkdir(parents=True, exist_ok=True)
-    config = directory / "job.yaml"
-    config.write_text(yaml.safe_dump(SMALL_JOB))
-    arguments = ["run", str(config), "--run-dir", str(directory / "run")]
-    for override in overrides:
-        arguments += ["--set", override]
-    if faults:
-        (directory / "faults.yaml").write_text(yaml.safe_dump(list(faults)))
-        arguments += ["--faults", str(directory / "faults.yaml")]
-    log = directory / "everstep.log"
-    log.unlink(missing_ok=True)
-    exit_code, left_over = run_everstep(arguments, log, patches)
-    return Run(directory / "run", exit_code, log.read_text(), left_over)
 
 
 def _lines(path: Path) -> list[dict[str, Any]]:

@@ -6,9 +6,8 @@ from tests.support.forked import run_everstep
 from tests.support.launcher import Run
 
 
-def run_script(folder, *line, faults=(), patches=(), digests=True):
-    """`line`: options, script and arguments, of which each text may have several. `digests` of the
-    weights in each step are a setting of everstep's loop, and so choose that loop."""
+def run_script(folder, *line, faults=(), patches=()):
+    """`line`: options, script and arguments, of which each text may have several."""
     folder.mkdir(exist_ok=True)
     words = [word for part in line for word in str(part).split()]
     if faults:
@@ -16,8 +15,6 @@ def run_script(folder, *line, faults=(), patches=(), digests=True):
         words = ["--faults", str(folder / "faults.yaml"), *words]
     (log := folder / "everstep.log").unlink(missing_ok=True)
     patient = ("--set", "health.quiesce_timeout_seconds=20")
-    if digests:
-        words = ["--set", "train.weights_digest_every=1", *words]
     arguments = ["megatron", "--run-dir", str(folder / "run"), *patient, *words]
     code, left = run_everstep(arguments, log, patches)
     return Run(folder / "run", code, log.read_text(), left)

@@ -17,7 +17,7 @@ OPTIONS = "--nproc-per-node 3 --set cluster.spare_devices=1 --set megatron.prote
 
 
 def run_ddp(folder, trouble):
-    return run_script(folder, OPTIONS, SCRIPT, folder, trouble, digests=False)
+    return run_script(folder, OPTIONS, SCRIPT, folder, trouble)
 
 
 def entries(run, event):
@@ -81,7 +81,6 @@ def test_a_stopped_and_a_silent_command_resume_from_the_newest_complete_checkpoi
         f"--set megatron.resume_arguments=--load={{newest:{tmp_path}/step-*:done}}",
         SCRIPT.with_name("hangs_twice.py"),
         tmp_path,
-        digests=False,
     )
     assert run.summary["outcome"] == "completed", run.output
     hangs = (line for line in run.output.splitlines() if "the command hung" in line)
@@ -105,7 +104,7 @@ def test_a_command_that_would_overwrite_its_checkpoints_is_not_started_again(tmp
         "    os.kill(os.getpid(), 9)\n"
     )
     flags = f"--load base --save {tmp_path} --save-interval 4"
-    run = run_script(tmp_path, OPTIONS, script, flags, digests=False)
+    run = run_script(tmp_path, OPTIONS, script, flags)
     assert run.summary["outcome"] == "halted", run.output
     assert f"give --load {tmp_path}" in entries(run, "halt")[0]["reason"]
     assert (tmp_path / "latest_checkpointed_iteration.txt").read_text() == "8"

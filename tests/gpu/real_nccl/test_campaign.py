@@ -25,7 +25,7 @@ KEPT_LAYOUTS = {
 """The number of replicas and the flags."""
 # A GPU that fails this often would be quarantined, and the job would halt for a repeated crash.
 SETTINGS = ("health.flap_window_seconds=0.001",)
-OPTIONS = f"--loop megatron --max-restarts {FAILURES}"
+OPTIONS = f"--max-restarts {FAILURES}"
 STOCK = {"ranks": GPUS, "transformer_engine": True, "seconds": 1200}
 
 pytestmark = [pytest.mark.chaos, pytest.mark.parametrize("nodes", [1, 2])]

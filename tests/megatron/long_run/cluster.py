@@ -49,7 +49,7 @@ class Cluster(ExitStack):
     def start(self, nodes=NODES):
         for node in nodes:
             line = (
-                f"megatron --loop megatron --nnodes 3 --nproc-per-node 1 --node-rank {node} "
+                f"megatron --nnodes 3 --nproc-per-node 1 --node-rank {node} "
                 f"--master-addr 127.0.0.1 --run-dir {self.job.run_dir}"
             )
             words = [*line.split(), *(f"--set={each}" for each in SETTINGS), *self._command]

@@ -29,7 +29,7 @@ def test_a_recovery_lasts_until_the_last_rank_has_done_the_failed_step(successor
 @pytest.mark.chaos
 def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
     output = tmp_path / "gpu-check.json"
-    run("everstep", "gpu-check", "--cpu", "--only", "Megatron", "--output", output)
+    run("everstep", "gpu-check", "--cpu", "--only=bfloat16", "--only=guest", "--output", output)
     rows = {row["what"]: row for row in json.loads(output.read_text())["rows"]}
     for trial in (
         "everstep",

@@ -1,4 +1,4 @@
-"""A rank of Megatron's loop that hangs or is slow is named, and no other one."""
+"""A rank that hangs or is slow is named, and no other one."""
 
 import subprocess
 import time

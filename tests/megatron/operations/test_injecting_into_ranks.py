@@ -1,4 +1,4 @@
-"""`everstep inject` and `everstep chaos` on a job that runs Megatron's loop."""
+"""`everstep inject` and `everstep chaos` on a running job."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -94,7 +94,7 @@ def test_a_nan_of_the_data_that_megatron_does_not_rerun_ends_the_job_like_an_err
 ):
     monkeypatch.setenv("SPIKES", "4:nan")
     flags, settings = (*FLAGS, SAVES, "--num-layers 1", checks), [f"rerun.enabled={enabled}"]
-    options = f"--loop megatron --max-restarts {restarts}"
+    options = f"--max-restarts {restarts}"
     job = run_job(tmp_path, *flags, gpus=1, script=SPIKY, settings=settings, options=options)
 
     assert (job.run.exit_code, saved_iteration(job)) == (3, 3), job.run.output

@@ -1,4 +1,4 @@
-"""`everstep profile`, and `everstep inject RUN heal`, on a job that runs Megatron's loop."""
+"""`everstep profile`, and `everstep inject RUN heal`, on a running job."""
 
 import ctypes
 import os

@@ -88,7 +88,7 @@ def test_one_grep_finds_every_line_that_no_rank_has_printed(job):
     assert [line for line in added if "everstep: " not in line] == []
 
 
-def test_status_report_and_summary_fit_the_loop(job):
+def test_status_report_and_summary_count_in_iterations(job):
     run = job.folder / "run"
     status = everstep("status", run, "--verbose").output
     for words in (

@@ -1,4 +1,4 @@
-"""Megatron's loop in an allocation: each node has its own command, agent, controller and etcd."""
+"""A job in an allocation: each node has its own command, agent, controller and etcd."""
 
 import signal
 
@@ -25,7 +25,7 @@ def start(site, job, node, nodes=3, flags=""):
     # The held rank must not count as hung before the test has acted.
     patient = "--set health.progress_floor_seconds=120"
     line = (
-        f"megatron --loop megatron --nnodes {nodes} --nproc-per-node 1 --node-rank {node} "
+        f"megatron --nnodes {nodes} --nproc-per-node 1 --node-rank {node} "
         f"--master-addr {site.master} {spares} {patient} --run-dir {job.run_dir} {SCRIPT} "
         f"{' '.join(FLAGS)} {flags}"
     )

@@ -55,7 +55,7 @@ class Cluster(ExitStack):
 
     def start(self, spares=0, settings=()):
         """Start all but the spare nodes, which could otherwise get into the first plan."""
-        script = {"path": str(FOCAL), "arguments": words(*TINY), "loop": "megatron"}
+        script = {"path": str(FOCAL), "arguments": words(*TINY)}
         cluster = {"nodes": 2 + spares, "devices_per_node": 1, "spare_devices": spares}
         self.job.config.write_text(yaml.safe_dump({"script": script, "cluster": cluster}))
         self._settings = (*SETTINGS, *settings)

@@ -56,7 +56,7 @@ class Cluster(ExitStack):
 
     def start(self):
         flags = words(*jobs.TINY, "--train-iters 100000 --eval-interval 100000")
-        script = {"path": str(FOCAL), "arguments": flags, "loop": "megatron"}
+        script = {"path": str(FOCAL), "arguments": flags}
         cluster = {"nodes": 2, "devices_per_node": 2, "spare_devices": 2}
         self.job.config.write_text(yaml.safe_dump({"script": script, "cluster": cluster}))
         (self._etcd,) = self.enter_context(etcd_members(self.job.folder, 1))

@@ -1,4 +1,4 @@
-"""Whatever fails, a job on Megatron's loop ends on the bits of stock Megatron with its flags."""
+"""Whatever fails, a job ends on the bits of stock Megatron with its flags."""
 
 from functools import partial
 

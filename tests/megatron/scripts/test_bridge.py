@@ -28,7 +28,7 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
     """The failure comes between a save and an evaluation."""
     reference = stock(ranks=2, **STOCK)
     monkeypatch.setenv("WITH_FAULT_TOLERANCE", "1")
-    job = run_recipe(tmp_path, gpus=3, spares=1, faults=[kill(3, "backward", 1)], options="")
+    job = run_recipe(tmp_path, gpus=3, spares=1, faults=[kill(3, "backward", 1)])
     check_in_place(job, reference, kept=[1])
     assert job.run.summary["loop"] == "megatron"
     for name in "ft", "inprocess_restart":
@@ -126,13 +126,6 @@ def test_the_dry_run_reads_the_configuration(tmp_path):
     assert job["checkpoint"]["location"] == str(tmp_path / "saved")
     assert job["megatron"]["guests"]["degrees"] == [1, 2]
     assert "checkpoint.save_optim: Switched on" in run.output
-
-
-@pytest.mark.chaos
-def test_eversteps_loop_still_takes_a_recipe(tmp_path):
-    job = run_recipe(tmp_path, EXACT, faults=[kill(2, "backward", 1)], options="--loop everstep")
-    assert job.run.summary["outcome"] == "completed", job.run.output
-    assert len(job.run.steps) == 6 and len(job.entries("failure")) == 1
 
 
 OLDER_BRIDGE = f"""

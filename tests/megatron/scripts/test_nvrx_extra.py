@@ -60,5 +60,5 @@ def test_every_option_of_ft_launcher_is_used_or_ignored_with_a_note():
 @pytest.mark.skipif(bool(find_spec("nvidia_resiliency_ext")), reason="the package is installed")
 def test_async_save_without_the_package_names_the_extra(tmp_path):
     saving = "--save saved --save-interval 2 --async-save --use-persistent-ckpt-worker"
-    job = run_job(tmp_path, *TINY, saving, gpus=1, options="--loop megatron --dry-run")
+    job = run_job(tmp_path, *TINY, saving, gpus=1, options="--dry-run")
     assert "pip install 'everstep[nvrx]'" in job.run.output

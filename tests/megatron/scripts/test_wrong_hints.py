@@ -118,7 +118,7 @@ def test_agents_and_controllers_launch_again_without_exiting(tmp_path, request):
     job = Job(tmp_path)
     script = misread(tmp_path, "--train-iters 3")
     settings = {
-        "script": {"path": str(script), "loop": "megatron", "arguments": " ".join(TINY)},
+        "script": {"path": str(script), "arguments": " ".join(TINY)},
         "cluster": {"nodes": 1, "devices_per_node": 1},
         "store": {"kind": "etcd", "endpoints": [etcd.endpoint]},
     }

@@ -1,4 +1,4 @@
-"""On fewer replicas, Megatron's loop trains as stock Megatron does on all of them."""
+"""On fewer replicas, a job trains as stock Megatron does on all of them."""
 
 import re
 

@@ -171,7 +171,7 @@ def test_dinov2_and_distilgpt2_learn_to_caption_shapes_through_two_lost_gpus(sto
 
 def test_the_dry_run_says_why_a_job_cannot_shrink(tmp_path):
     flags = f"{SMALL} --modules apart --encoder-dp 2 {TP2}"
-    job = run_job(tmp_path, flags, gpus=6, options="--loop megatron --dry-run", **OPTIONS)
+    job = run_job(tmp_path, flags, gpus=6, options="--dry-run", **OPTIONS)
     said = " ".join(job.run.output.replace("#", " ").split())
     assert (
         "a GPU of the images module or a GPU of the language module is lost, the job waits" in said

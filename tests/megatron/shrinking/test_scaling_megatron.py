@@ -1,4 +1,4 @@
-"""`everstep scale` on Megatron's loop: at any size, the job trains as stock does at the first."""
+"""At any size that `everstep scale` asks for, a job trains as stock does at the first."""
 
 import pytest
 import torch

@@ -92,7 +92,7 @@ def test_frozen_weights_and_those_of_a_skipped_update_keep_their_scales(stock, t
 @pytest.mark.chaos
 def test_the_start_warns_of_checkpoints_that_will_not_load(tmp_path, monkeypatch):
     def dry_run(*flags):
-        options = "--loop megatron --dry-run"
+        options = "--dry-run"
         return run_job(tmp_path, *flags, options=options, transformer_engine=True).run.output
 
     monkeypatch.delenv(ALLOW_PICKLES, raising=False)

@@ -1,4 +1,4 @@
-"""Runs that a released version left on Megatron's loop resume, and end as stock Megatron does.
+"""Runs that a released version has left resume, and end as stock Megatron does.
 
 In the folder `megatron_loop` of a release, `focal.args` has the script's flags. The run lost a GPU
 that it could not do without, so `saved` has a checkpoint and a newer snapshot. Rounding is allowed,

@@ -1,4 +1,4 @@
-"""The same command line starts a job on Megatron's loop, finds it complete, and extends it."""
+"""The same command line starts a job, finds it complete, and extends it."""
 
 import pytest
 
@@ -9,19 +9,19 @@ FLAGS = (SMALL, TUNED, LOCAL_LAYERS, "--save saved --save-interval 2 --lr-decay-
 LONGER = "--train-iters 5 --override-opt_param-scheduler"
 
 
-def test_a_job_with_dropout_gets_megatrons_loop_and_continues_from_its_save(tmp_path):
-    first = run_job(tmp_path, *FLAGS, "--train-iters 3", options="").run
-    assert first.exit_code == 0 and first.summary["loop"] == "megatron", first.output
+def test_a_complete_job_continues_from_its_save_once_it_gets_more_iterations(tmp_path):
+    first = run_job(tmp_path, *FLAGS, "--train-iters 3").run
+    assert first.exit_code == 0, first.output
     assert (tmp_path / "saved/iter_0000003").is_dir(), "ranks have the launcher's working directory"
 
-    again = run_job(tmp_path, *FLAGS, "--train-iters 3", options="").run
+    again = run_job(tmp_path, *FLAGS, "--train-iters 3").run
     assert again.exit_code == 0 and "all 3 iterations were already committed" in again.output
 
-    longer = run_job(tmp_path, *FLAGS, LONGER, options="").run
+    longer = run_job(tmp_path, *FLAGS, LONGER).run
     assert longer.exit_code == 0 and "resumes after iteration 3" in longer.output, longer.output
     assert [line["step"] for line in longer.steps] == [0, 1, 2, 3, 4]
 
-    third = run_job(tmp_path, *FLAGS, LONGER, "--train-iters 6 --lr 2e-5 --min-lr 2e-5", options="")
+    third = run_job(tmp_path, *FLAGS, LONGER, "--train-iters 6 --lr 2e-5 --min-lr 2e-5")
     assert third.run.exit_code == 0, third.run.output
     assert third.run.steps[5]["learning_rate"] == 2e-5 < third.run.steps[4]["learning_rate"]
     assert [plan["resume_step"] for plan in third.entries("plan")] == [0, 3, 5]

@@ -73,7 +73,7 @@ def test_an_error_that_passes_is_waited_out_with_the_state_on_disk(
     stock, tmp_path, monkeypatch, trouble, option
 ):
     monkeypatch.setenv("TROUBLE", trouble)
-    saves, options = "--save saved --save-interval 100", f"--loop megatron {option}"
+    saves, options = "--save saved --save-interval 100", option
     job = run_job(
         tmp_path, SMALL, TUNED, saves, options=options, settings=[ALL_REPLICAS], **OPTIONS
     )

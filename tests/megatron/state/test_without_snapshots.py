@@ -67,5 +67,5 @@ def test_the_job_shrinks_from_a_checkpoint_and_saves_one_before_it_grows(stock, 
 @pytest.mark.chaos
 def test_the_dry_run_says_that_a_job_that_saves_logits_gets_no_snapshots(tmp_path):
     flags = SMALL, TUNED, RARE_SAVES, "--logits-save-dir logits"
-    job = run_job(tmp_path, *flags, options="--loop megatron --dry-run", transformer_engine=True)
+    job = run_job(tmp_path, *flags, options="--dry-run", transformer_engine=True)
     assert "# No snapshots are taken, because --logits-save-dir" in job.run.output

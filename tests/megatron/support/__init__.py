@@ -1,4 +1,4 @@
-"""What the tests of Megatron's loop share. Begin with `jobs.run_job`."""
+"""What the tests of real Megatron jobs share. Begin with `jobs.run_job`."""
 
 from pathlib import Path
 

@@ -55,7 +55,6 @@ class BackgroundJob(Job):
             "script": {
                 "path": str(script),
                 "arguments": words(ENDLESS, SAVES, *flags),
-                "loop": "megatron",
             },
             "cluster": {"nodes": nodes, "devices_per_node": gpus, "spare_devices": spares},
             "megatron": {"max_snapshot_overhead": None},

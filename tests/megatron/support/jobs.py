@@ -1,4 +1,4 @@
-"""Runs ``everstep megatron --loop megatron`` on emulated GPUs, and compares it with stock Megatron.
+"""Runs ``everstep megatron`` on emulated GPUs, and compares it with stock Megatron.
 
 The imports are made once for all jobs. Each rank has the oracle's `Recorder`, so a job yields the
 same results as a stock run.
@@ -71,7 +71,7 @@ def run_job(
     script=FOCAL,
     transformer_engine=False,
     patches=(),
-    options="--loop megatron",
+    options="",
     built_in="",
     damages=(),
     traces=False,
@@ -99,9 +99,7 @@ def run_job(
         if hardware.FOLDER not in os.environ:
             os.environ[hardware.FOLDER] = broken
             patches = (partial(kill_removed_gpus, Path(broken), gpus), *patches)
-        run = run_script(
-            folder, *line, script, *flags, faults=faults, patches=patches, digests=False
-        )
+        run = run_script(folder, *line, script, *flags, faults=faults, patches=patches)
     return Job(folder, run, reports.read_reports(reported))
 
 

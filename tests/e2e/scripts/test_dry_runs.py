@@ -1,4 +1,4 @@
-"""Which loop a script of Megatron-LM gets, and its job on Megatron's loop, on a host without GPUs.
+"""The job that a script of Megatron-LM becomes, and its refusals, on a host without GPUs.
 
 These tests need Megatron-LM's package, which `make test-stock-megatron` has.
 """
@@ -16,13 +16,11 @@ import yaml
 from tests.add_ons import add_on, how_to_install
 from tests.e2e.scripts.command import run_script
 from tests.e2e.scripts.focal_job import BASE, SCRIPT, STEPS
-from tests.run_settings import write_settings
 
 pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")
 
 ROOT = Path(__file__).parents[3]
 OLDER = add_on("megatron19")
-SGD = "--optimizer sgd"
 
 
 def job_in(output):
@@ -30,7 +28,7 @@ def job_in(output):
 
 
 def dry_run(folder, options, *flags):
-    run = run_script(folder, "--dry-run", options, SCRIPT, BASE, *flags, digests=False)
+    run = run_script(folder, "--dry-run", options, SCRIPT, BASE, *flags)
     assert run.exit_code == 0 and not (run.directory / "journal.jsonl").exists(), run.output
     return job_in(run.output), run.output
 
@@ -49,10 +47,9 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         "--moe-token-dispatcher-type flex --moe-router-dtype fp32 --tp-comm-overlap",
     )
     assert "of host memory for 2 snapshots, 2 backups for another node and Megatron's" in output
-    assert job["script"]["fallback"]
     assert "# If a GPU is lost, spares take the lost ranks" in output
     assert "# --enable-ft-package: Switched off" in output
-    assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
+    assert job["script"]["world_size"] == 32
     assert job["parallel"] == {"tensor": 2, "pipeline": 2, "replicas": 8}
     assert (job["megatron"]["context"], job["megatron"]["replicas_together"]) == (2, 4)
     assert (job["megatron"]["neighbors"], job["megatron"]["neighbors_share_host"]) == (4, True)
@@ -65,7 +62,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
 
 def test_without_a_number_of_gpus_it_is_the_smallest_job(tmp_path):
     flags = "--pipeline-model-parallel-size 2 --context-parallel-size 2 --use-tp-pp-dp-mapping"
-    job, output = dry_run(tmp_path, "--loop megatron", STEPS, flags)
+    job, output = dry_run(tmp_path, "", STEPS, flags)
     assert job["parallel"]["replicas"] == job["megatron"]["adjacent_replicas"] == 2
     assert job["checkpoint"]["every_seconds"] is None and "There is no --save" in output
 
@@ -74,7 +71,7 @@ def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path)
     options = "--nproc-per-node 8 --set megatron.damaged_replicas=guest"
     flags = STEPS, "--tensor-model-parallel-size 4"
     job, output = dry_run(tmp_path, options, *flags)
-    assert job["script"]["fallback"] and "1 guest at TP3" in output
+    assert "1 guest at TP3" in output
     assert "# On this machine, --transformer-impl transformer_engine needs" in output
     fp8 = "--bf16 --fp8-format hybrid --kv-channels 4"
     job, _ = dry_run(tmp_path, options, *flags, fp8)
@@ -89,39 +86,18 @@ def test_a_dry_run_names_the_cp_flag_that_rules_out_a_degree(tmp_path):
     assert "--cp-comm-type is all_gather" in output
 
 
-def test_a_setting_of_eversteps_loop_gets_that_loop(tmp_path):
-    job, output = dry_run(tmp_path, "--set train.dtype=float64", STEPS)
-    assert "loop" not in job["script"] and "does not take --set train.dtype" in output
-
-
-def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
-    (tmp_path / "run").mkdir()
-    (tmp_path / "run/steps.jsonl").write_text('{"step": 0}\n')
-    write_settings(tmp_path / "run/config.yaml", "script: {loop: megatron}")
-    job, _ = dry_run(tmp_path, "", STEPS)
-    assert job["script"]["loop"] == "megatron" and "fallback" not in job["script"]
-
-
 @pytest.mark.parametrize(
     ("options", "flags", "words"),
     [
-        ("", SGD, "has no GPUs. On GPUs, Megatron's loop accepts all flags"),
-        ("--loop megatron", SGD, "Megatron's loop runs on GPUs"),
+        ("", "", "everstep emulate"),
         ("--dry-run", "--flag-of-a-fork", "unrecognized arguments: --flag-of-a-fork"),
         ("--dry-run", "--set cluster.spare_devices=1", "put it before the script's name"),
-        ("--loop megatron --nproc-per-node 3", "--tensor-model-parallel-size 2", "multiple of 2"),
+        ("--nproc-per-node 3", "--tensor-model-parallel-size 2", "multiple of 2"),
     ],
 )
 def test_a_job_that_cannot_run_is_refused_once(tmp_path, options, flags, words):
-    run = run_script(tmp_path, options, SCRIPT, BASE, STEPS, flags, digests=False)
+    run = run_script(tmp_path, options, SCRIPT, BASE, STEPS, flags)
     assert run.exit_code == 2 and run.output.count(words) == 1, run.output
-
-
-def test_a_script_that_calls_everstep_train_is_for_eversteps_loop(tmp_path):
-    text = "import everstep; everstep.train(model=0, data=0, loss=0, config={})"
-    (tmp_path / "mine.py").write_text(text)
-    run = run_script(tmp_path, "--loop megatron", tmp_path / "mine.py", digests=False)
-    assert run.exit_code == 2 and "everstep.train, which needs --loop everstep" in run.output
 
 
 ON_AN_OLDER = """
@@ -148,4 +124,6 @@ def test_an_older_megatron_beside_a_script_is_used_and_has_all_names(tmp_path):
     command = [sys.executable, "-m", "everstep", *line.split()]
     ended = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
-    assert job_in(ended.stdout)["script"]["loop"] == "megatron"
+    assert (
+        "protection: restarts" not in ended.stdout and job_in(ended.stdout)["train"]["steps"] == 6
+    )

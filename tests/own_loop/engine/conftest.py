@@ -1,3 +1,0 @@
-from tests.gpu.conftest import _gpus
-
-__all__ = ["_gpus"]
