@@ -90,10 +90,13 @@ class Avoidance:
             for member in record.ready
             if record.node not in draining and str(member.device) not in held
         }
+        if (rerun := plan.pending_rerun) is not None:
+            # Its result proves nothing if the suspects take part.
+            others = {member for member in others if member.device not in rerun.sitting_out}
         bans = self._new_bans.get(leader, self._bans)
         check(
             not avoided or not self._suffice(others - self._failed, bans),
-            f"{sorted(avoided)} are placed, which were to be avoided",
+            f"{sorted(avoided)} are placed, which were to be avoided: {plan.reason}",
         )
 
     def _suffice(self, members: set[Member], bans: tuple[Ban, ...]) -> bool:

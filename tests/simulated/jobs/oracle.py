@@ -60,6 +60,8 @@ if TYPE_CHECKING:
 
 EXCUSE_SECONDS = 12.0
 """So long after a disturbance a worker that works may still be taken for one that hangs."""
+NEWS_SECONDS = 1.0
+"""The time in which a leader hears that a stall is over, from a heartbeat and through the store."""
 SAVE_SECONDS = 12.0
 """No undisturbed save takes longer, with the start of the ranks and the steps before it."""
 
@@ -403,6 +405,8 @@ class Oracle:
         """Whether its rank is at work, however slowly, and its heartbeats have shown that."""
         rank = worker.rank
         if worker.dead or worker.doing() is None or rank.waits_since is not None:
+            return False
+        if self._clock.now < rank.stalled_until + NEWS_SECONDS:
             return False
         is_starting = rank.state.step < rank.plan.resume_step
         return not (self._is_excused(worker) or (worker.hung and is_starting))

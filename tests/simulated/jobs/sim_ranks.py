@@ -273,6 +273,8 @@ class SimRank:
         self.wants_pause = self.is_idle = self.is_dead = self.is_stuck = False
         self.awaits_step = False
         self.waits_since: float | None = None
+        self.stalled_until = -math.inf
+        """The end of its last wait that was long enough to be reported as a stall."""
         self.begun = 0
         self.task = Task(worker.process, self._life())
         self._worker, self._world, self._clock = worker, worker.world, worker.world.clock
@@ -740,9 +742,11 @@ class SimRank:
     def _wait(
         self, name: object, group: Collectives | None = None
     ) -> Generator[Wait, Any, frozenset[Any]]:
-        self.waits_since = self._clock.now
+        self.waits_since = since = self._clock.now
         words = yield (group or self._group).result(name, self.member)
         self.waits_since = None
+        if self._clock.now - since > self._world.watch_settings.progress_floor_seconds:
+            self.stalled_until = self._clock.now
         return words
 
     def _sleep(self, mean: float) -> Wait:
