@@ -23,7 +23,7 @@ from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.script_output import LEAVES, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.error_causes import device_error
-from everstep.trainer.config.megatron_checks import ignored_tolerance
+from everstep.trainer.config.checks import ignored_tolerance
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorder
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
