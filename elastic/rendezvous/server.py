@@ -12,22 +12,36 @@ A generation's keys are needed only while its workers build their groups, and th
 connected for that long. So when a new generation begins, the server deletes the keys of all
 generations that have no connected client.
 
-`elastic.wire.server` describes the protocol, and which clients are rejected.
+`elastic.wire.server` describes the protocol. The server rejects a client by closing its connection,
+and counts the rejections. It does so if:
+
+- The password is wrong. This happens when another job's agent had the port before.
+- A message is too long. The server reads none of its content.
+- A message is not a request that this server handles.
+
+A client that sends nothing is never rejected, because leaders keep idle connections open to detect
+when an agent exits.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import socket
 from collections import defaultdict
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
 import msgspec
 
-from everstep.elastic.wire.server import MessageServer
+from everstep.elastic.wire.server import HEADER, frame, log_first_rejection
+from everstep.elastic.wire.signatures import SIGNATURE_BYTES, check_password, password_of
 
 MAX_BYTES = 16 << 20
 """The maximum size of a request. Gloo writes a few bytes for each pair of ranks."""
+
+_log = logging.getLogger(__name__)
 
 
 class Put(msgspec.Struct, frozen=True, tag="Put"):
@@ -83,15 +97,78 @@ class _Generation:
         return not all(client.at_eof() or client.exception() for client in self.clients)
 
 
-class RendezvousServer(MessageServer[Request]):
+class RendezvousServer:
     """An agent's rendezvous store, which its event loop serves to clients with the job's token."""
 
     def __init__(self, token: str) -> None:
+        self.refused = 0
+        """The number of rejected clients."""
+        self._token = token
+        self._decoder: msgspec.msgpack.Decoder[Request] = msgspec.msgpack.Decoder(Request)
+        self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
+        self._server: asyncio.Server | None = None
         self._values: dict[str, bytes] = {}
         self._written: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self._generations: dict[str, _Generation] = {}
         self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        super().__init__(token, Request, MAX_BYTES, self._serve)
+
+    async def start(self, host: str, port: int = 0) -> str:
+        """Listen on `host`, by default on a free port, and return host:port."""
+        self._server = await asyncio.start_server(
+            self._serve_client, host, port, backlog=socket.SOMAXCONN
+        )
+        port = self._server.sockets[0].getsockname()[1]
+        return f"{host}:{port}"
+
+    async def close(self) -> None:
+        """Stop listening, and end every connection."""
+        if self._server is not None:
+            self._server.close()
+        for writer in self._connections.values():
+            writer.transport.abort()
+        for task in self._connections:
+            task.cancel()
+        await asyncio.gather(*self._connections, return_exceptions=True)
+
+    async def _ask_peer(self, address: str, request: msgspec.Struct) -> bytes:
+        """Return the response of the same server on another node. Raises ConnectionError."""
+        host, _, port = address.rpartition(":")
+        try:
+            reader, writer = await asyncio.open_connection(host, int(port))
+            with closing(writer):
+                writer.write(frame(password_of(self._token)))
+                writer.write(frame(msgspec.msgpack.encode(request)))
+                return await _receive(reader, MAX_BYTES)
+        except (OSError, EOFError) as error:
+            raise ConnectionError(f"{address} did not answer: {error}") from error
+
+    async def _serve_client(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._connections[task] = writer
+        try:
+            # A worker that dies or aborts its connection causes the first two errors. The third
+            # comes from `close`, and asyncio would log it.
+            with suppress(asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
+                await self._converse(reader, writer)
+        except (msgspec.DecodeError, ValueError) as error:
+            self.refused += 1
+            if self.refused == 1:
+                peer = writer.get_extra_info("peername")
+                log_first_rejection(_log, peer, error)
+        finally:
+            del self._connections[task]
+            writer.close()
+
+    async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        check_password(await _receive(reader, SIGNATURE_BYTES), self._token)
+        while True:
+            request = self._decoder.decode(await _receive(reader, MAX_BYTES))
+            answer = await self._serve(request, reader)
+            writer.write(frame(msgspec.msgpack.encode(answer)))
+            await writer.drain()
 
     async def _serve(self, request: Request, reader: asyncio.StreamReader) -> Value:
         self._note_use(request.key, reader)
@@ -156,3 +233,10 @@ class RendezvousServer(MessageServer[Request]):
         self._values[key] = value
         if (waiting := self._written.pop(key, None)) is not None:
             waiting.set()
+
+
+async def _receive(reader: asyncio.StreamReader, most_bytes: int) -> bytes:
+    (size,) = HEADER.unpack(await reader.readexactly(HEADER.size))
+    if size > most_bytes:
+        raise ValueError(f"it has {size:,} bytes, but the limit is {most_bytes:,}")
+    return await reader.readexactly(size)

@@ -1,4 +1,4 @@
-"""The blocking client for `elastic.wire.server`."""
+"""The blocking client for an agent's rendezvous store."""
 
 from __future__ import annotations
 

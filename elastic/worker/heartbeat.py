@@ -16,7 +16,6 @@ step's line in steps.jsonl, because a step that only one rank committed before i
 
 from __future__ import annotations
 
-import math
 import os
 import threading
 import time
@@ -44,10 +43,11 @@ class HeartbeatSender:
         self,
         member: Member,
         link: AgentLink,
+        log: ActivityLog,
         interval_seconds: float,
-        slow_seconds: float = math.inf,
+        slow_seconds: float,
     ) -> None:
-        self.log = ActivityLog(member.device, member.incarnation, time.monotonic())
+        self._log = log
         self._member = member
         self._link = link
         self._interval_seconds = interval_seconds
@@ -60,7 +60,7 @@ class HeartbeatSender:
     def _send(self, locate: Callable[[], StackSnapshot], clock: JobClock) -> None:
         had_descriptor = True
         while True:
-            heartbeat = self.log.heartbeat(time.monotonic())
+            heartbeat = self._log.heartbeat(time.monotonic())
             span = heartbeat.current
             if span.activity is Activity.DATA and span.own_seconds >= self._slow_seconds:
                 self._link.send_later(

@@ -435,7 +435,7 @@ def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tup
                 notify = showing.enter_context(_shown(job))
             else:
                 node = work.allocation.node
-                showing.enter_context(shown_node(job.config, job.run.logs, node, stdout, say))
+                showing.enter_context(shown_node(job.run.logs, node, stdout, say))
                 notify = say
             if work.controller and not work.allocation.is_slurm:
                 nodes = work.allocation.nodes
@@ -525,7 +525,7 @@ def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
 
         (following := threading.Thread(target=follow, name="console", daemon=True)).start()
         try:
-            yield notifier(config, listener, say)
+            yield notifier(listener)
         finally:
             over.set()
             following.join(5.0)

@@ -195,7 +195,7 @@ def _in_srun_step(
     # Other jobs do not wait for these imports.
     from everstep.trainer.launch.srun_step import following_step
 
-    return following_step(config, run, notifier(config, listener, print), nodes=1, is_first=True)
+    return following_step(config, run, notifier(listener), nodes=1, is_first=True)
 
 
 def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResult:

@@ -143,11 +143,7 @@ def run_agent(
         snapshot_hosts(own, config.cluster.network, config.cluster.snapshot_network)
         kube_node = os.environ.get(KUBE_NODE, "")
         # A launcher shows the ranks' log itself.
-        shown = (
-            nullcontext(notify)
-            if is_launched
-            else shown_node(config, run.logs, node, STDOUT, notify)
-        )
+        shown = nullcontext(notify) if is_launched else shown_node(run.logs, node, STDOUT, notify)
         with shown as say:
             return asyncio.run(
                 serve_agent(run, config.store, node, own, say, lingers=lingers, kube_node=kube_node)

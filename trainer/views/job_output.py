@@ -80,17 +80,15 @@ def shown_leader(
         yield listener
 
 
-def notifier(
-    config: RunConfig, listener: Listener, notify: Callable[[str], None]
-) -> Callable[[str], None]:
-    """Return the function to use instead of `notify` while `shown_job` shows the job."""
+def notifier(listener: Listener) -> Callable[[str], None]:
+    """Return the function that tells the user something while `shown_job` shows the job."""
     # The ranks' lines may fill a terminal, and the agent must not wait for that.
     return lambda sentence: listener(LauncherNotice(says=sentence))
 
 
 @contextmanager
 def shown_node(
-    config: RunConfig, logs: Path, node: int, output: int, notify: Callable[[str], None]
+    logs: Path, node: int, output: int, notify: Callable[[str], None]
 ) -> Iterator[Callable[[str], None]]:
     """Forward the output of the ranks on `node` to the file descriptor `output`.
 

@@ -172,9 +172,7 @@ class RankMonitor:
         self._fault_points: FaultPoints | None = None
         self.follow(gpu, assignment)
         seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
-        heartbeats = HeartbeatSender(spec.member, link, *seconds)
-        heartbeats.log = self._log
-        heartbeats.start(self._examine, spec.clock)
+        HeartbeatSender(spec.member, link, self._log, *seconds).start(self._examine, spec.clock)
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 import yaml
-from builders import CONFIGS, DEMO, fault
+from builders import DEMO, fault
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -52,16 +52,6 @@ def read(tmp_path: Path) -> Reader:
         return load_faults(path)
 
     return write_and_read
-
-
-def test_the_demo_file_reads_and_fits_its_configuration() -> None:
-    faults = load_faults(CONFIGS / "demo-faults.yaml")
-    assert faults == (fault(at_step=20, phase=FaultPhase.BACKWARD, heal_at_step=40),)
-    parallel, cluster = (
-        ParallelConfig(tensor=4, replicas=2),
-        ClusterConfig(nodes=2, devices_per_node=4),
-    )
-    check_faults(faults, parallel, cluster, 60, StoreConfig(), no_obstacles)
 
 
 def test_every_field_is_read(read: Reader) -> None:

@@ -1,4 +1,4 @@
-"""Forwarding the output of the ranks of Megatron's loop to the job's output."""
+"""Forwarding the output of the ranks to the job's output."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import os
 import threading
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 from unittest.mock import patch
 
 from everstep.elastic.linux.spool import flush_logs
@@ -130,10 +128,9 @@ def test_logs_of_replaced_workers_are_read_to_their_end_and_then_left_alone(tmp_
 
 
 def test_a_nodes_last_line_arrives_before_the_block_ends(tmp_path: Path) -> None:
-    config: Any = SimpleNamespace(on_megatron_loop=True)
     with (
         (tmp_path / "output").open("wb") as output,
-        shown_node(config, tmp_path, 0, output.fileno(), print),
+        shown_node(tmp_path, 0, output.fileno(), print),
         closing(open_worker_log(tmp_path / "node0-0.1.log")) as spool,
         os.fdopen(os.dup(spool.pipe), "w") as worker,
     ):

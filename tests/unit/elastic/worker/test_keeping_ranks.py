@@ -1,4 +1,4 @@
-"""A worker on Megatron's loop keeps its rank's process if it can, and replaces it in time."""
+"""A worker keeps its rank's process if it can, and replaces it in time."""
 
 from unittest.mock import Mock
 

@@ -1,4 +1,4 @@
-"""The heartbeats of a rank of Megatron's loop."""
+"""The heartbeats of a rank."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -14,7 +14,7 @@ from tests.unit.elastic.run_files.scripted_run import Run
 
 
 class Job(Run):
-    """A run on Megatron's loop. Its methods count iterations from 1."""
+    """A run whose methods count iterations from 1."""
 
     def __init__(self) -> None:
         super().__init__(slots={"replica 0 slot 0": "node0/0#1", "replica 1 slot 0": "node0/1#1"})
