@@ -69,6 +69,8 @@ def measure(count: int) -> None:
     # torch looks up the peer's name for each connection, which must not flood a name server.
     ctypes.CDLL(None)["__nss_configure_lookup"](b"hosts", b"files")
     shape, devices = PublishedJob("llama-3.1-405b", count * GPUS).on_cluster()
+    # A small job would get a guest, for which synthetic nodes cannot stand in.
+    shape = shape.with_megatron(guests=None)
     nodes = {n: SyntheticNode(devices[n * GPUS : (n + 1) * GPUS]) for n in range(count)}
     with (
         scratch_folder() as folder,
