@@ -75,7 +75,8 @@ def export(where: str | Path, out: Path, step: int | None = None) -> None:
         if why_not:
             notes = [
                 f"WARNING: Megatron-LM cannot load this model, because {why_not}. Its tensors keep "
-                "their own names, under which torch.distributed.checkpoint reads them."
+                "their own names, under which torch.distributed.checkpoint reads them. Only "
+                "everstep 0.9.0 can export it --to hf (docs/migration.md)."
             ]
         else:
             lines, notes = _model_flags(fields, shapes, positions, training, by_code)
@@ -104,8 +105,6 @@ def _why_not_loadable(
 ) -> str | None:
     if fields.get("hybrid_layer_pattern") or any("#" in name for name in names):
         return "everstep does not know Megatron's keys for hybrid models"
-    if fields.get("mtp_num_layers"):
-        return "everstep does not know Megatron's keys for multi-token prediction"
     # Code builds the same modules in Megatron, whatever their tensors are called.
     return why_not_megatron(fields, () if by_code else names)
 

@@ -56,7 +56,8 @@ _NOT_COMPUTED: Final = {
 """The fields that Megatron's layers lack, with the values at which they make no difference."""
 _OF_GPT: Final = re.compile(
     r"embedding\.(word|position)_embeddings\.weight|output_layer\.weight"
-    r"|decoder\.(final_layernorm|layers\.\d+\.("
+    r"|mtp\.layers\.\d+\.(enorm|hnorm|eh_proj|final_layernorm)\.weight"
+    r"|(decoder|mtp)\.(final_layernorm|layers\.\d+\.(mtp_model_layer\.)?("
     r"(input|pre_mlp|self_attention\.(q|k|kv))_layernorm|self_attention\.core_attention"
     r"|(self_attention|mlp|mlp\.shared_experts)\.linear_\w+(\.post_layernorm)?"
     r"|mlp\.(router|experts(\.experts\.linear_fc\d)?|shared_experts)))\.\w+"

@@ -43,7 +43,7 @@ _OTHER_NAMES: Final = {
 """The parts of tensor names that Megatron spells differently in multi-token prediction layers and
 in a HybridModel."""
 _WITH_EXTRA_STATE: Final = re.compile(
-    r"(.*(?:linear_\w+|output_layer|layernorm|core_attention))\.(?:weight|softmax_offset)"
+    r"(.*(?:linear_\w+|output_layer|eh_proj|norm|core_attention))\.(?:weight|softmax_offset)"
 )
 """A pattern for the tensors whose module needs an `_extra_state` entry. Group 1 is the module."""
 _UNSTACKING: Final = ("moe_layer_freq", "linear_attention_freq")
@@ -181,7 +181,9 @@ def megatron_names(name: str, names: Container[str]) -> list[str]:
     The names differ for the norms that are fused into the next linear layer. `names` has the names
     of all tensors of the model.
     """
-    if not (found := re.fullmatch(rf"({_LAYERS}\d+\.)(.*)", name)):
+    if not (
+        found := re.fullmatch(r"((?:decoder|mtp)\.layers\.\d+\.(?:mtp_model_layer\.)?)(.*)", name)
+    ):
         return [name]
     layer = found[1]
     engine = found[2]
@@ -195,6 +197,7 @@ def megatron_names(name: str, names: Container[str]) -> list[str]:
             engine = engine.replace(ours, theirs)
         if local.startswith(ours) and not is_latent:
             local = local.replace(ours, theirs)
+    layer = layer.replace(".mtp_model_layer.", ".transformer_layer.")
     return [layer + name_in_layer for name_in_layer in dict.fromkeys((engine, local))]
 
 

@@ -23,7 +23,8 @@ OWN_FLAGS = """--train-iters 16 --micro-batch-size 1 --tokenizer-type NullTokeni
 --eval-iters 0 --eval-interval 100 --log-interval 1 --num-workers 0 --no-one-logger
 --no-gradient-accumulation-fusion --no-rope-fusion"""
 EP2 = "--expert-model-parallel-size 2"
-SAMPLES_BEFORE = {"dense": 3 * 2 + 5 * 4, "experts": 8 * 4, "overflows": 8 * 2}
+MTP_AS_THEN = "--calculate-per-token-loss --mtp-normalize-loss-by-main-tokens"
+SAMPLES_BEFORE = {"dense": 3 * 2 + 5 * 4, "experts": 8 * 4, "overflows": 8 * 2, "tokens": 8 * 2}
 
 
 def exported(folder, job):
@@ -66,6 +67,7 @@ def variant(job, **options):
         ("experts", {"flags": EP2, "ranks": 2, "load": EXPERT_PARALLEL}),
         variant("dense", flags="--tensor-model-parallel-size 2", ranks=4),
         variant("dense", engine=False),
+        variant("tokens", flags=MTP_AS_THEN),
         variant("experts", flags="--moe-grouped-gemm"),
         variant("experts", flags=EP2, ranks=2, load=EXPERT_PARALLEL, engine=False),
     ],

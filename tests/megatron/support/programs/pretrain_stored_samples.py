@@ -26,7 +26,8 @@ def forward_step(iterator, model):
     ids = next(iterator).cuda()
     tokens, labels = ids[:, :-1].contiguous(), ids[:, 1:].contiguous()
     positions = torch.arange(tokens.shape[1], device="cuda").expand_as(tokens)
-    return model(tokens, positions, None, labels=labels), mean_loss
+    mask = torch.ones_like(labels).float()
+    return model(tokens, positions, None, labels=labels, loss_mask=mask), mean_loss
 
 
 if __name__ == "__main__":

@@ -107,7 +107,10 @@ def test_rows_outside_the_softmax_are_left_out(run, out):
 
 @pytest.mark.parametrize(
     ("field", "why"),
-    [("window_rotary_base", "it has window_rotary_base"), ("mtp_num_layers", "multi-token")],
+    [
+        ("window_rotary_base", "it has window_rotary_base"),
+        ("hybrid_layer_pattern", "hybrid models"),
+    ],
 )
 def test_model_that_megatron_cannot_load_keeps_its_tensor_names(run, out, field, why):
     rewrite(run / LAST, {f"model.megatron.{field}": "1"})
