@@ -139,7 +139,7 @@ $(WHEELS)/unpacked:
 # short suites come last, and the simulation takes whatever time is still idle.
 SUITES := test-megatron-failures test-megatron-loop test-cluster test-kubernetes test-conformance test-real-nccl \
 	test-services test-slurm test-rest test-bridge-and-verify test-other-units
-CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-installed test-wheel
+CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-wheel
 SUITES += $(if $(CONDA_SUITES_HAVE_RUN),,$(CONDA_SUITES)) check-workflows
 IDLE_SUITES := test-simulation test-planted-bugs
 test-all: setup-all conda-setup ## Run the rest of CI's tests (45 minutes, needs micromamba)
@@ -300,16 +300,6 @@ test-gpu-check: conda-install
 	folder=$$(mktemp -d) && cd $$folder && unset PYTHONPATH \
 		&& $(abspath $(CONDA))/bin/everstep gpu-check --cpu --only "hangs, NCCL error" \
 		&& grep -F '"skipped": []' gpu-check.json && rm -r $$folder
-
-# The installed package must work in a directory whose modules have the same names as ours, and
-# without triton, which it does not install.
-INSTALLED_COMMAND ?= run job.yaml --set train.steps=2
-test-installed: conda-install
-	folder=$$(mktemp -d) && cd $$folder && mkdir health startup && touch health/__init__.py \
-		&& echo 'raise SystemExit("this is the trainer of a user")' > trainer.py \
-		&& echo 'import sys; sys.modules["triton"] = None' > startup/sitecustomize.py \
-		&& export PYTHONPATH=$$folder/startup && $(abspath $(CONDA))/bin/python -m everstep init \
-		&& $(abspath $(CONDA))/bin/python -m everstep $(INSTALLED_COMMAND) && rm -r $$folder
 
 # `everstep emulate` takes the example through a kill, from a wheel in an environment of its own.
 test-wheel: conda-install

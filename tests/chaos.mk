@@ -1,7 +1,7 @@
 # The parts of `make chaos`, which run the tests with the marker `chaos` and the folders that CI leaves
 # out. Each part is sized for about an hour on two cores, so split one that grows beyond that.
 
-MEGATRON_AREAS := recoveries guests shrinking state operations scripts
+MEGATRON_AREAS := recoveries guests shrinking state operations lifecycle scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy \
 	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes cluster slurm mounts simulation properties \
@@ -103,7 +103,7 @@ chaos-engine: conda-setup
 
 # Scripts, torchrun, the emulator and whatever else no other part names.
 chaos-rest: setup-all
-	$(PYTEST_IN_PAIRS) -m chaos tests \
+	$(call path,$(MEGATRON)) $(PYTEST_IN_PAIRS) -m chaos tests \
 		$(addprefix --ignore ,$(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
 		tests/cluster tests/e2e/weights tests/mounts tests/integration/processes)
 	$(PYTEST) -m chaos tests/integration/processes
@@ -121,22 +121,19 @@ test-add-ons: conda-setup $(MUON)
 
 test-newest-versions: conda-setup
 	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
-	$(call conda-pytest) -m 'chaos or not chaos' -k 'megatron_lm or beside or regains or uneven_shards or fast_paths' \
-		tests/own_loop/scripts/test_megatron_lm.py tests/own_loop/gloo/test_models.py tests/own_loop/gloo/test_models_beside_megatron.py
-	$(call conda-pytest) $(addprefix $(OWN_LOOP_UNITS)/,uneven/sync uneven/model/test_rotary.py step/test_optim.py)
 
 # A job whose two nodes talk through etcd, with the old packages of a vendor's container.
-TWO_NODE_TEST := tests/own_loop/jobs/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
-test-vendor: $(STAMP)
+TWO_NODE_TEST := tests/megatron/recoveries/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
+test-vendor: $(STAMP) $(MEGATRON) $(VENV)/packages/engine
 	$(if $(filter 3.11 3.12,$(shell $(BIN)/python -c '$(SAY_VERSION)')), \
-		make $(VENV)/packages/vendor && $(call path,$(VENV)/packages/vendor) $(PYTEST) -m chaos $(TWO_NODE_TEST), \
+		make $(VENV)/packages/vendor && $(call path,$(VENV)/packages/vendor $(MEGATRON)) $(PYTEST) -m chaos $(TWO_NODE_TEST), \
 		@echo "Skipped, because the oldest packages have no wheels for this Python.")
 
 # The test that is left out needs a click that captures standard error separately.
 test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
-	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
+	$(call vendor-pytest,triton) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
 	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/common/test_without_triton.py
-	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) $(OWN_LOOP_UNITS)/config \
+	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
 		--ignore tests/unit/trainer/config/test_input_limits.py \
 		tests/megatron/recoveries/test_on_several_hosts.py
-	$(call vendor-pytest,triton) -m chaos -k rolls_back tests/own_loop/cuda/test_jobs_on_gpus.py
+	$(call vendor-pytest,triton) -m chaos tests/megatron/recoveries/test_same_bits_as_stock.py::test_a_node_and_its_buddy_are_lost

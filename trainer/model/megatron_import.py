@@ -1,10 +1,4 @@
-"""Imports megatron-core, which takes seconds, in the fork server if that is safe.
-
-A process cannot use CUDA if it was forked from one that had initialized the driver. megatron-core
-imports Transformer Engine, flash-attn, Apex and others if they are installed, and some of them
-initialize it. Which ones do depends on their versions, so the import is first tried in a child
-process.
-"""
+"""Imports megatron-core in a process that will fork, and so must not initialize CUDA."""
 
 from __future__ import annotations
 
@@ -18,7 +12,6 @@ from unittest.mock import patch
 
 import torch
 
-from everstep.elastic.linux.system_calls import end_with
 from everstep.ntp.common.without_triton import tolerate_missing_triton
 
 MODULES = (
@@ -61,25 +54,6 @@ def has_started_cuda() -> bool:
     except OSError:
         return False
     return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) != NOT_INITIALIZED)
-
-
-def may_precede_fork(action: Callable[[], None]) -> bool:
-    """Return whether `action` leaves the CUDA driver uninitialized, by trying it in a child."""
-    try:
-        driver = ctypes.CDLL(DRIVER)
-    except OSError:
-        return True
-    parent = os.getpid()
-    copy = os.fork()
-    if copy == 0:
-        answer = 0
-        try:
-            end_with(parent)
-            action()
-            answer = driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int()))
-        finally:
-            os._exit(answer != NOT_INITIALIZED)
-    return os.waitpid(copy, 0)[1] == 0
 
 
 def _uncompiled(function: Callable[..., Any] | None = None, **_: Any) -> Callable[..., Any]:

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[3]
 STORED_RUN = ROOT / "tests/released/1b928f8/megatron_loop/run"
 PROGRAM = r"(venv/bin/)?(everstep|torchrun|make|git|pip|python|sbatch|srun|docker|helm|etcdctl|\.) "
 NOT_RUN = {
-    r"git clone|pip |python -m (pip|venv)|\. ": "installs; make test-installed does so",
+    r"git clone|pip |python -m (pip|venv)|\. ": "installs; make test-wheel does so",
     r"make |everstep (demo|gpu-check)": "CI runs these targets, and through them the commands",
     r"docker |helm |etcdctl ": "needs a daemon or a cluster, and has tests of its own",
     r"sbatch |.*--submit|.*status runs/job$": "needs Slurm: tests/e2e/slurm submits such a script",
