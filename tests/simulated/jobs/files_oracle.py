@@ -73,12 +73,16 @@ class FilesOracle:
     def check_journal(self, expected: Set[EntryId]) -> None:
         """The journal has these entries, and has nothing twice."""
         check = self._clock.check
-        # A worker that was lost with its node may be reported after that, in another way.
-        written = Counter(
-            (identity, entry.get("kind"))
-            for entry in self._journal
-            if (identity := entry_from_json(entry).identity) is not None
-        )
+        written: Counter[tuple[EntryId, object]] = Counter()
+        rollbacks = 0
+        for entry in self._journal:
+            rollbacks += entry["event"] == "plan" and entry["action"] == "RESTORE"
+            if (identity := entry_from_json(entry).identity) is None:
+                continue
+            # A GPU may be slow again in a step that is repeated. A worker that was lost with its
+            # node may be reported after that, in another way.
+            occasion = rollbacks if entry["event"] == "straggler" else entry.get("kind")
+            written[identity, occasion] += 1
         missing = expected - {identity for identity, _ in written}
         check(not missing, f"the file of the journal lacks {missing}")
         if self._disk.has_failed:
