@@ -266,7 +266,7 @@ check-workflows: $(WORKFLOW_LINTER)
 test-rest: setup-all emulators-torch
 	$(call path,$(EMULATORS_TORCH) $(MEGATRON)) $(PYTEST) tests \
 		$(addprefix --ignore ,tests/unit tests/simulated/jobs $(SERVICE_TESTS) \
-		tests/cluster tests/e2e/kubernetes tests/e2e/slurm tests/e2e/weights tests/simulated/planted_bugs)
+		tests/cluster tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
 

@@ -1,4 +1,4 @@
-"""A tiny chat tokenizer, conversations for it, and their loss in transformers."""
+"""A tiny chat tokenizer, and conversations for it."""
 
 import json
 
@@ -41,26 +41,3 @@ def conversation(*texts):
 def write_lines(path, records):
     path.write_text("".join(json.dumps(each) + "\n" for each in records))
     return path
-
-
-def lines_of(path):
-    return [json.loads(line) for line in path.read_text().splitlines()]
-
-
-def loss_of_answers(model, tokenizer, records):
-    """The mean loss of conversations that the model sees one by one. The labels are the ids after
-    each ChatML header of the assistant, up to and including the end of its turn."""
-    import torch
-
-    header = tokenizer.encode(f"{START}assistant\n", add_special_tokens=False)
-    end, losses = tokenizer.convert_tokens_to_ids(END), []
-    for record in records:
-        ids = tokenizer.apply_chat_template(record["messages"], return_dict=False)
-        starts = [n + len(header) for n in range(len(ids)) if ids[n : n + len(header)] == header]
-        places = torch.tensor([n for at in starts for n in range(at, ids.index(end, at) + 1)])
-        with torch.no_grad():
-            logits = model(torch.tensor([ids])).logits[0]
-        # Its own loss sums the vocabulary in float32, which on some processors is off by 1.5e-5.
-        scores = logits[places - 1].double().log_softmax(1)
-        losses.append(-scores[range(len(places)), torch.tensor(ids)[places]])
-    return torch.cat(losses).mean().item()
