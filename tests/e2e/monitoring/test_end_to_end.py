@@ -22,11 +22,13 @@ from deploy.dashboards import expressions
 from deploy.queries import Jobs
 from deploy.rules import recording_rules
 from everstep.elastic.run_files.lines import read_lines, read_summary
+from everstep.elastic.store.job_clock import HostClocks
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.monitoring.panels import check_panels
 from tests.e2e.monitoring.servers import HERE, free_ports, monitoring
 from tests.e2e.torchrun.conftest import job
 from tests.e2e.torchrun.jobs import until
+from tests.emulator import ROOT
 from tests.support.launcher import EVERSTEP
 
 __all__ = ["job"]
@@ -60,6 +62,14 @@ def status(*arguments: str) -> dict[str, Any]:
     return found
 
 
+def empty_queries(prometheus) -> list[str]:
+    """The recording rules and panels without a value. This job does not measure snapshots' cost."""
+    asked = [*(expression for _, expression in recording_rules(Jobs())), *expressions()]
+    now = HostClocks("").wall()
+    empty = (each for each in asked if not prometheus.query(filled(each), now))
+    return [each for each in empty if "snapshot_overhead_ratio" not in each]
+
+
 @pytest.mark.chaos
 def test_prometheus_sees_one_job_whatever_is_lost(job, tmp_path: Path, endpoint: str) -> None:
     job.write("--save-interval 10", store={"kind": "etcd", "endpoints": [endpoint]})
@@ -68,7 +78,7 @@ def test_prometheus_sees_one_job_whatever_is_lost(job, tmp_path: Path, endpoint:
     # Devices that are missing for two seconds are worth an alert here.
     quick = ("--degraded", "2")
     written = subprocess.run(
-        [sys.executable, "-m", "deploy.rules", *quick], check=True, capture_output=True
+        [sys.executable, "-m", "deploy.rules", *quick], cwd=ROOT, check=True, capture_output=True
     )
     rules.write_bytes(written.stdout)
     ports = free_ports(4)
@@ -105,10 +115,9 @@ def test_prometheus_sees_one_job_whatever_is_lost(job, tmp_path: Path, endpoint:
 
         os.kill(controllers[leader].process.pid, signal.SIGKILL)
         until(lambda: job.entries("took_over"), job.logs)
-        # The rules and the panels need a few scrapes of the new leader.
-        steps = len(job.steps())
-        until(lambda: len(job.steps()) > steps + 30, job.logs)
-        last_commit = job.steps()[-1]["at"]
+        until(lambda: not empty_queries(prometheus), lambda: empty_queries(prometheus))
+        for alert in alerts(Jobs(), Thresholds()):
+            prometheus.query(alert.expression, HostClocks("").wall())
         subprocess.run([EVERSTEP, "stop", job.config, "--save"], check=True)
         for each in (*nodes, controllers[other]):
             assert each.process.wait(SECONDS) == 18, job.logs()
@@ -138,11 +147,6 @@ def test_prometheus_sees_one_job_whatever_is_lost(job, tmp_path: Path, endpoint:
         seconds = prometheus.number(f"sum({last_read})", after + 60)
         assert seconds == pytest.approx(journal[-1]["at"] - journal[0]["at"], rel=0.01)
 
-        asked = [*(expression for _, expression in recording_rules(Jobs())), *expressions()]
-        empty = [each for each in asked if not prometheus.query(filled(each), last_commit)]
-        for alert in alerts(Jobs(), Thresholds()):
-            prometheus.query(alert.expression, last_commit)
-        assert empty == []
         # That one fires if the job lasts another minute.
         alerted = {each for each in received.alerts if each[0] != "EverstepFailure"}
     assert alerted == {
