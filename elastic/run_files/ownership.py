@@ -260,7 +260,6 @@ DATA_PARTS: Final[Files] = {
 }
 """The work of an unfinished `everstep data build`, in PREFIX.parts."""
 REPORT: Final = _has(rb"^<!doctype html>.*<style>\s*:root \{ color-scheme: light dark; --ink:")
-DRAWING: Final = _has(rb'^<svg [^>]* role="img">.*<rect class="canvas"')
 GPU_CHECK: Final = _has(rb'^\{.*\n  "holds": ')
 
 
