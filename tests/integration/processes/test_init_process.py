@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from builders import DEMO
 
 from everstep.elastic.linux.system_calls import pidfd_open
 
@@ -51,11 +52,17 @@ def test_the_first_process_reaps_orphans_and_ends_by_sigterm_while_it_waits_for_
     container: tuple[str, ...], command: tuple[str, ...], tmp_path: Path
 ) -> None:
     name, *options = command
-    everstep = [sys.executable, "-m", "everstep", name, "configs/demo.yaml", *options]
+    everstep = [sys.executable, "-m", "everstep", name, str(DEMO), *options]
     everstep += ["--run-dir", str(tmp_path / "run")]
-    # Nothing listens on port 9.
-    everstep += ["--set", "store.kind=etcd", "--set", "store.endpoints=[127.0.0.1:9]"]
-    with socket.socket(socket.AF_UNIX) as listener:
+    script = tmp_path / "train.py"
+    script.touch()
+    # A script that is only restarted needs no GPU.
+    everstep += ["--set", f"script.path={script}", "--set", "megatron.why_no_hooks=it is empty"]
+    with socket.socket() as store, socket.socket(socket.AF_UNIX) as listener:
+        # A bound socket that does not listen refuses every connection.
+        store.bind(("127.0.0.1", 0))
+        endpoint = f"127.0.0.1:{store.getsockname()[1]}"
+        everstep += ["--set", "store.kind=etcd", "--set", f"store.endpoints=[{endpoint}]"]
         listener.bind(str(tmp_path / "ends"))
         listener.listen()
         listener.settimeout(TIMEOUT_SECONDS)

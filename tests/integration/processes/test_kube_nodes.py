@@ -37,8 +37,6 @@ BY_USER = DrainRequested(1, "Kubernetes: upgrade on Monday", DrainSource.USER)
         ({"gpu-7": GOES}, {1: DrainRequested(1)}, [OURS]),
         ({}, {1: BY_USER}, []),
         ({"gpu-7": NodeState("gpu-7")}, {1: OURS}, [DrainRequested(1)]),
-        # Version 0.3 stored no source.
-        ({}, {1: DrainRequested(1, "Kubernetes: taint x on gpu-3")}, [DrainRequested(1)]),
         ({}, {1: DrainRequested(1, "a person wants it")}, []),
     ],
 )

@@ -63,7 +63,8 @@ def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline(monkeypat
 
 
 def test_a_patient_rank_is_neither_stalled_nor_silent_before_its_timeout(log):
-    log._patience, liveness = lambda: 600.0, Liveness(HealthConfig(), 0.0)
+    settings = HealthConfig(progress_initial_seconds=120)
+    log._patience, liveness = lambda: 600.0, Liveness(settings, 0.0)
     liveness.started(*OLD[0], 0.0)
     liveness.observe(log.heartbeat(log.waits_since + 599), 0.0)
     assert liveness.stalled() is None
