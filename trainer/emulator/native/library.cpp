@@ -108,8 +108,6 @@ const char* stop_trace() {
   return (taken = std::move(trace.lines)).c_str();
 }
 
-void observe(Observer observer) { trace.observer = observer; }
-
 // Whether what `stream` launches next runs after the `tick`th operation of the stream `other`.
 int64_t waits_for(int64_t stream, int64_t other, int64_t tick) {
   return is_after(clock_of(stream), {other, tick});

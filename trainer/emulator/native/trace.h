@@ -9,14 +9,9 @@
 
 namespace emulator {
 
-// It is called for each tensor of an operation, in the thread that launches it. See meter.py.
-using Observer = void (*)(const char* operation, int64_t stream, int64_t tick, bool writes,
-                          int64_t bytes);
-
 struct Trace {
   std::atomic<bool> is_on = false;
   std::string lines;
-  std::atomic<Observer> observer = nullptr;
 } inline& trace = *new Trace;
 
 inline void add_to_trace(const std::string& line) {
@@ -27,15 +22,12 @@ inline void add_to_trace(const std::string& line) {
 // One tensor of an operation. The default stream of every GPU has the number 0 here.
 inline void trace_access(int64_t stream, int64_t tick, const std::string& operation, bool writes,
                          const at::Tensor& tensor) {
-  if (Observer observer = trace.observer)
-    observer(operation.c_str(), stream, tick, writes, tensor.numel() * tensor.itemsize());
   if (!trace.is_on) return;
   add_to_trace(c10::str(stream < kMostDevices ? 0 : stream, '\t', tick, '\t', operation, '\t',
                         writes ? "writes" : "reads", '\t', tensor.scalar_type(), tensor.sizes()));
 }
 
 inline void trace_synchronization() {
-  if (Observer observer = trace.observer) observer("synchronize", 0, 0, false, 0);
   if (trace.is_on) add_to_trace("synchronize");
 }
 
