@@ -170,7 +170,7 @@ def status(
             "--json",
             help="Print one JSON object, with null for unknown values. Besides the keys in "
             "docs/monitoring.md, it has `job`, `generation` (the number of the latest "
-            "plan), `pods` (why Kubernetes pods have no agent), `slowest_nodes` and "
+            "plan), `pods` (why Kubernetes pods have no agent), "
             "`slowest_devices` (step times relative to peers), `snapshot_copies`, "
             "`snapshot_interval`, `snapshot_interval_cause`, `snapshot_buffers`, "
             "`snapshot_overhead`, `why_no_snapshots`, `reset_state` (what a resume has lost of the "
@@ -187,8 +187,8 @@ def status(
 
     Rates are averaged over up to 50 iterations since the last recovery, and exclude validation
     time. The gradient norm is measured before clipping, and the remaining time assumes no further
-    failures. Waiting for data is shown once it takes 1% of the step time. After `everstep scale`,
-    the status shows the requested size, and a job that has all GPUs of its current size is healthy.
+    failures. After `everstep scale`, the status shows the requested size, and a job that has all
+    GPUs of its current size is healthy.
 
     The exit code is 0 if the job is training, completed or saved, and 1 if it is starting,
     recovering or missing GPUs. It is 2 if the command was refused, 3 if the job halted, failed or

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import torch
 
@@ -23,9 +23,6 @@ from everstep.trainer.weights.megatron_model import (
 )
 from everstep.trainer.weights.megatron_tokenizer import Arguments, of_hf_tokenizer
 from everstep.trainer.weights.torch_dist import HF_CONFIG, TOKENIZER, TorchDistReader
-
-_MULTI_TOKEN: Final = ("mtp.", "further.")
-"""The names of multi-token prediction's tensors, in Megatron and in a migrated checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,11 +60,9 @@ def open_trained(folder: Path) -> Trained:
     weights = [*weights_of(FAMILIES[config["model_type"]], fields, {})]
     stored = reader.shapes
     # Bridge exports multi-token prediction itself, so its checkpoint must be refused here.
-    if any(name.startswith(_MULTI_TOKEN) for name in stored) and not saved_by_bridge(folder):
+    if any(name.startswith("mtp.") for name in stored) and not saved_by_bridge(folder):
         print("Leaving out the tensors of multi-token prediction.", file=sys.stderr)
-        stored = {
-            name: shape for name, shape in stored.items() if not name.startswith(_MULTI_TOKEN)
-        }
+        stored = {name: shape for name, shape in stored.items() if not name.startswith("mtp.")}
     check_shapes(folder, {weight.name: weight.shape for weight in weights}, stored)
     return Trained(reader, weights, config, dtype, fields["max_sequence_length"], arguments)
 

@@ -270,11 +270,8 @@ def test_wrong_options_are_refused(tmp_path, words, problem):
     assert result.exit_code == 2 and problem in result.output
 
 
-def test_a_folder_without_a_run_and_the_frozen_loop_are_refused(tmp_path):
+def test_a_folder_without_a_run_is_refused(tmp_path):
     assert "is not a run directory" in logs(tmp_path, "-f").output
-    (tmp_path / "journal.jsonl").write_text('{"at": 1.0, "event": "start", "job": "gpt"}\n')
-    result = logs(tmp_path)
-    assert result.exit_code == 2 and "everstep's own loop" in result.output
 
 
 def test_a_long_log_is_not_held_in_memory(tmp_path):
