@@ -32,7 +32,7 @@ from rich.table import Table
 
 from benchmarks.lib.common import run_main
 from benchmarks.lib.samples import results_table, verdict
-from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.launch.metrics import CACHE_SECONDS
 from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.metrics.job_metrics import JobMetrics
@@ -48,7 +48,7 @@ from everstep.elastic.run_files.output import open_worker_log
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, SUMMARY
 from everstep.elastic.run_files.script_output import POLL_SECONDS, WorkerLogs
 from everstep.elastic.run_files.tail import RunTail
-from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.resuming.history import History
 from everstep.trainer.selftest.commands import progress, scratch_folder
 from tests import histories
 

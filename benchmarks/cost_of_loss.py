@@ -31,10 +31,10 @@ from rich.table import Table
 
 from benchmarks.lib.common import run_main
 from benchmarks.lib.megatron_losses import MODELS, PublishedJob
-from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.megatron.forecast import ForecastLayout, outcome_of_loss
-from everstep.elastic.planning.megatron.planner import Restart, plan_restart
-from everstep.elastic.planning.megatron.restore_points import RestorePoint
+from everstep.elastic.planning.forecast import ForecastLayout, outcome_of_loss
+from everstep.elastic.planning.planner import Restart, plan_restart
+from everstep.elastic.planning.restore_points import RestorePoint
+from everstep.elastic.planning.shape.job_shape import preferred_devices
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Plan

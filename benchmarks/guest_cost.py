@@ -35,9 +35,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.lib.common import run_main
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron import guest_costs
-from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.costs import guest_costs
+from everstep.elastic.planning.shape.job_shape import JobShape
+from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.selftest.commands import RunError, progress, scratch_folder

@@ -36,8 +36,8 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.lib.common import run_main
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.step import Step, plan_step
+from everstep.elastic.planning.costs.step import Step, plan_step
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.operations.simulation_scenario import scenario_of
 from everstep.trainer.selftest.commands import progress

@@ -33,15 +33,15 @@ from unittest.mock import patch
 import msgspec
 
 from benchmarks.lib.common import run_main
-from everstep.elastic.planning.megatron.forecast import outcome_of_loss
+from everstep.elastic.planning.forecast import outcome_of_loss
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.ntp.common.without_triton import tolerate_missing_triton
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection import megatron_script
 from everstep.trainer.inspection.copies import in_forked_children
-from everstep.trainer.launch.megatron.flags import job_settings
+from everstep.trainer.launch.reading.flags import job_settings
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.bridge.config import default_flags
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
@@ -116,7 +116,7 @@ def read(name: str, path: Path, _rank: int) -> RunConfig:
     cluster = {"nodes": gpus // per_node, "devices_per_node": per_node}
     config = RunConfig.model_validate(job_settings(script, flags) | {"cluster": cluster})
     if config.megatron.why_no_hooks:
-        raise ModelRefused(config.megatron.why_no_hooks)
+        raise InputRefused(config.megatron.why_no_hooks)
     return config
 
 
@@ -177,7 +177,7 @@ def main() -> None:
             (path := folder / "recipe.py").write_text(SCRIPT.format(recipe=found[name]))
             try:
                 [config] = in_forked_children(1, partial(read, name, path))
-            except ModelRefused as error:
+            except InputRefused as error:
                 print(f"{name} cannot be read here: {error}", file=sys.stderr)
             else:
                 rows.append(forecast(name, config))

@@ -5,7 +5,7 @@ group. It does not know in which operation it waits, so the diagnosis names the 
 waiting. The ranks of a reduced-TP guest replica are included, although they have their own process
 groups and wait between steps for rank 0 to start the next one. If all ranks seem to wait, the
 network has lost a message or a GPU is stuck. Only the recovery can then reveal a hung kernel
-(`elastic.controller.megatron.hung_ranks`).
+(`elastic.controller.hangs.hung_ranks`).
 """
 
 from __future__ import annotations

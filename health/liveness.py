@@ -27,7 +27,7 @@ A worker may announce a pause in which it cannot send heartbeats, for example to
 During the pause only `Stopped` applies, and the node does not count as stalled.
 
 While storage holds up a worker, its deadlines keep beginning anew. So do those of all workers while
-the controller says that storage holds up the job (`elastic.controller.megatron.hung_storage`).
+the controller says that storage holds up the job (`elastic.controller.hangs.hung_storage`).
 
 Each signal is given once, and the process is then about to be killed. Until it has ended, its node
 does not count as stalled, because the failure will release the workers that wait for it.

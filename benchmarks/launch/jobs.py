@@ -34,7 +34,7 @@ PHASES = (
 )
 FIRST_ITERATION = "the first iteration"
 SCRIPT = "pretrain_gpt.py"
-READING = "everstep.trainer.inspection.model"
+READING = "everstep.trainer.inspection.subprocess_main"
 """What the command line of the process that reads the script contains."""
 STEPS = 3
 LIMIT_SECONDS = 900.0

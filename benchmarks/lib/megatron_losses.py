@@ -7,8 +7,8 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from everstep.elastic.planning.job_shape import JobShape, cluster_devices
-from everstep.elastic.planning.megatron.memory import FRAGMENTATION
+from everstep.elastic.planning.costs.memory import FRAGMENTATION
+from everstep.elastic.planning.shape.job_shape import JobShape, cluster_devices
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import load

@@ -10,7 +10,7 @@ from benchmarks.measured_goodput.batch_scripts import (
 )
 from benchmarks.measured_goodput.records import Record, attempts
 from benchmarks.measured_goodput.schedules import LOST_NODE
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.trainer.simulation.costs import FREE
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, HOUR, Failure

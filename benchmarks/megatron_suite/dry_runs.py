@@ -40,7 +40,7 @@ def preload(checkout: Path) -> None:
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
     # Leave the checkout clean.
     sys.dont_write_bytecode = True
-    from everstep.trainer.inspection.model import reply
+    from everstep.trainer.inspection.subprocess_main import reply
     from everstep.trainer.model import in_subprocess
     from everstep.trainer.model.megatron_import import import_megatron
 

@@ -12,7 +12,7 @@ import yaml
 
 from benchmarks.megatron_suite.cases import USUAL_SCRIPT, Case
 from benchmarks.megatron_suite.dry_runs import outcome_of, preload
-from everstep.elastic.planning.megatron.forecast import outcome_of_loss
+from everstep.elastic.planning.forecast import outcome_of_loss
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig

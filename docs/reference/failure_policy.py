@@ -1,8 +1,8 @@
 """The part of recovery.md on the failure policy, from the controller's table."""
 
 from docs.reference.text import blocks, table
-from everstep.elastic.controller.megatron.policy.history import FEW_STEPS
-from everstep.elastic.controller.megatron.policy.table import GROWTH, TABLE
+from everstep.elastic.controller.policy.history import FEW_STEPS
+from everstep.elastic.controller.policy.table import GROWTH, TABLE
 
 INTRODUCTION = f"""
 ## When a failure repeats

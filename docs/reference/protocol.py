@@ -7,10 +7,10 @@ from enum import StrEnum
 from typing import get_args
 
 from docs.reference.text import blocks, prose, table
+from everstep.elastic.controller.base.events import Event
+from everstep.elastic.controller.base.phases import NEXT, OVER, Phase, Transition
 from everstep.elastic.controller.controller import TABLE
-from everstep.elastic.controller.events import Event
-from everstep.elastic.controller.megatron import ending_table
-from everstep.elastic.controller.phases import NEXT, OVER, Phase, Transition
+from everstep.elastic.controller.shutdown import table as ending_table
 from everstep.elastic.controller.takeover import TakeOver
 
 INTRODUCTION = """

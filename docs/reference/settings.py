@@ -1,8 +1,8 @@
 """The page of settings, from the same schema as `everstep config`."""
 
 from docs.reference.text import blocks, prose, table
+from everstep.trainer.config.from_flags import is_fact
 from everstep.trainer.config.schema import RECORDED, Setting, with_entries
-from everstep.trainer.config.scopes import is_fact
 
 USUAL_LIMITS = """
 Unless a setting says otherwise, a duration is a number of seconds from 0.001 to 10,000,000. Text

@@ -112,7 +112,7 @@ from everstep.elastic.protocol.plan_history import (
     PlanHistory,
     generation_of,
     history_of,
-    megatron_part_of,
+    rank_setup_of,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
 from everstep.elastic.protocol.topology import Member
@@ -497,7 +497,7 @@ class AgentMachine:
         ):
             plan = self._held.pop(0)
             if self._plans.add(plan):
-                megatron_part = megatron_part_of(plan)
+                megatron_part = rank_setup_of(plan)
                 if not megatron_part.in_place:
                     self._staying = frozenset()
                 kept = megatron_part.restore, megatron_part.fallback

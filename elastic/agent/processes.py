@@ -117,7 +117,7 @@ class NodeSpec:
     kube_node: str = ""
     """The name of the Kubernetes node, if it is known."""
     token: str = field(default="", repr=False)
-    """The secret with which the job's processes authenticate each other (`elastic.wire.server`)."""
+    """The secret with which the job's processes authenticate each other (`elastic.wire.frames`)."""
     rack: str = ""
     """The name of the group of nodes that may fail together with this node, if it is known."""
     host_name: str = ""

@@ -11,7 +11,7 @@ import msgspec
 
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS, StartFolder
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.planning.job_shape import LaunchedNodes
+from everstep.elastic.planning.shape.job_shape import LaunchedNodes
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.requests import (

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
-from everstep.elastic.controller.save_interval import DEVICE_SECONDS
+from everstep.elastic.controller.state.rates import DEVICE_SECONDS
 from everstep.elastic.planning.explain import few
 from everstep.health.formatting import duration
 

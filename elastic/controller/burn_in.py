@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.base.events import Effect, Send
+from everstep.elastic.controller.state.job import Job
 from everstep.elastic.protocol.journal.failures import BurnInIgnoredEntry
 from everstep.elastic.protocol.messages import AgentRecord, BurnInVerdict
 from everstep.health.events import FaultKind

@@ -1,8 +1,8 @@
 """The controller: a pure state machine that takes a job through its failures.
 
 The controller receives events with the current time, and returns actions (effects) for the leader
-to perform. `TABLE` has the handler for each phase and event, and `elastic.controller.phases` has
-the transitions between phases. docs/protocol.md shows both tables.
+to perform. `TABLE` has the handler for each phase and event, and `elastic.controller.base.phases`
+has the transitions between phases. docs/protocol.md shows both tables.
 
 A job starts in QUIESCING as recovery generation 1, in which all workers are awaited and none has to
 stop. Every decision is in the store before anyone acts on it. So a new leader can continue from the
@@ -17,11 +17,9 @@ from typing import Any, get_args
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.controller import journal_entries
-from everstep.elastic.controller.burn_in import BurnInJudge
-from everstep.elastic.controller.draining import Draining
-from everstep.elastic.controller.ending import end
-from everstep.elastic.controller.events import (
+from everstep.elastic.controller.base import journal_entries
+from everstep.elastic.controller.base.ending import end
+from everstep.elastic.controller.base.events import (
     AgentGone,
     DomainLabels,
     Effect,
@@ -35,14 +33,16 @@ from everstep.elastic.controller.events import (
     SnapshotsFound,
     Tick,
 )
-from everstep.elastic.controller.failures import Incident
-from everstep.elastic.controller.job import Check, JobInputs, JobReport
+from everstep.elastic.controller.base.phases import OVER, Phase, ProtocolError
+from everstep.elastic.controller.burn_in import BurnInJudge
+from everstep.elastic.controller.changes.draining import Draining
 from everstep.elastic.controller.job_kinds import create_job
-from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
-from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.controller.state.job import Check, JobInputs, JobReport
+from everstep.elastic.controller.state.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.controller.workers.failures import Incident
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     ConnectionLostEntry,

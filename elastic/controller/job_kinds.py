@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from everstep.elastic.controller.job import JobInputs
-from everstep.elastic.controller.megatron.job import MegatronJob
-from everstep.elastic.controller.megatron.restarts import RestartsJob
+from everstep.elastic.controller.hooked_job import HookedJob
+from everstep.elastic.controller.restarts_job import RestartsJob
+from everstep.elastic.controller.state.job import JobInputs
 
-AnyJob = MegatronJob | RestartsJob
+AnyJob = HookedJob | RestartsJob
 
 
 def create_job(inputs: JobInputs, now: float) -> AnyJob:
     """Create the controller's state of a job."""
     if inputs.shape.megatron.only_restarts:
         return RestartsJob(inputs, now)
-    return MegatronJob(inputs, now)
+    return HookedJob(inputs, now)

@@ -23,11 +23,11 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.controller.events import Effect, ForgetPlan
+from everstep.elastic.checkpoint.ids import CheckpointId
+from everstep.elastic.controller.base.events import Effect, ForgetPlan
+from everstep.elastic.controller.base.journal_entries import drained_entry, with_quiesce_entry
+from everstep.elastic.controller.base.phases import Transition
 from everstep.elastic.controller.job_kinds import AnyJob
-from everstep.elastic.controller.journal_entries import drained_entry, with_quiesce_entry
-from everstep.elastic.controller.phases import Transition
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry

@@ -36,7 +36,7 @@ from everstep.elastic.faults.schema import (
     SlotTarget,
     without_fired,
 )
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 WAITING_PHASES: Final = (FaultPhase.CHECKPOINT, FaultPhase.EVALUATION, *RECOVERY_PHASES)
 """The phases that not every step has. A fault in such a phase waits for its next occurrence."""

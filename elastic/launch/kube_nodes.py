@@ -27,7 +27,7 @@ from random import Random
 import msgspec
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
-from everstep.elastic.controller.events import DomainLabels, PodTrouble
+from everstep.elastic.controller.base.events import DomainLabels, PodTrouble
 from everstep.elastic.launch.broken_hosts import BrokenHost
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.stored_job import read_agents

@@ -16,7 +16,7 @@ from typing import Any
 
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.spawn import Spawner
-from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.faults.network import Loopback
 from everstep.elastic.launch.component_faults import ComponentFaults, follow, launcher_faults
 from everstep.elastic.launch.init_process import init_duties

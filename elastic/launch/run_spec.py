@@ -35,10 +35,10 @@ from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.bad_node_log import BadNodeLog
 from everstep.elastic.leader.candidate import Candidate
-from everstep.elastic.leader.checkpoint_location import SaveLocation
+from everstep.elastic.leader.save_location import SaveLocation
 from everstep.elastic.linux.addresses import snapshot_hosts
-from everstep.elastic.planning.job_shape import JobShape, cluster_devices
 from everstep.elastic.planning.protection import Obstacles
+from everstep.elastic.planning.shape.job_shape import JobShape, cluster_devices
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry

@@ -30,7 +30,7 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.launch.broken_hosts import POD_UID, HostWatch
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import discard_stale_stops, relayed
@@ -41,6 +41,7 @@ from everstep.elastic.launch.kube_nodes import KubeNodes
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import NoticeSender
+from everstep.elastic.launch.protocol_version import join_protocol
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
 from everstep.elastic.launch.same_job import check_code, check_folders, check_settings, owned
 from everstep.elastic.launch.signals import (
@@ -49,7 +50,6 @@ from everstep.elastic.launch.signals import (
     on_stop_signals,
 )
 from everstep.elastic.launch.stored_job import Notify, read_agents, tell_if_over
-from everstep.elastic.launch.upgrade import join_protocol
 from everstep.elastic.linux.addresses import interface_variables
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry

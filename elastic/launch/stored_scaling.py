@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from everstep.elastic.controller.scaling import scale_entry
+from everstep.elastic.controller.state.scaling import scale_entry
 from everstep.elastic.launch.stored_job import NoJob, over_message, read_job
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry

@@ -12,12 +12,12 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.journal_entries import failure_entry, guests_of
-from everstep.elastic.controller.phases import Phase
-from everstep.elastic.controller.slow_user_code import describe_wait
+from everstep.elastic.controller.base.journal_entries import failure_entry, guests_of
+from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
+from everstep.elastic.controller.workers.slow_user_code import describe_wait
+from everstep.elastic.launch.protocol_version import check_protocol
 from everstep.elastic.launch.stored_job import NoJob
-from everstep.elastic.launch.upgrade import check_protocol
 from everstep.elastic.leader.last_resort import messages_in
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.attempts import FailureRecord, Response
@@ -48,7 +48,7 @@ from everstep.elastic.run_files.status import (
 from everstep.elastic.run_files.time_breakdown import FULL
 from everstep.elastic.run_files.trained import notice_of
 from everstep.elastic.store.port import Store
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 
 async def stored_status(

@@ -25,14 +25,14 @@ from pathlib import Path
 
 import msgspec
 
+from everstep.elastic.controller.base.events import DomainLabels, Finish, PodTrouble
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import DomainLabels, Finish, PodTrouble
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.background_writes import BackgroundWrites
-from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.last_resort import LastResort
+from everstep.elastic.leader.save_location import SaveLocation
 from everstep.elastic.leader.term import AwaitRefusal, Term, is_foreign
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.encoding import encode_entry

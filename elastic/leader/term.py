@@ -34,8 +34,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from typing import Any, TypeGuard
 
-from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import (
+from everstep.elastic.controller.base.events import (
     AgentGone,
     Effect,
     Event,
@@ -49,14 +48,15 @@ from everstep.elastic.controller.events import (
     SnapshotsFound,
     Tick,
 )
-from everstep.elastic.controller.journal_entries import fault_refused_entry
-from everstep.elastic.controller.phases import Phase
+from everstep.elastic.controller.base.journal_entries import fault_refused_entry
+from everstep.elastic.controller.base.phases import Phase
+from everstep.elastic.controller.controller import Controller
 from everstep.elastic.leader.background_writes import BackgroundWrites
-from everstep.elastic.leader.checkpoint_location import (
+from everstep.elastic.leader.election import Leadership
+from everstep.elastic.leader.save_location import (
     SaveLocation,
     SnapshotFinder,
 )
-from everstep.elastic.leader.election import Leadership
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import WallClockSetEntry
 from everstep.elastic.protocol.keys import (

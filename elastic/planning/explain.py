@@ -10,12 +10,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
 
-from everstep.elastic.planning.placement import Row, stages_in
+from everstep.elastic.planning.placing.placement import Row, stages_in
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.topology import Layout, changed_coordinates
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 T = TypeVar("T")
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from everstep.elastic.planning.job_shape import JobShape, preferred_devices
+from everstep.elastic.planning.shape.job_shape import JobShape, preferred_devices
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 
 def failed_coordinates(

@@ -20,11 +20,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, replace
 
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.ntp.layout.ranges import Range
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from everstep.elastic.planning.job_shape import JobShape, ReplicaRange
-from everstep.elastic.planning.megatron.memory import whole_memory_problem
+from everstep.elastic.planning.costs.memory import whole_memory_problem
+from everstep.elastic.planning.shape.job_shape import JobShape, ReplicaRange
 from everstep.health.formatting import counted
 
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import replace
 
-from everstep.elastic.planning.job_shape import JobShape, MegatronRules
-from everstep.elastic.planning.megatron.predictions import without_leaving
-from everstep.elastic.planning.megatron.step import slowed_time
+from everstep.elastic.planning.costs.step import slowed_time
+from everstep.elastic.planning.predictions import without_leaving
+from everstep.elastic.planning.shape.job_shape import JobShape, ScriptRules
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
@@ -32,7 +32,7 @@ def kinds_of_work(shape: JobShape, plan: Plan) -> dict[DeviceId, Hashable]:
     return kinds
 
 
-def _role(rules: MegatronRules, replica: int) -> Hashable:
+def _role(rules: ScriptRules, replica: int) -> Hashable:
     """Label a full replica by its MIMO module, or by its experts."""
     if rules.modules:
         return next(module for module in rules.modules if replica in module.ranks)

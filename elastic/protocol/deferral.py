@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.snapshots import RankSetup
 
 
 class TwoSizes(NamedTuple):
@@ -45,7 +45,7 @@ class Deferral(NamedTuple):
     """The exceptions in order, each with its last step."""
 
     @classmethod
-    def of(cls, plan: MegatronPart) -> Deferral:
+    def of(cls, plan: RankSetup) -> Deferral:
         """Return what a plan defers."""
         before = tuple((last, TwoSizes(*sizes)) for last, *sizes in plan.deferred_before)
         return cls(TwoSizes(plan.deferred, plan.caught_up), before)

@@ -186,7 +186,7 @@ def relaunch_key(job: str) -> str:
 
 
 def protocol_key(job: str) -> str:
-    """Return the key of the job's protocol version (`elastic.launch.upgrade`)."""
+    """Return the key of the job's protocol version (`elastic.launch.protocol_version`)."""
     return f"{job_prefix(job)}protocol"
 
 

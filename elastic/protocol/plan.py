@@ -25,12 +25,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import asdict
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.protocol.anomalies import AnomalyKind, WrongRun
-from everstep.elastic.protocol.snapshots import Guest, MegatronPart
+from everstep.elastic.protocol.snapshots import Guest, RankSetup
 from everstep.elastic.protocol.topology import Layout, Member, RankPlacement
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.ntp.layout.ranges import Range
 
 
@@ -138,7 +138,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The actions that the planner considered and rejected."""
     reason: str
     """The explanation of the plan, for the journal."""
-    megatron: MegatronPart
+    megatron: RankSetup
     """How the ranks load their state, and how they train."""
     checkpoint: CheckpointId | None = None
     """The checkpoint to load, if any."""

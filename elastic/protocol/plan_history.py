@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from everstep.elastic.protocol.messages import Adopt, WholePlan
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange, changed, difference
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.snapshots import RankSetup
 
 KEPT_PLANS = 16
 """The number of plans that remain in the store after old ones are deleted. Deletion starts at twice
@@ -32,7 +32,7 @@ def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:
     return Adopt(plan) if change is None else change
 
 
-def megatron_part_of(published: Adopt | PlanChange) -> MegatronPart:
+def rank_setup_of(published: Adopt | PlanChange) -> RankSetup:
     """Return that part of a published plan."""
     return published.plan.megatron if isinstance(published, Adopt) else published.megatron
 

@@ -1,7 +1,7 @@
 """The values with which a recovery proves that it trains as before.
 
 A plan asks for a `Check`, the ranks answer with a `RecoveryVerdict`, and every later plan carries
-the verdicts, so that a new leader knows them. `elastic.planning.megatron.verdicts` has the rules.
+the verdicts, so that a new leader knows them. `elastic.planning.verdicts` has the rules.
 """
 
 from __future__ import annotations

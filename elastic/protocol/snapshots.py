@@ -73,7 +73,7 @@ class Guest(msgspec.Struct, frozen=True, array_like=True):
     """The virtual stages of each of those `stages`."""
 
 
-class MegatronPart(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The part of a plan that says how its ranks load their state, and how they train."""
 
     servers: dict[int, str]

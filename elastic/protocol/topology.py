@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 INCARNATIONS_PER_LIFE = 1_000_000
 """The number of worker process numbers (incarnations) that are reserved for each start of an agent.

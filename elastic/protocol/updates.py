@@ -2,7 +2,7 @@
 
 An update changes the script's arguments or its code. A user sends `UpdateRequested`, and one worker
 checks the new command while the job trains (`CheckUpdate`, `UpdateChecked`). The resulting `Update`
-reaches the ranks in a plan. `elastic.controller.updates` makes the decisions.
+reaches the ranks in a plan. `elastic.controller.state.updates` makes the decisions.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     settings: str
     """The changed settings by their dotted names, as JSON."""
     shape: bytes = b""
-    """The values that the planner needs (`planning.megatron.command_shape`)."""
+    """The values that the planner needs (`planning.shape.command_shape`)."""
     files: bytes = b""
     """The user's changed source files, if any (`trainer.script.code_changes`)."""
     renamed_logs: tuple[str, ...] = ()

@@ -12,7 +12,7 @@ A generation's keys are needed only while its workers build their groups, and th
 connected for that long. So when a new generation begins, the server deletes the keys of all
 generations that have no connected client.
 
-`elastic.wire.server` describes the protocol. The server rejects a client by closing its connection,
+`elastic.wire.frames` describes the protocol. The server rejects a client by closing its connection,
 and counts the rejections. It does so if:
 
 - The password is wrong. This happens when another job's agent had the port before.
@@ -35,7 +35,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from everstep.elastic.wire.server import HEADER, frame, log_first_rejection
+from everstep.elastic.wire.frames import HEADER, frame, log_first_rejection
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, check_password, password_of
 
 MAX_BYTES = 16 << 20

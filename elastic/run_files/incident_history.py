@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from everstep.elastic.controller.errors import without_numbers
+from everstep.elastic.controller.base.errors import without_numbers
 from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.journal.checkpoints import (

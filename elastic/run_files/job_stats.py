@@ -123,7 +123,7 @@ class Condition(StrEnum):
 ENDED = tuple(Condition)[tuple(Condition).index(Condition.COMPLETED) :]
 """The values of `Condition` that mean that a job has ended."""
 PHASES = ("starting", "quiescing", "rebuilding", "resharding", "resuming", "running", *ENDED)
-"""The phases of `elastic.controller.phases.Phase`, followed by the ways in which a job can end."""
+"""The values of the controller's `Phase`, followed by the ways in which a job can end."""
 _AT_ITS_STEP = (ResumedEntry, NonFiniteEntry)
 """The journal entries that are dated by their step's time, because the ranks report them some
 steps later."""

@@ -30,8 +30,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable, is_transient
-from everstep.elastic.controller.events import Finish
-from everstep.elastic.controller.journal_entries import fault_entries
+from everstep.elastic.controller.base.events import Finish
+from everstep.elastic.controller.base.journal_entries import fault_entries
 from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.journal.checkpoints import CheckpointRefusedEntry
 from everstep.elastic.protocol.journal.encoding import encode_entry

@@ -32,7 +32,7 @@ from everstep.elastic.snapshots.checksums import (
 from everstep.elastic.snapshots.commits import MAX_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.snapshots.send_window import pieces
-from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.frames import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer, check_password, password_of
 
 MAX_MESSAGE_BYTES = 16 << 20

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO, TypeAlias, TypeVar
 
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
-from everstep.elastic.protocol.snapshots import MegatronPart, SnapshotId
+from everstep.elastic.protocol.snapshots import RankSetup, SnapshotId
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.buffers import Buffers
 from everstep.elastic.snapshots.channel import (
@@ -74,7 +74,7 @@ class SnapshotWriter:
 
     def __init__(
         self,
-        plan: MegatronPart,
+        plan: RankSetup,
         node: int,
         token: str,
         generation: int,
@@ -233,7 +233,7 @@ class SnapshotReader:
     failing causes StorageUnreadable.
     """
 
-    def __init__(self, plan: MegatronPart, node: int, token: str) -> None:
+    def __init__(self, plan: RankSetup, node: int, token: str) -> None:
         if plan.restore is None:
             raise ValueError("The plan has no snapshot to restore.")
         self._snapshot = plan.restore

@@ -23,7 +23,7 @@ import msgspec
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots.channel import MAX_MESSAGE_BYTES
 from everstep.elastic.snapshots.checksums import Checksums, Damaged, blocks_of
-from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.frames import HEADER, frame
 
 MAGIC = b"everstep snapshot 1\n"
 """The first bytes of a snapshot file, which include the format version."""

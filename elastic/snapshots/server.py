@@ -77,7 +77,7 @@ from everstep.elastic.snapshots.commits import MAX_SLOTS
 from everstep.elastic.snapshots.copy_rate import FirstCopies
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 from everstep.elastic.snapshots.routes import Routes
-from everstep.elastic.wire.server import log_first_rejection
+from everstep.elastic.wire.frames import log_first_rejection
 
 PASSWORD_SECONDS = 30
 """The time within which a client must send the password, or lose its connection and thread."""

@@ -6,7 +6,7 @@ import socket
 
 import msgspec
 
-from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.frames import HEADER, frame
 from everstep.elastic.wire.signatures import password_of
 
 MAX_ANSWER_BYTES = 32 << 20

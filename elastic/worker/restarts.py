@@ -60,7 +60,7 @@ from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import OF_NCCL, ErrorCause
 from everstep.health.formatting import duration
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 HANDLER_SECONDS = 10.0
 """The time for a script's handler of SIGTERM. The snapshot must be written within the same notice

@@ -29,8 +29,8 @@ from everstep.elastic.linux.spool import finish_logs
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
 from everstep.trainer.emulator.environment import GPUS
-from everstep.trainer.inspection.model import reply
-from everstep.trainer.launch.megatron import head_start
+from everstep.trainer.inspection.subprocess_main import reply
+from everstep.trainer.launch.starting import head_start
 from everstep.trainer.model import in_subprocess
 from tests.emulator.environment import ENGINE, TRANSFORMER_ENGINE
 from tests.gpu.stock_megatron import bridge
@@ -45,7 +45,7 @@ def server() -> spawn.ForkServer:
 
 @cache
 def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.ForkServer:
-    preload = ("torch.distributed", "everstep.trainer.launch.local", __name__)
+    preload = ("torch.distributed", "everstep.trainer.launch.starting.local", __name__)
     if is_emulated and find_spec("megatron.training"):
         preload += (
             "everstep.trainer.megatron_loop.preload",

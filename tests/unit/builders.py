@@ -14,12 +14,12 @@ from msgspec import structs
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
-from everstep.elastic.planning.job_shape import (
+from everstep.elastic.planning.planner import Restart, plan_restart
+from everstep.elastic.planning.restore_points import RestorePoint
+from everstep.elastic.planning.shape.job_shape import (
     JobShape,
     preferred_devices,
 )
-from everstep.elastic.planning.megatron.planner import Restart, plan_restart
-from everstep.elastic.planning.megatron.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import AgentRecord, Failed, StepDone, StepMetrics
 from everstep.elastic.protocol.plan import Plan

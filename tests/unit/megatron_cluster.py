@@ -2,9 +2,9 @@
 
 from builders import devices_of
 
-from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.elastic.planning.megatron.planner import Restart, plan_restart
-from everstep.elastic.planning.megatron.restore_points import RestorePoint
+from everstep.elastic.planning.planner import Restart, plan_restart
+from everstep.elastic.planning.restore_points import RestorePoint
+from everstep.elastic.planning.shape.job_shape import preferred_devices
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import NoPlan

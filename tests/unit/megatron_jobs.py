@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.launch.reading.flags import Flags, job_settings
 
 
 class MegatronJob(NamedTuple):

@@ -15,12 +15,11 @@ from journals import fields_of
 from msgspec.structs import replace
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.controller.controller import DEFAULT_RERUNS, Controller
-from everstep.elastic.controller.events import (
+from everstep.elastic.controller.base.events import (
     Effect,
     Event,
     FindSnapshots,
@@ -32,13 +31,14 @@ from everstep.elastic.controller.events import (
     SnapshotsFound,
     Tick,
 )
+from everstep.elastic.controller.controller import DEFAULT_RERUNS, Controller
 from everstep.elastic.controller.takeover import read_snapshot
-from everstep.elastic.planning.job_shape import (
+from everstep.elastic.planning.shape.job_shape import (
     JobShape,
-    MegatronRules,
     PlacementRules,
+    ScriptRules,
 )
-from everstep.elastic.planning.megatron.verdicts import (
+from everstep.elastic.planning.verdicts import (
     CheckEvidence,
     ask_for_second_step,
     find_dispute,
@@ -88,7 +88,7 @@ def shape_of(
     **rules: Any,
 ) -> JobShape:
     placement = PlacementRules(tensor_across_nodes=across_nodes)
-    megatron = MegatronRules(**rules)
+    megatron = ScriptRules(**rules)
     return JobShape(tensor, stages, replicas, batch, 1, 1000, rules=placement, megatron=megatron)
 
 

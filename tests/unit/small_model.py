@@ -1,11 +1,11 @@
 """The sizes of a model for the planner, whose guests take no time to communicate."""
 
-from everstep.elastic.planning.megatron_model import MegatronModel
+from everstep.elastic.planning.shape.model_sizes import ModelSizes
 from everstep.ntp.padded.padding import Sizes
 
 
 def small_model(tensor, layers):
-    return MegatronModel(
+    return ModelSizes(
         sizes=Sizes(tensor=tensor, heads=12, query_groups=12, ffn=768),
         layers=layers,
         expert_layers=0,

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault, SlotTarget
-from everstep.elastic.planning.job_shape import preferred_devices
-from everstep.ntp.layout.groups import Coordinate
+from everstep.elastic.planning.shape.job_shape import preferred_devices
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.burn_in.checks import LONG, QUICK, Thoroughness, check_device
 from everstep.trainer.burn_in.findings import BurnInOutcome
 from everstep.trainer.config.run import RunConfig

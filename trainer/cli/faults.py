@@ -197,7 +197,7 @@ def chaos(
     running, or the job did not recover. It is 2 if the command was refused.
     """
     from everstep.elastic.faults.campaign import PRESETS
-    from everstep.trainer.launch.run_dirs import run_dir_or_new
+    from everstep.trainer.launch.reading.run_dirs import run_dir_or_new
     from everstep.trainer.operations.chaos import FORGIVING, Campaign, started
     from everstep.trainer.views.chaos_report import notes, table
 

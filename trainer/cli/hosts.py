@@ -82,8 +82,8 @@ def controller(
     """
     from everstep.elastic.allocation.launch_facts import VARIABLE
     from everstep.elastic.launch.kube_etcd import watching_etcd_pods
-    from everstep.trainer.launch.ahead import load_ahead
-    from everstep.trainer.launch.roles import read_job_file, run_controller
+    from everstep.trainer.launch.reading.ahead import load_ahead
+    from everstep.trainer.launch.starting.roles import read_job_file, run_controller
 
     if VARIABLE in os.environ:
         load_ahead(has_etcd=True)
@@ -172,18 +172,18 @@ def agent(
     """
     import socket
 
-    from everstep.trainer.launch.agent_exit import agent_exit, report_refusal
-    from everstep.trainer.launch.roles import node_number, read_job_file, run_agent
+    from everstep.trainer.launch.starting.agent_exit import agent_exit, report_refusal
+    from everstep.trainer.launch.starting.roles import node_number, read_job_file, run_agent
 
     run_dir = run_dir or Path("runs", config.stem)
     overrides = overrides or []
     if node is not None and (slurm or torchrun):
         refuse("--node: The nodes of an allocation already have numbers. Remove this option.")
     if node is None:
-        from everstep.trainer.launch.allocation_node import run_node
-        from everstep.trainer.launch.early_settings import given_settings
-        from everstep.trainer.launch.megatron.head_start import importing_ahead_for_file
-        from everstep.trainer.launch.read_job import read_job
+        from everstep.trainer.launch.allocation.node import run_node
+        from everstep.trainer.launch.reading.early_settings import given_settings
+        from everstep.trainer.launch.reading.read_job import read_job
+        from everstep.trainer.launch.starting.head_start import importing_ahead_for_file
 
         if (allocation := own_allocation(slurm=slurm, torchrun=torchrun)) is None:
             refuse(
@@ -252,7 +252,7 @@ def stop(
     is no such job, and 6 if the job's processes did not answer.
     """
     from everstep.elastic.launch.stored_job import Unanswered
-    from everstep.trainer.launch.roles import stop_job
+    from everstep.trainer.launch.starting.roles import stop_job
     from everstep.trainer.operations.stop import has_etcd_access, stop_through_directory
 
     loaded = load_running_job(run, overrides or [])
@@ -292,7 +292,7 @@ def drain(
 
     The exit code is 0 if the request was sent, and 2 if it was refused.
     """
-    from everstep.trainer.launch.roles import drain_node
+    from everstep.trainer.launch.starting.roles import drain_node
 
     loaded = load_running_job(run, overrides or [])
     with refusing(ValueError, RuntimeError, OSError):
@@ -338,7 +338,7 @@ def slurm(
     Nodes beyond those that the job needs are spares. Each time the job starts, it reads the job
     file again and resumes from its latest checkpoint.
     """
-    from everstep.trainer.launch.batch_script import batch_script, planned
+    from everstep.trainer.launch.allocation.batch_script import batch_script, planned
     from everstep.trainer.script import code_archive
 
     command = [sys.executable, "-m", "everstep", "agent", "--slurm", str(config)]

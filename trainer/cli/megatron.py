@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
     from everstep.elastic.faults.schema import Fault
     from everstep.trainer.config.run import RunConfig
-    from everstep.trainer.launch.script_command import Launch
+    from everstep.trainer.launch.reading.script_command import Launch
 
 OWN_OPTIONS = {"--set", "--faults", "--run-dir", "--nproc-per-node", "--nnodes"}
 
@@ -115,8 +115,8 @@ def megatron(
     """
     from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.launch.gpu_count import count_accelerators
-    from everstep.trainer.launch.megatron.head_start import importing_ahead
-    from everstep.trainer.launch.script_command import Launch
+    from everstep.trainer.launch.reading.script_command import Launch
+    from everstep.trainer.launch.starting.head_start import importing_ahead
 
     torchrun: TorchrunOptions = context.meta[GIVEN]
     is_allocated = slurm or TORCHRUN in os.environ
@@ -157,9 +157,9 @@ def _likely_run_dir(launch: Launch) -> Path | None:
 
 def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
     """Run one node of a multi-node job, and return the exit code."""
-    from everstep.trainer.launch.allocation_node import run_node
-    from everstep.trainer.launch.early_settings import given_settings
-    from everstep.trainer.launch.script_job_file import job_notes, job_to_run
+    from everstep.trainer.launch.allocation.node import run_node
+    from everstep.trainer.launch.reading.early_settings import given_settings
+    from everstep.trainer.launch.reading.script_job_file import job_notes, job_to_run
 
     launch = replace(
         launch,
@@ -178,7 +178,7 @@ def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
 
 
 def _run_here(launch: Launch) -> None:
-    from everstep.trainer.launch.script_job_file import job_file, job_notes, job_to_run
+    from everstep.trainer.launch.reading.script_job_file import job_file, job_notes, job_to_run
 
     with refusing(ValueError):
         with refusing(OSError), _hinting_at_order(launch.arguments):

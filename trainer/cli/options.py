@@ -100,7 +100,7 @@ def load_job(
     config: Path, overrides: list[str], faults: Path | None
 ) -> tuple[RunConfig, tuple[Fault, ...]]:
     """Read a job file and the faults to inject, or exit with an error if they are invalid."""
-    from everstep.trainer.launch.read_job import read_job
+    from everstep.trainer.launch.reading.read_job import read_job
 
     with refusing(ValueError):
         return read_job(config, overrides, faults)
@@ -112,7 +112,7 @@ def load_running_job(config: Path, overrides: list[str]) -> RunConfig:
     `config` is its job file or its run directory.
     """
     from everstep.trainer.config.short_job import ShortJob, load_as_written
-    from everstep.trainer.launch.shared_job import for_command
+    from everstep.trainer.launch.reading.shared_job import for_command
 
     with refusing(ValueError, RuntimeError, OSError):
         if config.is_dir() and not (config / "config.yaml").exists():

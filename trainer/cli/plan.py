@@ -42,7 +42,7 @@ def plan(
     """
     from everstep.elastic.planning.named_positions import failed_coordinates
     from everstep.trainer.model.job_shape import cluster_devices, job_shape
-    from everstep.trainer.views.plan_megatron import forecast_losses
+    from everstep.trainer.views.plan_text import forecast_losses
 
     loaded, _ = load_job(config, overrides or [], None)
     shape = job_shape(loaded)

@@ -58,9 +58,9 @@ def run(
     otherwise.
     """
     from everstep.elastic.launch.start_watch import StartWatch
-    from everstep.trainer.launch.early_settings import given_settings, retry_seconds
-    from everstep.trainer.launch.megatron.head_start import importing_ahead_for_file
-    from everstep.trainer.launch.read_job import read_job
+    from everstep.trainer.launch.reading.early_settings import given_settings, retry_seconds
+    from everstep.trainer.launch.reading.read_job import read_job
+    from everstep.trainer.launch.starting.head_start import importing_ahead_for_file
 
     overrides = overrides or []
     watch = StartWatch([run_dir or Path(), config.parent], retry_seconds(given_settings(overrides)))
@@ -82,8 +82,8 @@ def run_and_exit(
 ) -> NoReturn:
     """Run a job on this machine, print how it ended, and exit with the outcome's exit code."""
     from everstep.trainer.config.file import ConfigError
-    from everstep.trainer.launch.local import run_job
-    from everstep.trainer.launch.prepare import RunRefused
+    from everstep.trainer.launch.starting.local import run_job
+    from everstep.trainer.launch.starting.prepare import RunRefused
 
     with refusing(RunRefused, ConfigError):
         ended, loaded, target = run_job(

@@ -26,7 +26,7 @@ def demo(
     megatron-core 0.21 and triton. With fewer than four GPUs, the demo emulates them, for which it
     needs g++ and a CPU build of torch. The exit code is 1 if the losses differ.
     """
-    from everstep.trainer.launch.prepare import RunRefused
+    from everstep.trainer.launch.starting.prepare import RunRefused
     from everstep.trainer.selftest.demo.command import CannotShow, run_demo
 
     forget_variables()

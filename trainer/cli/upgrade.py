@@ -45,7 +45,7 @@ def upgrade(
 
     from everstep.elastic.launch.stored_job import Unanswered
     from everstep.health.node_signals import Unreachable
-    from everstep.trainer.launch.job_file import JobFile
+    from everstep.trainer.launch.reading.job_file import JobFile
 
     with refusing(ValueError, RuntimeError, OSError, ImportError):
         from everstep.trainer.operations.upgrade import Upgrade

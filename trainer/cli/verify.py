@@ -30,7 +30,7 @@ from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
-    from everstep.trainer.launch.run_dirs import run_dir_or_new
+    from everstep.trainer.launch.reading.run_dirs import run_dir_or_new
 
 
 def verify(

@@ -10,9 +10,9 @@ from typing import Any
 from everstep.elastic.config.base import CONTROL_CHARACTERS, LONGEST_TEXT, MAX_STEPS
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
+from everstep.trainer.config.from_flags import is_fact
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import is_fact
 
 Sections = dict[str, dict[str, Any]]
 

@@ -11,7 +11,7 @@ from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MAX_DEVICES
-from everstep.elastic.planning.job_shape import CudaGraphs
+from everstep.elastic.planning.shape.job_shape import CudaGraphs
 
 LARGEST = 10**12
 

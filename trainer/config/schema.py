@@ -15,8 +15,8 @@ from functools import cache, partial
 from typing import Any, Final
 
 from everstep.trainer.config.aliases import ALIASES
+from everstep.trainer.config.from_flags import is_fact
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import is_fact
 
 Schema = Mapping[str, Any]
 SEPARATED: Final = 10**15

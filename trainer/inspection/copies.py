@@ -14,7 +14,7 @@ from select import select
 from typing import Any, TypeVar
 
 from everstep.elastic.linux.system_calls import end_with
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.model.in_subprocess import refusal_for
 from everstep.trainer.script.tracebacks import users_traceback
 
@@ -24,7 +24,7 @@ Result = TypeVar("Result")
 def in_forked_children(count: int, function: Callable[[int], Result]) -> list[Result]:
     """Call ``function(rank)`` in `count` forked child processes, and return their results.
 
-    Raises ModelRefused for the first child that fails, and kills the others.
+    Raises InputRefused for the first child that fails, and kills the others.
     """
     parent = os.getpid()
     copies = {}
@@ -47,13 +47,13 @@ def in_forked_children(count: int, function: Callable[[int], Result]) -> list[Re
         while waiting := [pipe for pipe in copies if pipe not in results]:
             ready: Any = select(waiting, [], [])[0][0]
             results[ready] = ready.recv()
-            if isinstance(error := results[ready], ModelRefused):
+            if isinstance(error := results[ready], InputRefused):
                 raise error
         return [results[pipe] for pipe in copies]
     except EOFError:
         code = os.waitstatus_to_exitcode(os.waitpid(copies.pop(ready), 0)[1])
         how = f"code {code}" if code >= 0 else signal.Signals(-code).name
-        raise ModelRefused(f"The subprocess that read the script ended with {how}.") from None
+        raise InputRefused(f"The subprocess that read the script ended with {how}.") from None
     finally:
         for connection, pid in copies.items():
             os.kill(pid, signal.SIGKILL)
@@ -61,10 +61,10 @@ def in_forked_children(count: int, function: Callable[[int], Result]) -> list[Re
             connection.close()
 
 
-def _outcome(function: Callable[[int], Result], rank: int) -> Result | ModelRefused:
+def _outcome(function: Callable[[int], Result], rank: int) -> Result | InputRefused:
     try:
         return function(rank)
     except Exception as error:
-        if isinstance(error, ModelRefused):
+        if isinstance(error, InputRefused):
             return error
         return refusal_for(error, f"Reading the script raised:\n{users_traceback(error)}")

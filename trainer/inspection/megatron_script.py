@@ -1,6 +1,6 @@
 """Derives everstep's job settings from a Megatron script's flags. Runs in a subprocess.
 
-`launch.megatron.flags` starts that subprocess.
+`launch.reading.flags` starts that subprocess.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.ntp.common.without_triton import tolerate_missing_triton
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import installed_version
 from everstep.trainer.inspection.private_files import intercept
 from everstep.trainer.inspection.read_process import Died, ReadProcess, outcome_of
-from everstep.trainer.launch.megatron.command_form import variables_for_reading
-from everstep.trainer.launch.megatron.flags import Flags, without_hooks
+from everstep.trainer.launch.reading.command_form import variables_for_reading
+from everstep.trainer.launch.reading.flags import Flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import (
     copies,
     features,
@@ -62,7 +62,7 @@ _CRASHES: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGFPE)
 
 
 def read(question: bytes) -> Flags:
-    """Return the job settings for a question of `launch.megatron.flags.read_flags`."""
+    """Return the job settings for a question of `launch.reading.flags.read_flags`."""
     script, visible, folders = msgspec.json.decode(
         question, type=tuple[Script, str | None, list[str]]
     )
@@ -78,7 +78,7 @@ def read(question: bytes) -> Flags:
         has_hooks = isinstance(second, Flags) and "why_no_hooks" not in second.settings["megatron"]
         outcome = second if has_hooks else outcome.answer
         left += more
-    if isinstance(outcome, ModelRefused):
+    if isinstance(outcome, InputRefused):
         raise outcome
     flags: Flags = _after_death(script, outcome.code) if isinstance(outcome, Died) else outcome
     flags.notes.extend(notes)
@@ -103,7 +103,7 @@ def resume(kept: int) -> NoReturn:
 class _FailedAfterAsking(NamedTuple):
     """The outcome of a script that has asked whether there is a GPU, and has then raised."""
 
-    answer: Flags | ModelRefused
+    answer: Flags | InputRefused
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class _Read:
             return *self.files, self.script.path, *_imported_since(before)
 
         def end(outcome: Namespace | BaseException) -> NoReturn:
-            answer: Flags | ModelRefused
+            answer: Flags | InputRefused
             may_blame_gpu = stand_ins.was_asked_for_gpu and bool(found.error)
             try:
                 if isinstance(outcome, BaseException):
@@ -194,8 +194,8 @@ def _after_death(script: Script, code: int) -> Flags:
 
 def _after_error(
     script: Script, error: BaseException, found: reading.Findings
-) -> Flags | ModelRefused:
-    if isinstance(error, ModelRefused):
+) -> Flags | InputRefused:
+    if isinstance(error, InputRefused):
         return error
     if isinstance(error, NoHooks):
         why = str(error)

@@ -18,13 +18,13 @@ from msgspec.structs import replace
 from everstep.elastic.config import command_line
 from everstep.elastic.config.differences import differing
 from everstep.elastic.config.log_names import renamed_logs
-from everstep.elastic.planning.megatron.command_shape import command_shape
+from everstep.elastic.planning.shape.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.checkpoint_flags import Treatment, options
 from everstep.trainer.config.file import load_settings
+from everstep.trainer.config.from_flags import FROM_FLAGS
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import FROM_FLAGS
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.updated import (
     BY_FLAGS,
@@ -35,8 +35,8 @@ from everstep.trainer.config.updated import (
     with_settings,
 )
 from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
-from everstep.trainer.launch.job_code import open_script
-from everstep.trainer.launch.megatron.flags import Flags, config_of_flags, keeping_save, read_flags
+from everstep.trainer.launch.reading.flags import Flags, config_of_flags, keeping_save, read_flags
+from everstep.trainer.launch.reading.job_code import open_script
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import code_archive, code_changes, user_files
 from everstep.trainer.script.code_archive import CodeSnapshot

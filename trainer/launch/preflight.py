@@ -37,7 +37,7 @@ from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.versions import outdated_torch
 from everstep.trainer.launch.gpu_count import count_accelerators
-from everstep.trainer.launch.megatron.command_form import missing_program
+from everstep.trainer.launch.reading.command_form import missing_program
 from everstep.trainer.process.accelerators import accelerator_of
 
 MAX_DESCRIPTORS: Final = 1 << 17

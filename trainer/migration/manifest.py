@@ -19,7 +19,7 @@ import msgspec
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import join, open_location, read_file
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 
 MANIFEST: Final = "manifest.json"
 

@@ -10,19 +10,19 @@ import msgspec
 from everstep.elastic.linux.log_copier import OUTAGES
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.redaction import redacted
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.model import reader
 from everstep.trainer.script import code_archive
 
 Result = TypeVar("Result")
 
 
-class Inconclusive(ModelRefused):
+class Inconclusive(InputRefused):
     """An I/O error or a crash of the subprocess, which says nothing about the script."""
 
 
-def refusal_for(error: BaseException, message: str) -> ModelRefused:
-    """Convert `error` to an Inconclusive if it is an I/O error, and otherwise to a ModelRefused.
+def refusal_for(error: BaseException, message: str) -> InputRefused:
+    """Convert `error` to an Inconclusive if it is an I/O error, and otherwise to a InputRefused.
 
     The new exception has the text `message`. The error's causes are checked too, because a library
     may wrap a temporary file system error in its own exception.
@@ -32,7 +32,7 @@ def refusal_for(error: BaseException, message: str) -> ModelRefused:
     while cause is not None and not is_io:
         is_io = isinstance(cause, OSError) and cause.errno in OUTAGES
         cause = cause.__context__
-    return Inconclusive(message) if is_io else ModelRefused(message)
+    return Inconclusive(message) if is_io else InputRefused(message)
 
 
 def run_in_subprocess(
@@ -41,12 +41,12 @@ def run_in_subprocess(
     """Call ``module:function`` with `question` in a subprocess, and return its result as `kind`.
 
     `doing` describes the work to the user, as in "reading pretrain_gpt.py". Any exception of the
-    function is raised as ModelRefused. `wrapper` is a command that starts Python.
+    function is raised as InputRefused. `wrapper` is a command that starts Python.
     """
     refusal, result = msgspec.json.decode(_ask(function, question, doing, *wrapper))
     if refusal:
         refusal = redacted(refusal)
-        raise Inconclusive(refusal) if result else ModelRefused(refusal)
+        raise Inconclusive(refusal) if result else InputRefused(refusal)
     return msgspec.convert(result, kind)
 
 

@@ -34,7 +34,7 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.checksums import BLOCK_BYTES, Damaged
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.model.torch_records import read_records
 
 # The checkpoint formats. fsdp_dtensor has the files of torch_dcp, and agents write snapshots.
@@ -259,7 +259,7 @@ def _of_shards(folder: Path, intact: set[Path], in_full: Callable[[Path], bool])
     except FileNotFoundError:
         yield f"{folder / METADATA}: missing"
         return
-    except (ModelRefused, AttributeError, TypeError):
+    except (InputRefused, AttributeError, TypeError):
         yield f"{folder / METADATA}: truncated or damaged"
         return
     keys = {key for items in by_file.values() for key, _ in items}

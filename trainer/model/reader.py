@@ -73,7 +73,7 @@ class _Reader:
             "os.environ['CUDA_VISIBLE_DEVICES'] = ''; "
             "from everstep.elastic.linux.system_calls import end_with; "
             f"end_with({os.getpid()}); "
-            f"from everstep.trainer.inspection.model import main; main({preload!r})"
+            f"from everstep.trainer.inspection.subprocess_main import main; main({preload!r})"
         )
         self.process = subprocess.Popen(
             [*wrapper, sys.executable, "-c", command],

@@ -12,7 +12,7 @@ import zipfile
 from pathlib import Path
 from typing import Any
 
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 
 
 class _Inert:
@@ -38,27 +38,27 @@ class _Records(pickle.Unpickler):
 
 
 def read_saved(content: bytes, path: Path) -> Any:
-    """Read the non-tensor values in `content`, which `torch.save` wrote. Raises ModelRefused."""
+    """Read the non-tensor values in `content`, which `torch.save` wrote. Raises InputRefused."""
     try:
         with zipfile.ZipFile(io.BytesIO(content)) as archive:
             name = next(entry for entry in archive.namelist() if entry.endswith("/data.pkl"))
             return _Records(io.BytesIO(archive.read(name))).load()
     except Exception as error:  # a damaged pickle raises anything
-        raise ModelRefused(f"{path} is damaged ({error}). Copy it again.") from None
+        raise InputRefused(f"{path} is damaged ({error}). Copy it again.") from None
 
 
 def read_records(path: Path) -> Any:
-    """Read `.metadata` as an object with the fields of PyTorch's Metadata. Raises ModelRefused."""
+    """Read `.metadata` as an object with the fields of PyTorch's Metadata. Raises InputRefused."""
     # The file is read first, so that an I/O error is not taken for damage.
     with io.BytesIO(path.read_bytes()) as file:
         try:
             found = _Records(file).load()
         except Exception as error:  # a damaged pickle raises anything
-            raise ModelRefused(
+            raise InputRefused(
                 f"{path} is truncated or damaged ({error}). Copy it again."
             ) from None
     if not hasattr(found, "storage_data"):
-        raise ModelRefused(
+        raise InputRefused(
             f"{path} does not describe a checkpoint. Save with --ckpt-format torch_dist."
         )
     return found

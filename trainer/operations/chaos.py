@@ -31,7 +31,7 @@ from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.output import open_log
 from everstep.elastic.run_files.run_dir import STEPS, check_free
 from everstep.health.stragglers import LEARNED
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.operations.running_job import LOOK_SECONDS, RunningJob
 
 FORGIVING = (

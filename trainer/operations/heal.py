@@ -18,7 +18,7 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import FIRST_INJECTED, HealRequested
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob
 

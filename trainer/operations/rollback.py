@@ -31,8 +31,8 @@ from everstep.health.formatting import duration
 from everstep.ntp.layout.ranges import Range, merged
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
-from everstep.trainer.launch.megatron.history import History
-from everstep.trainer.launch.megatron.saved_states import SavedStates
+from everstep.trainer.launch.resuming.history import History
+from everstep.trainer.launch.resuming.saved_states import SavedStates
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob, config_of_run
 from everstep.trainer.script.torchrun_flags import how_to_skip
 from everstep.trainer.views.status import StatusReader, open_run

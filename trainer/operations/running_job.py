@@ -25,7 +25,7 @@ from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.run_dir import LOCK
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop, needs_migration, upgraded
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.megatron.faults import check_injectable
+from everstep.trainer.launch.reading.faults import check_injectable
 from everstep.trainer.views.status import open_run
 
 LOOK_SECONDS = 0.1

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.config.limits import MAX_HISTORY_BYTES, read_limited
-from everstep.elastic.controller.save_interval import LONGEST_SECONDS
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.memory import FRAGMENTATION, whole_memory_problem
+from everstep.elastic.controller.state.rates import LONGEST_SECONDS
+from everstep.elastic.planning.costs.memory import FRAGMENTATION, whole_memory_problem
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape

@@ -39,8 +39,8 @@ from everstep.elastic.store.port import AlreadyExists, Store
 from everstep.health.pod_signals import node_of_pod
 from everstep.health.probes.kubernetes import list_pods, pod_images, replace_pods
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.launch.job_file import JobFile
-from everstep.trainer.launch.megatron.update_file import update_of
+from everstep.trainer.launch.reading.job_file import JobFile
+from everstep.trainer.launch.reading.update_file import update_of
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.operations.update import update_job
 

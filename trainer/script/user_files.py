@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.config.limits import MAX_SCRIPT_BYTES, LimitExceeded, read_limited
 from everstep.elastic.linux.readers import readers_of
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.script.code_archive import CodeSnapshot, Import, absolute, read_stamped
 from everstep.trainer.script.libraries import libraries_digest
 
@@ -42,14 +42,14 @@ _ALWAYS_IMPORTED: Final = "megatron.core"
 def of_script(script: str, module: str | None = None) -> CodeSnapshot:
     """Take a snapshot of a script and of the files that its source imports.
 
-    `module` is the script's name if it runs as with ``python -m``. Raises OSError or ModelRefused.
+    `module` is the script's name if it runs as with ``python -m``. Raises OSError or InputRefused.
     """
     path = absolute(script)
     home = str(Path.cwd() if module else Path(script).resolve().parent)
     try:
         start = CodeSnapshot(path, home, {path: read_limited(Path(path), MAX_SCRIPT_BYTES)})
     except LimitExceeded as error:
-        raise ModelRefused(str(error)) from None
+        raise InputRefused(str(error)) from None
     return _Search(start, [home, *sys.path]).extended([path], [module or "", _ALWAYS_IMPORTED])
 
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from everstep.elastic.allocation.requeues import QUEUE_SECONDS
-from everstep.elastic.planning.job_shape import EAGER_RATIO, JobShape
+from everstep.elastic.planning.shape.job_shape import EAGER_RATIO, JobShape
 
 HANGS = 0.1
 """The share of failures that only a timeout detects. ByteRobust reports 9.9 %."""

@@ -12,12 +12,12 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from functools import cache, lru_cache
 
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.full_replicas import fewest_replicas
-from everstep.elastic.planning.megatron.guest_sizes import best_first, fitting_sizes, price
-from everstep.elastic.planning.megatron.memory import whole_memory_problem
-from everstep.elastic.planning.megatron.step import plan_step
-from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.costs.guest_sizes import best_first, fitting_sizes, price
+from everstep.elastic.planning.costs.memory import whole_memory_problem
+from everstep.elastic.planning.costs.step import plan_step
+from everstep.elastic.planning.placing.full_replicas import fewest_replicas
+from everstep.elastic.planning.shape.job_shape import JobShape
+from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.trainer.simulation.layouts import Layout
 from everstep.trainer.simulation.scenario import Scenario
 

@@ -6,7 +6,7 @@ tests/megatron/operations/test_simulated_pauses.py compares these numbers with r
 
 from __future__ import annotations
 
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.shape.job_shape import JobShape
 
 
 def across_replicas(shape: JobShape, replicas: int) -> int:

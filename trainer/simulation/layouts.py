@@ -12,9 +12,9 @@ from collections.abc import Iterable, Set
 from functools import lru_cache
 from typing import NamedTuple
 
-from everstep.elastic.planning.job_shape import JobShape, preferred_devices
-from everstep.elastic.planning.megatron.choice import choose_replicas
-from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.choice import choose_replicas
+from everstep.elastic.planning.shape.job_shape import JobShape, preferred_devices
+from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId

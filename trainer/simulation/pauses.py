@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.trainer.simulation import groups
 from everstep.trainer.simulation.costs import COMPILING, HANGS, RESTART_GROUPS
 from everstep.trainer.simulation.failures import Failure

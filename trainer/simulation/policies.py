@@ -10,11 +10,11 @@ from functools import cache
 from math import inf
 from statistics import median_low
 
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.memory import whole_memory_problem
-from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
-from everstep.elastic.planning.megatron.planner import is_better
-from everstep.elastic.planning.megatron.step import plan_step
+from everstep.elastic.planning.costs.memory import whole_memory_problem
+from everstep.elastic.planning.costs.step import plan_step
+from everstep.elastic.planning.payoff import RECENT_PAUSES, pays
+from everstep.elastic.planning.planner import is_better
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
 from everstep.trainer.simulation.costs import FREE
 from everstep.trainer.simulation.damage import changes

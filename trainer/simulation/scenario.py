@@ -9,7 +9,7 @@ from math import ceil, gcd, inf, lcm
 
 from numpy.random import default_rng
 
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.snapshots.pace import Limit, snapshot_interval
 from everstep.trainer.simulation import groups
 from everstep.trainer.simulation.costs import FREE, HOST_SECONDS, Costs, costs_at

@@ -26,7 +26,7 @@ from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.megatron_shape import obstacles_of
+from everstep.trainer.model.obstacles import obstacles_of
 from everstep.trainer.verify import records
 from everstep.trainer.verify.command import Command
 from everstep.trainer.verify.comparison import Reference, skipped

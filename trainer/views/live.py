@@ -63,7 +63,7 @@ from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.health.formatting import counted, duration
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.views.event_text import Narrator
 from everstep.trainer.views.progress_text import (
     guest_of,

@@ -17,7 +17,7 @@ from everstep.elastic.run_files.lines import read_lines
 from everstep.elastic.run_files.rank_log import RankLog
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 _PLACE: Final = re.compile(r"replica (\d+)(?: stage (\d+))? slot (\d+)")
 _MEMBER: Final = re.compile(r"node(\d+)/(\d+)#(\d+)")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.forecast import (
+from everstep.elastic.planning.forecast import (
     ForecastLayout,
     outcome_of_loss,
     single_losses,
 )
-from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.shape.job_shape import JobShape
+from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, with_period

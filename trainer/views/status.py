@@ -86,7 +86,7 @@ def read_store(config: RunConfig) -> JobStatus:
     """
     from everstep.elastic.launch.stored_status import stored_status
     from everstep.elastic.store.open import open_store
-    from everstep.trainer.model.megatron_shape import obstacles_of
+    from everstep.trainer.model.obstacles import obstacles_of
 
     if not config.store.endpoints:
         raise ValueError(

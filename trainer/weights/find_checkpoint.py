@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.model.megatron_checkpoints import (
     SNAPSHOT,
     TORCH_DIST,
@@ -31,22 +31,22 @@ def find_checkpoint(where: str | Path, step: int | None = None) -> Path:
     if is_checkpoint(path) or save_directory(path):
         return _iteration(path, step)
     if hf_model(where) or (path / "config.json").exists():
-        raise ModelRefused(
+        raise InputRefused(
             f"{where} is a Hugging Face model, not a checkpoint. To make one of it, run `everstep "
             f"checkpoint export hf:{hf_model(where) or where} OUT --to torch_dist`."
         )
     if not path.is_dir():
-        raise ModelRefused(
+        raise InputRefused(
             f"{where} is not a directory. Give a run directory or a checkpoint directory."
         )
-    raise ModelRefused(f"{path} has no checkpoint. Give the directory of a run that saved one.")
+    raise InputRefused(f"{path} has no checkpoint. Give the directory of a run that saved one.")
 
 
 def _iteration(path: Path, step: int | None) -> Path:
     """Return the directory of a Megatron iteration, which must have the format torch_dist."""
     if (save := save_directory(path)) is None or is_checkpoint(path):
         if step not in (None, (stored := stored_at(path)).iteration):
-            raise ModelRefused(
+            raise InputRefused(
                 f"{path} is a checkpoint of iteration {stored.iteration}, not {step}. Remove "
                 "--step."
             )
@@ -56,16 +56,16 @@ def _iteration(path: Path, step: int | None) -> Path:
         complete = [entry.iteration for entry in kept if entry.is_complete]
         if not found and step is not None and complete:
             listed = ", ".join(map(str, sorted(set(complete))))
-            raise ModelRefused(
+            raise InputRefused(
                 f"{save} has no checkpoint of iteration {step}. Set --step to one of these: "
                 f"{listed}."
             )
         if not found:
-            raise ModelRefused(f"{save} has no complete Megatron checkpoint.")
+            raise InputRefused(f"{save} has no complete Megatron checkpoint.")
         stored = found[0]
     if stored.format != TORCH_DIST:
         state = f"has the format {stored.format}" if stored.format else "is incomplete"
-        raise ModelRefused(
+        raise InputRefused(
             f"{stored.folder} {state}, but everstep reads only torch_dist checkpoints. Save it in "
             "Megatron with --ckpt-format torch_dist."
         )

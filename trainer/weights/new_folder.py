@@ -13,15 +13,15 @@ from typing import TypeVar
 from rich.console import Console
 from rich.progress import Progress
 
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 
 T = TypeVar("T")
 
 
 def check_new(out: Path) -> None:
-    """Raise ModelRefused if `out` exists."""
+    """Raise InputRefused if `out` exists."""
     if out.exists():
-        raise ModelRefused(f"{out} already exists. Remove it, or choose another directory.")
+        raise InputRefused(f"{out} already exists. Remove it, or choose another directory.")
 
 
 def progress(tensors: Collection[T]) -> Iterator[T]:
@@ -37,7 +37,7 @@ def whole_or_absent(out: Path, size: int) -> Iterator[Path]:
     check_new(out)
     out.parent.mkdir(parents=True, exist_ok=True)
     if (free := shutil.disk_usage(out.parent).free) < size:
-        raise ModelRefused(
+        raise InputRefused(
             f"The export needs {size:,} bytes, but {out.parent} has only {free:,} free. Free some "
             "space, or choose a directory on another disk."
         )

@@ -17,7 +17,7 @@ from torch.distributed.checkpoint import metadata as records
 from torch.distributed.checkpoint.filesystem import _StorageInfo
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.model.torch_records import read_records
 
 RELEASE: Final = "release"
@@ -61,7 +61,7 @@ class TorchDistReader:
 
     def __init__(self, folder: Path) -> None:
         if not (folder / ".metadata").is_file():
-            raise ModelRefused(f"{folder} lacks .metadata. Save it with --ckpt-format torch_dist.")
+            raise InputRefused(f"{folder} lacks .metadata. Save it with --ckpt-format torch_dist.")
         self._folder = folder
         self._metadata = read_records(folder / ".metadata")
         self._places = {
@@ -70,7 +70,7 @@ class TorchDistReader:
         }
         for place in self._places.values():
             if (file := folder / place.relative_path).stat().st_size < place.offset + place.length:
-                raise ModelRefused(f"{file} is truncated. Copy it again.")
+                raise InputRefused(f"{file} is truncated. Copy it again.")
         self.shapes = dict[str, tuple[int, ...]]()
         self._keys = dict[str, tuple[str, tuple[int, ...]]]()
         for key, stored in self._metadata.state_dict_metadata.items():

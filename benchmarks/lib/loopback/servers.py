@@ -16,7 +16,7 @@ import psutil
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.leader.candidate import Candidate
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.store.etcd import EtcdStore
 from everstep.elastic.store.etcd_access import EtcdAccess

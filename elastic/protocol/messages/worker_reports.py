@@ -7,7 +7,7 @@ from enum import StrEnum
 
 import msgspec
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.requests import Relaunch

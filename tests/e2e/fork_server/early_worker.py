@@ -35,7 +35,7 @@ def _report(_standby: object, worker: Connection, *_: object, is_fit: bool) -> N
 
 
 if __name__ == "__main__":
-    from everstep.trainer.launch.megatron import head_start
+    from everstep.trainer.launch.starting import head_start
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
     head_start.HeadStart.__init__.__defaults__ = ((),)

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from everstep.elastic.agent.spawn import Child
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.health.events import DeviceId
-from everstep.trainer.launch.megatron import head_start
-from everstep.trainer.launch.megatron.head_start import HeadStart, last_code
+from everstep.trainer.launch.starting import head_start
+from everstep.trainer.launch.starting.head_start import HeadStart, last_code
 from everstep.trainer.megatron_loop.worker import shared_imports
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.code_archive import CodeSnapshot, Import, Start

@@ -17,7 +17,7 @@ from everstep.elastic.launch.same_job import check_code
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.memory import MemoryStore
-from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.reading.job_code import final_code
 from everstep.trainer.script import code_archive, user_files
 
 RUN = """

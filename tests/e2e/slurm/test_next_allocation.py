@@ -9,7 +9,7 @@ import pytest
 from everstep.elastic.allocation.node_membership import End
 from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm_job import END_FILE
-from everstep.trainer.launch.allocation_exit import tell_batch_script
+from everstep.trainer.launch.allocation.end_file import tell_batch_script
 from tests.e2e.slurm.batch_scripts import chained, script_of_the_manual
 from tests.e2e.slurm.cluster import can_start, local_slurm
 from tests.e2e.torchrun.jobs import until

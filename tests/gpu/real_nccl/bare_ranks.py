@@ -15,7 +15,7 @@ from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.communicators import keeper, teardown
 from everstep.trainer.megatron_loop.rank.worlds import serve_store
 from tests.emulator.forking import call

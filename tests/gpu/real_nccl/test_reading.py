@@ -2,9 +2,9 @@
 
 import pytest
 
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import read_flags
+from everstep.trainer.launch.reading.flags import read_flags
 
 
 def test_a_script_is_read_with_the_machines_own_gpu(tmp_path):
@@ -13,5 +13,5 @@ def test_a_script_is_read_with_the_machines_own_gpu(tmp_path):
         "import argparse, torch\n"
         "argparse.ArgumentParser().error(torch.cuda.get_device_properties(0).name)"
     )
-    with pytest.raises(ModelRefused, match="H100"):
+    with pytest.raises(InputRefused, match="H100"):
         read_flags(Script(str(script), (), 1))

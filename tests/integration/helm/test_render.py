@@ -33,7 +33,7 @@ from everstep.elastic.store.etcd_services import VARIABLE, member_services
 from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.short_job import load_as_written
-from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.launch.reading.flags import Flags, job_settings
 from tests.e2e.kubernetes.programs import CommandFailed, run
 
 WORKLOADS = ("statefulset", "job", "jobset")

@@ -13,7 +13,7 @@ from typing import TypeVar
 from everstep.elastic.faults.network import CLONE_NEWNET
 from everstep.elastic.linux.addresses import snapshot_hosts
 from everstep.elastic.linux.system_calls import call
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.server import SnapshotServer
 
@@ -73,7 +73,7 @@ class LinkedNodes:
 
     def snapshot(self, shard: bytes, ranks: int = 1, generation: int = 1) -> None:
         """Let node 0's ranks take a snapshot of step 0. Call this in that node's namespace."""
-        plan = MegatronPart(servers=self.servers, buddies={0: 1, 1: 0})
+        plan = RankSetup(servers=self.servers, buddies={0: 1, 1: 0})
 
         def take(rank: int) -> None:
             with closing(SnapshotWriter(plan, 0, TOKEN, generation, rank, ranks)) as writer:

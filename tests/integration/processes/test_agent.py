@@ -54,7 +54,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import publication
-from everstep.elastic.protocol.snapshots import MegatronPart, SnapshotId
+from everstep.elastic.protocol.snapshots import RankSetup, SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files import own_errors
 from everstep.elastic.snapshots import files
@@ -486,7 +486,7 @@ def test_snapshots_are_fenced_when_reported_and_outlive_the_registration(
         key = agent_key("job", 0)
         record = decode("job", key, await node.store.get(key))
         assert record.rack == "r1"
-        plan = MegatronPart(servers={0: record.snapshots}, buddies={})
+        plan = RankSetup(servers={0: record.snapshots}, buddies={})
         token = node.spawner.workers[node.devices[0]].spec.token
         with closing(SnapshotWriter(plan, 0, token, 1, 0, 1)) as writer:
             await node.command(Quiesce(2, False, (), "because"))
@@ -546,7 +546,7 @@ def test_an_agent_saves_its_snapshots_before_it_exits_and_retries_a_failed_write
         node = Node(tmp_path, health, save=str(tmp_path), save_seconds=seconds)
         serving = asyncio.create_task(node.agent.run())
         record = await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
-        plan = MegatronPart(servers={0: record.snapshots}, buddies={})
+        plan = RankSetup(servers={0: record.snapshots}, buddies={})
         token = node.spawner.workers[node.devices[0]].spec.token
         with closing(SnapshotWriter(plan, 0, token, 1, 0, 1)) as writer:
             for step in (0, 1):

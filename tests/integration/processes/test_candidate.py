@@ -16,8 +16,8 @@ from journals import complete
 from megatron_stage import MegatronStage
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import Finish
 from everstep.elastic.faults import injection
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.launch.job_end import wait_until_over

@@ -18,7 +18,7 @@ from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.file import load
 from everstep.trainer.launch.process_role import Role
-from everstep.trainer.launch.run_spec import run_spec
+from everstep.trainer.launch.starting.run_spec import run_spec
 
 
 def spec(run_dir, *settings):

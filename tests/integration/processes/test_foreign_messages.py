@@ -16,7 +16,7 @@ from torch.distributed import DistNetworkError
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.rendezvous.server import MAX_BYTES, Add, Put, RendezvousServer
 from everstep.elastic.wire.client import MessageConnection
-from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.frames import HEADER, frame
 from everstep.elastic.wire.signatures import password_of
 
 SECONDS = 10.0

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.launch.notices import NoticeSender, pass_notices
 from everstep.elastic.leader import background_writes
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
-from everstep.elastic.controller.events import DomainLabels, PodTrouble
+from everstep.elastic.controller.base.events import DomainLabels, PodTrouble
 from everstep.elastic.launch.broken_hosts import HostWatch
 from everstep.elastic.launch.kube_nodes import KubeNodes, drain_requests
 from everstep.elastic.launch.kube_pods import AgentPods, Checked

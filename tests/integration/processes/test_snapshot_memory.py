@@ -26,7 +26,7 @@ import pytest
 
 from everstep.elastic.checkpoint import retries
 from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
-from everstep.elastic.protocol.snapshots import HeldSnapshot, MegatronPart, SnapshotId
+from everstep.elastic.protocol.snapshots import HeldSnapshot, RankSetup, SnapshotId
 from everstep.elastic.snapshots import client, files, host_memory
 from everstep.elastic.snapshots.buffers import Buffers
 from everstep.elastic.snapshots.channel import (
@@ -43,7 +43,7 @@ from everstep.elastic.snapshots.client import SnapshotLost, SnapshotReader, Snap
 from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.snapshots.server import SnapshotServer
-from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.frames import HEADER, frame
 from everstep.elastic.wire.signatures import Signer, password_of
 
 HOST = "127.0.0.1"
@@ -99,14 +99,14 @@ class Nodes:
         token: str = TOKEN,
         kept: Buffers | None = None,
     ) -> SnapshotWriter:
-        plan = MegatronPart(servers=self.addresses, buddies={0: 1, 1: 0})
+        plan = RankSetup(servers=self.addresses, buddies={0: 1, 1: 0})
         writer = SnapshotWriter(plan, rank % 2, token, generation, rank, world_size, kept)
         return self.stack.enter_context(closing(writer))
 
     def reader(
         self, *holders: int, snapshot: SnapshotId = FIRST, token: str = TOKEN, folder: str = ""
     ) -> SnapshotReader:
-        plan = MegatronPart(
+        plan = RankSetup(
             servers=self.addresses, buddies={}, restore=snapshot, holders=(holders,), folder=folder
         )
         return self.stack.enter_context(closing(SnapshotReader(plan, 0, token)))
@@ -157,7 +157,7 @@ def test_a_finalized_share_is_on_both_nodes(nodes: Nodes, size: int) -> None:
 
 
 def test_a_single_node_holds_the_only_copy_with_a_large_index(nodes: Nodes) -> None:
-    plan, index = MegatronPart(servers=nodes.addresses, buddies={}), state(1, size=1 << 20) * 30
+    plan, index = RankSetup(servers=nodes.addresses, buddies={}), state(1, size=1 << 20) * 30
     with closing(SnapshotWriter(plan, 0, TOKEN, 1, 0, 1)) as writer:
         writer.memory(0, 8)
         writer.finalize(0, 0, index)
@@ -169,7 +169,7 @@ def test_a_single_node_holds_the_only_copy_with_a_large_index(nodes: Nodes) -> N
 def test_a_plan_can_have_the_other_copy_read_first(nodes: Nodes) -> None:
     take(nodes.writer(), 0)
     nodes.damage(1)
-    plan = MegatronPart(
+    plan = RankSetup(
         servers=nodes.addresses,
         buddies={},
         restore=FIRST,
@@ -366,10 +366,10 @@ def test_too_little_memory_is_refused_and_is_no_lost_connection(
 
 KILLED_WRITER = """
 import os, signal, sys
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots.client import SnapshotWriter
 
-plan = MegatronPart(servers=dict(enumerate(sys.argv[2:])), buddies={0: 1, 1: 0})
+plan = RankSetup(servers=dict(enumerate(sys.argv[2:])), buddies={0: 1, 1: 0})
 writer = SnapshotWriter(plan, 0, sys.argv[1], 1, 0, 1)
 for step in range(3):
     writer.memory(step, 4096)[:] = bytes([step]) * 4096

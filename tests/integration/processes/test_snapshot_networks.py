@@ -11,7 +11,7 @@ import pytest
 
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.linux.addresses import interface_of, snapshot_hosts
-from everstep.elastic.protocol.snapshots import MegatronPart, SnapshotId
+from everstep.elastic.protocol.snapshots import RankSetup, SnapshotId
 from everstep.elastic.snapshots import routes, send_window
 from everstep.elastic.snapshots.client import SnapshotReader, copy_rate_of
 from tests.integration.processes.linked_nodes import ROUTER, TOKEN, LinkedNodes
@@ -54,9 +54,7 @@ def test_copies_and_restores_take_the_named_or_fastest_link(stack, speeds, setti
     nodes = LinkedNodes(stack, **dict(zip(("eth0", "eth1", "ib0"), speeds, strict=True)))
     nodes.start(**settings)
     assert link_of_snapshot(nodes) == expected
-    plan = MegatronPart(
-        servers=nodes.servers, buddies={}, restore=SnapshotId(1, 0), holders=((1,),)
-    )
+    plan = RankSetup(servers=nodes.servers, buddies={}, restore=SnapshotId(1, 0), holders=((1,),))
     before, restored = received(nodes, expected), bytearray(len(SHARD))
     with closing(SnapshotReader(plan, 0, TOKEN)) as reader:
         nodes.on(0, lambda: reader.read(0, [(0, memoryview(restored))]))

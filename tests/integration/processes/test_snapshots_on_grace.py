@@ -11,7 +11,7 @@ import pytest
 
 from everstep.elastic.linux import memory_policy, numa_nodes
 from everstep.elastic.linux.memory_policy import MPOL_BIND, MemoryPolicy, get_policy, set_policy
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.server import SnapshotServer
 
@@ -54,7 +54,7 @@ def take_two_snapshots():
     with ExitStack() as stack:
         servers = [stack.enter_context(closing(SnapshotServer(n, "token", print))) for n in (0, 1)]
         addresses = {node: it.start("127.0.0.1") for node, it in enumerate(servers)}
-        plan = MegatronPart(servers=addresses, buddies={0: 1, 1: 0})
+        plan = RankSetup(servers=addresses, buddies={0: 1, 1: 0})
         writer = stack.enter_context(closing(SnapshotWriter(plan, 0, "token", 1, 0, 1)))
         for step in 0, 1:
             writer.memory(step, 4096)

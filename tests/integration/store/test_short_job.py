@@ -10,20 +10,19 @@ from uuid import uuid4
 import pytest
 import yaml
 
+from everstep.elastic.launch.protocol_version import join_protocol
 from everstep.elastic.launch.same_job import check_code, check_settings
 from everstep.elastic.launch.stored_job import NoJob
-from everstep.elastic.launch.upgrade import join_protocol
 from everstep.elastic.store.open import open_store
 from everstep.trainer.config.file import ConfigError
 from everstep.trainer.config.script import split_arguments
 from everstep.trainer.config.short_job import load_as_written
-from everstep.trainer.launch import script_command
-from everstep.trainer.launch.megatron import flags
-from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
-from everstep.trainer.launch.read_job import read_job
-from everstep.trainer.launch.run_spec import run_spec
-from everstep.trainer.launch.shared_job import for_agent, for_command, for_controller
+from everstep.trainer.launch.reading import flags, script_command
+from everstep.trainer.launch.reading.read_job import read_job
+from everstep.trainer.launch.reading.shared_job import for_agent, for_command, for_controller
+from everstep.trainer.launch.starting.prepare import prepare
+from everstep.trainer.launch.starting.run_spec import run_spec
 from everstep.trainer.script import code_archive
 
 RUN, JOB = Path("run"), Path("job.yaml")

@@ -33,7 +33,7 @@ def lose_a_gpu(folder, *flags, gpus=4, total=80 << 30, settings=SETTINGS, **opti
 
 
 def with_gpus_of(total):
-    from everstep.elastic.planning.megatron import memory
+    from everstep.elastic.planning.costs import memory
     from everstep.trainer.emulator.driver import MEMORY
     from everstep.trainer.emulator.nccl import communicator
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 import torch
 
-from everstep.elastic.planning.megatron.guest_costs import pace
-from everstep.elastic.planning.megatron.memory import whole_bytes, whole_peak
-from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.costs.guest_costs import pace
+from everstep.elastic.planning.costs.memory import whole_bytes, whole_peak
+from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.trainer.megatron_loop.adapter.model_sizes import model_sizes
 from everstep.trainer.model.job_shape import job_shape
 from tests.unit.megatron_jobs import MegatronJob

@@ -16,7 +16,7 @@ FORGIVING = ["health.flap_window_seconds=0.001", "health.quarantine_max_seconds=
 
 def drain(node, step):
     """A patch: what ``everstep drain`` does, once `step` is committed."""
-    from everstep.elastic.controller.commits import Commits
+    from everstep.elastic.controller.state.commits import Commits
     from everstep.elastic.launch import local
     from everstep.elastic.launch.stored_job import request_drain
 

@@ -57,6 +57,6 @@ def chaos(name, *values):
 
 
 def treat_job_as_long():
-    from everstep.elastic.controller.megatron import warm_ups
+    from everstep.elastic.controller.recovery import warm_ups
 
     warm_ups.WORTH_WAITING = 0

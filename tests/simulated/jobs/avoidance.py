@@ -12,7 +12,7 @@ from typing import Any
 from clock import Clock
 from sim_store import SimChange
 
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.bans import Ban, Subject
 from everstep.elastic.protocol.journal.entry import JournalEntry

@@ -18,7 +18,7 @@ from oracle import Oracle
 from sim_process import Process
 from sim_store import SimChange
 
-from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.bans import Ban, Subject
 from everstep.elastic.protocol.journal.entry import JournalEntry

@@ -15,10 +15,10 @@ from sim_ranks import SimRank, SimWorker, Stopped
 from small_model import small_model
 from world import World
 
-from everstep.elastic.planning.job_shape import GuestRules, JobShape
+from everstep.elastic.planning.shape.job_shape import GuestRules, JobShape
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 GRIDS = (
     *((2, 1, 2, 1, 1), (2, 1, 3, 1, 1), (3, 1, 2, 1, 1), (4, 1, 2, 1, 1), (3, 1, 3, 1, 1)),

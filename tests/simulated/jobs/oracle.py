@@ -28,7 +28,7 @@ from sim_store import SimChange
 from snapshot_oracle import SnapshotOracle
 from store_port import JOB
 
-from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import EntryId, JournalEntry
 from everstep.elastic.protocol.keys import leader_key

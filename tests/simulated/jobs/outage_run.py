@@ -19,7 +19,7 @@ from save_files import SaveFiles
 from everstep.elastic.leader import term
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import Flags, config_of_flags
+from everstep.trainer.launch.reading.flags import Flags, config_of_flags
 
 TROUBLED_STARTS = 2
 """The start after these meets no new fault, and must complete the run."""
@@ -41,7 +41,7 @@ class OutageRun:
             TemporaryDirectory(prefix="everstep-sim-") as folder,
             patch.object(term, "TICK_SECONDS", TICK_SECONDS),
             # The simulated checkpoints are empty files, and none that is complete is damaged.
-            patch("everstep.trainer.launch.megatron.resume.looks_whole", return_value=True),
+            patch("everstep.trainer.launch.resuming.resume.looks_whole", return_value=True),
         ):
             self.run_dir = Path(folder, "run")
             self.run_dir.mkdir()

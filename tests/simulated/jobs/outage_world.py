@@ -24,17 +24,17 @@ from world import World
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate
-from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.journal import Listener, Recorder
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.snapshots.held_shards import SlotId
-from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.launch.megatron.resume import look_at_save
-from everstep.trainer.launch.megatron.start import NotResumable
+from everstep.ntp.layout.coordinate import Coordinate
+from everstep.trainer.launch.resuming.resume import look_at_save
+from everstep.trainer.launch.resuming.start import NotResumable
 
 if TYPE_CHECKING:
     from outage_run import OutageRun

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from random import Random
 
-from everstep.elastic.controller.phases import Phase
+from everstep.elastic.controller.base.phases import Phase
 
 
 class Kind(StrEnum):

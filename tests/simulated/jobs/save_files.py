@@ -9,8 +9,8 @@ from sim_save import Files, SaveDirectory, Shard
 
 from everstep.elastic.checkpoint.megatron_tracker import METADATA, TRACKER, folder_of
 from everstep.elastic.checkpoint.skipped import set_aside
-from everstep.elastic.controller.events import SnapshotsFound
-from everstep.elastic.leader.checkpoint_location import SaveLocation
+from everstep.elastic.controller.base.events import SnapshotsFound
+from everstep.elastic.leader.save_location import SaveLocation
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.snapshots.files import remove_up_to, shard_name

@@ -19,8 +19,8 @@ from sim_store import SimChange
 from store_port import JOB
 from world import World
 
-from everstep.elastic.controller.events import Finish
-from everstep.elastic.planning.job_shape import JobShape, ReplicaRange
+from everstep.elastic.controller.base.events import Finish
+from everstep.elastic.planning.shape.job_shape import JobShape, ReplicaRange
 from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.messages import Adopt, ScaleRequested, ScaleState
 from everstep.elastic.protocol.plan import Plan

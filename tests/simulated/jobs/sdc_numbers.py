@@ -12,7 +12,7 @@ from random import Random
 
 from sdc_scenarios import log_uniform
 
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 LOSS = 2.0
 LARGEST_NORM = 1.8e19

@@ -24,7 +24,7 @@ from sdc_scenarios import SCRIPTS, WARM_UP
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding
 from everstep.trainer.megatron_loop.base.assignment import RankContext

@@ -21,12 +21,12 @@ from sdc_oracle import FaultyOracle, HealthyOracle
 from sdc_ranks import Abandoned, Ranks, State, quiet_curve, stand_ins
 from sdc_scenarios import HOUR, with_faulty_gpu, with_spiky_data
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig, SpikeConfig
-from everstep.elastic.controller.events import Finish, Send, Tick
-from everstep.elastic.controller.phases import Phase
+from everstep.elastic.controller.base.events import Finish, Send, Tick
+from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import ResumedEntry

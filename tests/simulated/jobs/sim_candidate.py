@@ -21,14 +21,14 @@ from sim_process import Process
 from store_port import JOB, StorePort
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
-from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import (
+from everstep.elastic.controller.base.events import (
     AgentGone,
     Effect,
     Event,
     NodeLost,
     Send,
 )
+from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import Term

@@ -21,7 +21,7 @@ from everstep.elastic.protocol.messages import GuestsRefused, RecoveryPhase, Ste
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.error_causes import cause_in
 from everstep.health.hangs import StackSnapshot
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 if TYPE_CHECKING:
     from guest_world import GuestWorld

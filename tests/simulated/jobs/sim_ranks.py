@@ -21,9 +21,9 @@ from sim_process import Body, Mailbox, Process, Task, Wait
 from sim_save import Shard
 from sim_snapshots import SimMemory
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS
-from everstep.elastic.planning.megatron.verdicts import CheckEvidence, judge
+from everstep.elastic.planning.verdicts import CheckEvidence, judge
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -62,7 +62,7 @@ from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker import restarts
 from everstep.health.error_causes import cause_in
 from everstep.health.hangs import StackSnapshot
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.votes import step_end
 from everstep.trainer.megatron_loop.votes.step_end import EXIT, PAUSE, SAVE, Facts, StepEnd, Then
 

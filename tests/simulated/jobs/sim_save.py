@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from clock import Clock
 from sim_process import Process, Wait
 
-from everstep.elastic.controller.events import SnapshotsFound
+from everstep.elastic.controller.base.events import SnapshotsFound
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 

@@ -14,16 +14,10 @@ import pytest
 from megatron_cluster import Cluster
 
 from benchmarks.lib.megatron_losses import MODELS, PublishedJob
-from everstep.elastic.planning.megatron import (
-    choice,
-    domains,
-    full_replicas,
-    guest_sizes,
-    locality,
-    memory,
-    step,
-)
-from everstep.elastic.planning.megatron_model import GuestSize, load_of
+from everstep.elastic.planning import choice
+from everstep.elastic.planning.costs import guest_sizes, memory, step
+from everstep.elastic.planning.placing import domains, full_replicas, locality
+from everstep.elastic.planning.shape.model_sizes import GuestSize, load_of
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.plan import NoPlan
 

@@ -10,9 +10,9 @@ from guest_world import GuestWorld
 from msgspec import structs
 from sim_guests import WholeRank
 
-from everstep.elastic.controller.megatron import guest_calibration
-from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.megatron.step import plan_step, running_step
+from everstep.elastic.controller.changes import guest_calibration
+from everstep.elastic.planning.costs.step import plan_step, running_step
+from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.run_files.lines import read_lines
 
 SEEDS, STEPS, LOSS = int(os.environ.get("EVERSTEP_SIM_SEEDS", "200")) * 3 // 50, 60, 12

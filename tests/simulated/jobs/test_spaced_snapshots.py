@@ -17,7 +17,7 @@ from spike_world import SpikeWorld
 from update_world import UpdateWorld
 from world import World
 
-from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
+from everstep.elastic.controller.snapshots.snapshot_requests import SnapshotRequests
 from everstep.elastic.snapshots.pace import Pace
 
 CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")

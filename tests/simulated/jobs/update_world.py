@@ -16,7 +16,7 @@ from sim_ranks import SimRank, SimWorker
 from store_port import JOB
 from world import World
 
-from everstep.elastic.planning.megatron.command_shape import command_shape
+from everstep.elastic.planning.shape.command_shape import command_shape
 from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.updates import (
     TRIAL_STEPS,

@@ -33,22 +33,22 @@ from sim_snapshots import SimMemory
 from sim_store import SimChange, SimStore
 
 from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.base.events import Finish
+from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.controller.controller import DEFAULT_RERUNS
-from everstep.elastic.controller.events import Finish
-from everstep.elastic.controller.phases import Phase
-from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.controller.state.saves import NO_SAVES
 from everstep.elastic.faults.schema import Fault
-from everstep.elastic.planning.job_shape import (
+from everstep.elastic.planning.shape.job_shape import (
     JobShape,
-    MegatronRules,
     PlacementRules,
+    ScriptRules,
 )
 from everstep.elastic.protocol.keys import job_prefix
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 STUCK_SECONDS = 120.0
 """Virtual time after the last fault, or its end, in which a job must be completed or halted."""
@@ -123,7 +123,7 @@ class World:
         """The job."""
         rng = self._rng
         tensor, stages, replicas, together, context = rng.choice(self.grids)
-        rules = MegatronRules(
+        rules = ScriptRules(
             replicas_together=together,
             fewest_replicas=rng.choice((together, together, together, replicas)),
             adjacent_replicas=rng.choice((0, together)),

@@ -6,7 +6,7 @@ import pytest
 from random_faults import Kind
 from violations import assert_found
 
-from everstep.elastic.controller.events import Effect, Event, Tick
+from everstep.elastic.controller.base.events import Effect, Event, Tick
 from everstep.elastic.leader.term import Term
 from everstep.elastic.store.job_clock import JobClock
 

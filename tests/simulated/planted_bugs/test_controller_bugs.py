@@ -13,12 +13,12 @@ from scaling_world import ScaledWorld
 from violations import assert_found, first_violation, first_violation_with
 
 from everstep.elastic.agent.progress import PendingProgress
-from everstep.elastic.controller.events import Effect, ForgetPlan
-from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.megatron.job import MegatronJob
-from everstep.elastic.controller.membership import Membership
-from everstep.elastic.controller.saves import MegatronSaves
-from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.controller.base.events import Effect, ForgetPlan
+from everstep.elastic.controller.hooked_job import HookedJob
+from everstep.elastic.controller.state.job import Job
+from everstep.elastic.controller.state.saves import Saves
+from everstep.elastic.controller.workers.membership import Membership
+from everstep.elastic.controller.workers.stalls import Stalls
 from everstep.elastic.protocol.messages import Adopt
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
@@ -81,7 +81,7 @@ def test_a_violation_tells_its_story_and_how_to_rerun_it(monkeypatch: pytest.Mon
 
 
 def test_a_node_that_may_leave_while_it_has_ranks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MegatronJob, "nodes_in_use", lambda job: frozenset())
+    monkeypatch.setattr(HookedJob, "nodes_in_use", lambda job: frozenset())
     assert_found(monkeypatch, "a drain alone|leaves with the loaded snapshot", Kind.DRAIN)
 
 
@@ -109,7 +109,7 @@ def test_a_plan_told_as_a_change_to_an_older_one_is_found(monkeypatch: pytest.Mo
             known.popitem()
         return publication(known, plan)
 
-    monkeypatch.setattr("everstep.elastic.controller.job.publication", late)
+    monkeypatch.setattr("everstep.elastic.controller.state.job.publication", late)
     assert_found(monkeypatch, "not the newest one")
 
 
@@ -121,7 +121,7 @@ def test_plans_deleted_without_a_whole_one_before_the_rest_are_found(
         return [effect for effect in effects if isinstance(effect, ForgetPlan)]
 
     forget_plans = Job.forget_plans
-    monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 1)
+    monkeypatch.setattr("everstep.elastic.controller.state.job.KEPT_PLANS", 1)
     monkeypatch.setattr(Job, "forget_plans", forget)
     assert_found(monkeypatch, "is gone before")
 
@@ -164,12 +164,12 @@ def test_a_stall_that_counts_after_its_generation_is_found(
 
 
 def test_a_stall_that_nobody_breaks_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MegatronJob, "break_stall", lambda job, awaited, now: [])
+    monkeypatch.setattr(HookedJob, "break_stall", lambda job, awaited, now: [])
     assert_found(monkeypatch, "is left waiting", Kind.HANG_GPU)
 
 
 def test_a_save_that_is_never_due_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MegatronSaves, "check", lambda *_: [])
+    monkeypatch.setattr(Saves, "check", lambda *_: [])
     # A third of these longer jobs have no faults.
     worlds = (ScaledWorld(seed) for seed in range(1, 1000, 3))
     with pytest.raises(Violation, match="no checkpoint is complete"):

@@ -7,9 +7,9 @@ from guest_world import GuestWorld
 from msgspec.structs import replace
 from violations import first_violation
 
-from everstep.elastic.controller import draining
-from everstep.elastic.controller.megatron import repeated_steps
-from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.controller.changes import draining
+from everstep.elastic.controller.policy.policy import FailurePolicy
+from everstep.elastic.controller.recovery import repeated_steps
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.plan import Plan
 

@@ -4,8 +4,8 @@ import pytest
 from patience_world import WORLDS
 from violations import first_violation
 
-from everstep.elastic.controller.megatron.policy import evidence, table
-from everstep.elastic.controller.megatron.policy.history import History
+from everstep.elastic.controller.policy import evidence, table
+from everstep.elastic.controller.policy.history import History
 
 BUGS = {
     "an I/O error is a bug": (evidence, "outage_in", lambda *_, **__: None),

@@ -13,7 +13,7 @@ from random_faults import Kind
 from sim_store import SimStore
 from violations import assert_found
 
-from everstep.elastic.controller.events import Effect, Event, Finish
+from everstep.elastic.controller.base.events import Effect, Event, Finish
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.term import Term

@@ -13,16 +13,16 @@ from violations import first_violation
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.megatron.job import MegatronJob
-from everstep.elastic.controller.megatron.policy import restrictions
-from everstep.elastic.controller.megatron.policy.evidence import FailureEvidence
-from everstep.elastic.controller.megatron.policy.history import History
-from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
-from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
-from everstep.elastic.controller.megatron.terminations import Terminations
-from everstep.elastic.controller.quiescence import Quiescence
-from everstep.elastic.controller.saves import MegatronSaves
-from everstep.elastic.leader.checkpoint_location import SaveLocation
+from everstep.elastic.controller.hooked_job import HookedJob
+from everstep.elastic.controller.policy import restrictions
+from everstep.elastic.controller.policy.evidence import FailureEvidence
+from everstep.elastic.controller.policy.history import History
+from everstep.elastic.controller.snapshots.snapshot_search import SnapshotSearch
+from everstep.elastic.controller.snapshots.snapshot_writes import SnapshotWrites
+from everstep.elastic.controller.snapshots.terminations import Terminations
+from everstep.elastic.controller.state.saves import Saves
+from everstep.elastic.controller.workers.quiescence import Quiescence
+from everstep.elastic.leader.save_location import SaveLocation
 from everstep.elastic.leader.term import Term
 
 
@@ -96,17 +96,17 @@ def test_a_leader_that_knows_only_reported_checkpoints_is_found(monkeypatch):
 
 
 def test_a_read_error_that_counts_as_damage_is_found(monkeypatch):
-    refuse_checkpoint = MegatronJob.refuse_checkpoint
+    refuse_checkpoint = HookedJob.refuse_checkpoint
 
     def as_damaged(job, refused, now):
         return refuse_checkpoint(job, structs.replace(refused, is_damaged=True), now)
 
-    monkeypatch.setattr(MegatronJob, "refuse_checkpoint", as_damaged)
+    monkeypatch.setattr(HookedJob, "refuse_checkpoint", as_damaged)
     assert "was intact in a" in violation()
 
 
 def test_a_return_to_the_initial_weights_is_found(monkeypatch):
-    monkeypatch.setattr(MegatronSaves, "has_saved", False)
+    monkeypatch.setattr(Saves, "has_saved", False)
     found = violation_with(monkeypatch, Faults._damage_checkpoint, Faults._lose_nodes)
     assert "a run that has saved starts anew" in found
 

@@ -3,7 +3,7 @@
 from spike_world import SpikeWorld
 from violations import first_violation
 
-from everstep.elastic.controller.megatron.rollbacks import Rollbacks
+from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.worker import restarts
 
 

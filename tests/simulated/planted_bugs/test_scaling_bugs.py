@@ -3,7 +3,7 @@
 from scaling_world import ScaledWorld
 from violations import first_violation
 
-from everstep.elastic.controller.scaling import Scaling
+from everstep.elastic.controller.state.scaling import Scaling
 
 
 def test_a_leader_that_knows_only_the_newest_request_is_found(monkeypatch):

@@ -7,7 +7,7 @@ from clock import Violation
 from sdc_scenarios import DAY, LONG_RUN
 from sdc_world import faulty_world, healthy_world
 
-from everstep.elastic.controller.megatron.flaky_gpus import FlakyGpus
+from everstep.elastic.controller.results.flaky_gpus import FlakyGpus
 from everstep.trainer.megatron_loop.reruns.control import Control
 from everstep.trainer.numerics import backoff
 

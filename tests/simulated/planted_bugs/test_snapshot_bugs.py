@@ -9,8 +9,8 @@ from random_faults import Kind, SimFault
 from violations import first_violation, first_violation_with
 from world import World
 
-from everstep.elastic.controller.megatron import states as megatron_states
-from everstep.elastic.controller.megatron.states import MegatronStates
+from everstep.elastic.controller.snapshots import states as megatron_states
+from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.snapshots.commits import Commits
 
 
@@ -60,10 +60,10 @@ def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) ->
 
 def test_a_node_that_leaves_with_the_loaded_snapshot_before_a_commit_is_found(monkeypatch) -> None:
     while_loading = property(lambda states: states._job.ran != max(states._job.plans))
-    monkeypatch.setattr(MegatronStates, "needs_loaded", while_loading)
+    monkeypatch.setattr(States, "needs_loaded", while_loading)
     assert "leaves with the loaded snapshot" in first_violation(162)[0]
 
 
 def test_a_halt_that_does_not_save_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MegatronStates, "is_unsaved", lambda states, state: False)
+    monkeypatch.setattr(States, "is_unsaved", lambda states, state: False)
     assert "is not saved" in first_violation(100)[0]

@@ -6,7 +6,7 @@ import pytest
 from builders import first_plan
 from msgspec.structs import replace
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.leader import last_resort
 from everstep.elastic.leader.last_resort import Patience
 from everstep.elastic.protocol.messages import (

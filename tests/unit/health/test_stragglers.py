@@ -6,7 +6,7 @@ import pytest
 from builders import job_shape, step_done
 from megatron_cluster import Cluster
 
-from everstep.elastic.controller.slow_devices import SlowDevices
+from everstep.elastic.controller.workers.slow_devices import SlowDevices
 from everstep.health.events import DeviceId
 from everstep.health.signals import Reading
 from everstep.health.stragglers import Stragglers

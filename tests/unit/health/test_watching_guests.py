@@ -8,9 +8,9 @@ from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.slow_devices import SlowDevices
-from everstep.elastic.controller.stalls import Stalls
-from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.controller.workers.slow_devices import SlowDevices
+from everstep.elastic.controller.workers.stalls import Stalls
+from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 from everstep.elastic.config.base import MAX_STEPS
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config import checkpoint_flags
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.adapter import (
     features,
@@ -54,7 +54,7 @@ class Facts(NamedTuple):
 def facts_of(
     args: Namespace, grids: Grids, script: Script, *, execs: int, torch_lacks: str
 ) -> Facts:
-    """Return the facts of a script whose flags `FinalFlags` has reported. Raises ModelRefused.
+    """Return the facts of a script whose flags `FinalFlags` has reported. Raises InputRefused.
 
     The script has executed a new Python `execs` times. `torch_lacks` says why this torch cannot
     recover in place, or is "".
@@ -109,7 +109,7 @@ def ranks_together(args: Namespace) -> int:
 def _batch_sizes(args: Namespace) -> list[tuple[int, int]]:
     """Return the global batch sizes of a run, each with its number of steps.
 
-    The last size has 0 steps if the flags do not give the run's length. Raises ModelRefused.
+    The last size has 0 steps if the flags do not give the run's length. Raises InputRefused.
     """
     from megatron.core import num_microbatches_calculator as calculator
 
@@ -132,7 +132,7 @@ def _batch_sizes(args: Namespace) -> list[tuple[int, int]]:
             **{name: getattr(args, name) for name in ramp_flags},
         )
     except (AssertionError, ValueError) as error:
-        raise ModelRefused(f"Megatron rejects the batch sizes: {error}") from None
+        raise InputRefused(f"Megatron rejects the batch sizes: {error}") from None
     if getattr(args, ramp_flags[0]) is None or not (args.train_iters or args.train_samples):
         steps = args.train_iters or (args.train_samples or 0) // args.global_batch_size
         return [(size_after(0), steps)]

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.protocol.bans import Subject
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.versions import NEWEST_MEGATRON
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.batches.feature import BATCHES
@@ -116,9 +116,9 @@ def in_order() -> tuple[Feature, ...]:
 
 
 def check() -> list[str]:
-    """Return a note for each feature that is off. Raises ModelRefused if every job needs it."""
+    """Return a note for each feature that is off. Raises InputRefused if every job needs it."""
     if why := _why_off(feature for feature in in_order() if not feature.without):
-        raise ModelRefused(f"everstep cannot follow the steps of {_installed()}, because {why}.")
+        raise InputRefused(f"everstep cannot follow the steps of {_installed()}, because {why}.")
     off = ((it, it.why_off()) for it in in_order() if it not in _IN_LEVELS)
     return [f"Switched off {it.name}, because {why}. {it.without}" for it, why in off if why]
 

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from math import lcm
 from typing import Any
 
-from everstep.elastic.planning.module_grids import LANGUAGE
+from everstep.elastic.planning.shape.module_grids import LANGUAGE
 from everstep.trainer.megatron_loop.adapter import features
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 

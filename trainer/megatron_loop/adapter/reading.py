@@ -27,7 +27,7 @@ import torch
 
 from everstep.elastic.run_files.redaction import redacted
 from everstep.health.formatting import gist
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import hidden_checkout, untested_megatron
 from everstep.trainer.megatron_loop.adapter import (
@@ -95,7 +95,7 @@ class Findings:
 
 End = Callable[[Namespace | BaseException], NoReturn]
 """Ends the process with the validated flags. It gets NoHooks instead if the script can only be
-restarted, ModelRefused if it cannot run at all, and Inconclusive if the read has merely failed."""
+restarted, InputRefused if it cannot run at all, and Inconclusive if the read has merely failed."""
 
 
 def read(script: Script, stand_ins: StandIns, found: Findings, end: End) -> NoReturn:
@@ -120,7 +120,7 @@ def _outcome_after(
 
     Only a mistake that the read cannot have caused refuses the job.
     """
-    if isinstance(error, ModelRefused | NoHooks) or bug_in(error):
+    if isinstance(error, InputRefused | NoHooks) or bug_in(error):
         return error
     asks_for_help = bool({"-h", "--help"} & {*script.arguments})
     if type(error) is SystemExit:
@@ -349,7 +349,7 @@ def _set_world_size(script: Script, args: Namespace) -> None:
     args.world_size = script.world_size or least
     os.environ["WORLD_SIZE"] = str(args.world_size)
     if args.world_size % least:
-        raise ModelRefused(
+        raise InputRefused(
             f"The job has {args.world_size} ranks (--nproc-per-node x --nnodes, minus "
             f"cluster.spare_devices), but its parallel sizes need a multiple of {least}. Change "
             "the number of ranks or the parallel sizes."

@@ -13,10 +13,10 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, SaveRequested
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import Guest, MegatronPart
+from everstep.elastic.protocol.snapshots import Guest, RankSetup
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink, Assigned
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.config.run import RunConfig
 
 
@@ -110,7 +110,7 @@ class RankContext:
         return self.spec.member.device.node
 
     @property
-    def megatron(self) -> MegatronPart:
+    def megatron(self) -> RankSetup:
         """The plan's guests, the snapshot to load and the like."""
         return self.plan.megatron
 

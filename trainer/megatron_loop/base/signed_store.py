@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import torch.distributed as dist
 
-from everstep.elastic.wire.server import HEADER, frame
+from everstep.elastic.wire.frames import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer
 from everstep.trainer.megatron_loop.base.interruption import Interruption, in_background
 from everstep.trainer.megatron_loop.base.variables import FOREVER

@@ -14,8 +14,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
-from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.linux.file_systems import refresh_names

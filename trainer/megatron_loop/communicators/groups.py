@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from everstep.elastic.protocol.messages import CommunicatorCounts
 from everstep.elastic.protocol.topology import Member
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore

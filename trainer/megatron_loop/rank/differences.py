@@ -14,9 +14,9 @@ from typing import Any, Final
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.trainer.config.checkpoint_flags import SAVE, TRAINS_NOTHING, load_flags
 from everstep.trainer.config.facts import Sections, facts_in
+from everstep.trainer.config.from_flags import FROM_FLAGS
 from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import FROM_FLAGS
 from everstep.trainer.config.updated import value_of
 from everstep.trainer.script.save_names import is_renamed
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import traceback
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.retries import StorageUnreadable
-from everstep.elastic.controller.errors import mentions
+from everstep.elastic.controller.base.errors import mentions
 from everstep.elastic.faults.in_worker import InjectedFault
-from everstep.elastic.planning.megatron.verdicts import judge_restore
+from everstep.elastic.planning.verdicts import judge_restore
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ConnectionLost,

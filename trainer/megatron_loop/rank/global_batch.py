@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from fractions import Fraction
 
-from everstep.elastic.planning.megatron.cuda_graphs import why_eager
-from everstep.elastic.planning.megatron.memory import Fit
+from everstep.elastic.planning.costs.cuda_graphs import why_eager
+from everstep.elastic.planning.costs.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.interleaving import Interleaving
 from everstep.trainer.config.ramp import samples_before
@@ -19,7 +19,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches impor
 from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_fewer_replicas
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.model.megatron_shape import module_grids
+from everstep.trainer.model.job_shape import module_grids
 
 
 def divide_global_batch(assignment: RankContext) -> Callable[[], Replicas]:

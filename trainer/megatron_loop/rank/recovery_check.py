@@ -1,7 +1,7 @@
 """A rank's part in the check of a recovery, which comes before Megatron logs or saves the step.
 
-`elastic.controller.megatron.recovery_checks` chooses the step, and
-`elastic.planning.megatron.verdicts` judges its result. On a changed layout, every other step must
+`elastic.controller.snapshots.recovery_checks` chooses the step, and
+`elastic.planning.verdicts` judges its result. On a changed layout, every other step must
 pass the `audit` of its samples too.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.elastic.planning.megatron.verdicts import (
+from everstep.elastic.planning.verdicts import (
     CheckEvidence,
     ask_for_second_step,
     find_dispute,

@@ -3,7 +3,7 @@
 A recovery resets whatever state everstep cannot see, such as a private random generator or a
 shuffle buffer. A spike of the data then vanishes in its rerun just as the error of a GPU does. Only
 a job that reproduces a known step may therefore blame a GPU for that.
-`elastic.controller.megatron.rerun_controls` chooses the step.
+`elastic.controller.results.rerun_controls` chooses the step.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from everstep.elastic.planning.megatron.verdicts import Tolerance
+from everstep.elastic.planning.verdicts import Tolerance
 from everstep.elastic.protocol.anomalies import KnownStep
 
 DOUBT = (

@@ -20,11 +20,11 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
-from everstep.elastic.planning.megatron.verdicts import TOLERANCES
+from everstep.elastic.planning.verdicts import TOLERANCES
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.ownership import CHECKSUMS, remove
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.passes import Recorder, RepeatedRuns
 from everstep.trainer.megatron_loop.base.assignment import RankContext

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable
 from typing import Final, NoReturn, Protocol
 
-from everstep.elastic.planning.megatron.verdicts import tolerance_for
+from everstep.elastic.planning.verdicts import tolerance_for
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
 from everstep.elastic.protocol.messages import Anomaly, StepDone
 from everstep.elastic.protocol.plan import PendingRerun

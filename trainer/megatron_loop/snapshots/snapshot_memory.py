@@ -12,7 +12,7 @@ from everstep.elastic.snapshots.allocated import allocated
 from everstep.elastic.snapshots.client import drop_older
 from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers

@@ -20,7 +20,7 @@ import psutil
 from setproctitle import setproctitle
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
-from everstep.elastic.controller.errors import mentions
+from everstep.elastic.controller.base.errors import mentions
 from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.system_calls import PR_SET_PDEATHSIG, adopt_orphans, call
@@ -38,7 +38,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.error_causes import ErrorCause
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
 from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
@@ -152,7 +152,7 @@ class _Command:
                 "" if choice.arguments else why_not_to_start(config, run_dir, is_restart=is_restart)
             )
             refusal = refusal or damage_to_repeat(config)
-        except ModelRefused as error:
+        except InputRefused as error:
             last_line = str(error).strip().rpartition("\n")[2]
             problem = f"a failed check of whether the script resumes ({last_line})"
             self._link.send(ScriptRaised(*self._sender, 0, problem, str(error)))

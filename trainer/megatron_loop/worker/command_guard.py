@@ -24,8 +24,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 )
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
-from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
@@ -46,7 +46,7 @@ must not be taken for hung."""
 def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> str:
     """Return how the unchanged command would overwrite its run, or "".
 
-    Raises OSError or ModelRefused if the checkpoints or the script cannot be read.
+    Raises OSError or InputRefused if the checkpoints or the script cannot be read.
     """
     megatron = config.megatron
     script = config.script.called
@@ -163,5 +163,5 @@ def _read_again(script: Script) -> PlainLoad | None:
     doing = f"checking that {script.path} resumes"
     read = run_in_subprocess(function, question, _Read, doing, script.wrapper)
     if read.has_failed and read.plain_load is None:
-        raise ModelRefused(read.settings["megatron"]["why_no_hooks"])
+        raise InputRefused(read.settings["megatron"]["why_no_hooks"])
     return read.plain_load

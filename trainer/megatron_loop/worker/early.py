@@ -1,6 +1,6 @@
 """A worker that is forked before its agent exists, so that its standby can import Megatron.
 
-`trainer.launch.megatron.head_start` starts it, and decides whether the job may use it. Importing
+`trainer.launch.starting.head_start` starts it, and decides whether the job may use it. Importing
 this module does not load torch.
 """
 

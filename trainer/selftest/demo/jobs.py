@@ -20,7 +20,7 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, 
 from everstep.elastic.run_files.lines import read_journal, read_summary
 from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
 from everstep.elastic.run_files.run_dir import CHECKPOINTS, RunDirTaken, held
-from everstep.trainer.launch.prepare import RunRefused
+from everstep.trainer.launch.starting.prepare import RunRefused
 from everstep.trainer.selftest.commands import (
     RunError,
     command,

@@ -25,14 +25,14 @@ from everstep.elastic.allocation.node_membership import (
 from everstep.elastic.allocation.rounds import Round, Seat, next_round
 from everstep.elastic.allocation.torchrun import of_torchrun, of_variables
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
-from everstep.elastic.launch import upgrade
+from everstep.elastic.launch import protocol_version
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.linux.addresses import interface_of, own_address
 from everstep.elastic.protocol.keys import protocol_key
 from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.node_signals import NodeState
-from everstep.trainer.launch.batch_script import planned
+from everstep.trainer.launch.allocation.batch_script import planned
 
 GIVEN = Allocation("job 7", 34, 0, "gpu-0123", 8, "127.0.0.1", is_slurm=True)
 
@@ -206,10 +206,10 @@ def test_a_process_joins_only_a_job_of_its_own_protocol(theirs):
     async def main():
         store = MemoryStore()
         for _ in range(2):
-            await upgrade.join_protocol(store, "a")
+            await protocol_version.join_protocol(store, "a")
         assert await store.get(protocol_key("a")) == b"%d" % PROTOCOL
         await store.put(protocol_key("a"), b"%d" % theirs)
         with pytest.raises(OtherJob, match=f"runs with protocol {theirs}.*everstep stop --save"):
-            await upgrade.join_protocol(store, "a")
+            await protocol_version.join_protocol(store, "a")
 
     asyncio.run(main())

@@ -2,7 +2,7 @@
 
 from journals import fields_of
 
-from everstep.elastic.controller.events import Send
+from everstep.elastic.controller.base.events import Send
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Fence
 

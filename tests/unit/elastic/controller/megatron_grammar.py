@@ -22,10 +22,10 @@ from journals import fields_of
 from megatron_stage import MegatronStage, shape_of
 from transcript import Grammar, Impossible, Parser, listed, note_text, settings_of
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.events import (
+from everstep.elastic.controller.base.events import (
     AgentGone,
     Effect,
     FindSnapshots,
@@ -36,10 +36,10 @@ from everstep.elastic.controller.events import (
     Send,
     Tick,
 )
-from everstep.elastic.controller.phases import Phase
-from everstep.elastic.controller.saves import NO_SAVES
-from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
-from everstep.elastic.planning.megatron.command_shape import command_shape
+from everstep.elastic.controller.base.phases import Phase
+from everstep.elastic.controller.state.saves import NO_SAVES
+from everstep.elastic.planning.shape.command_shape import command_shape
+from everstep.elastic.planning.shape.job_shape import GuestRules, ReplicaRange
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.bans import Ban
@@ -611,4 +611,4 @@ def effect_text(stage: MegatronStage, effect: Effect) -> str | None:
     raise AssertionError(effect)
 
 
-MEGATRON_LOOP = Grammar(job, WORDS, COMMANDS, lambda stage: stage.effects, effect_text)
+GRAMMAR = Grammar(job, WORDS, COMMANDS, lambda stage: stage.effects, effect_text)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 from megatron_stage import MegatronStage
 
-from everstep.elastic.controller.events import NodeLost
+from everstep.elastic.controller.base.events import NodeLost
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.messages import ComponentFault
 

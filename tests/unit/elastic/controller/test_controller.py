@@ -8,8 +8,8 @@ import pytest
 from builders import LIMITS, failed, member_on
 from megatron_stage import MegatronStage, shape_of
 
-from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.controller.events import (
+from everstep.elastic.checkpoint.ids import CheckpointId
+from everstep.elastic.controller.base.events import (
     AgentGone,
     DomainLabels,
     Event,
@@ -20,7 +20,7 @@ from everstep.elastic.controller.events import (
     Send,
     Tick,
 )
-from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
+from everstep.elastic.controller.base.phases import OVER, Phase, ProtocolError
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import QuiesceEntry
@@ -147,7 +147,7 @@ def test_a_failure_that_an_agent_writes_again_is_not_a_second_one() -> None:
 
 def test_a_long_job_leaves_no_more_keys_than_a_short_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """And a new leader in the end knows the same plans."""
-    monkeypatch.setattr("everstep.elastic.controller.job.KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.controller.state.job.KEPT_PLANS", 2)
     stage = training()
     sizes = []
     for _ in range(24):

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from journals import entry_of
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.device_quarantine import DeviceQuarantine
+from everstep.elastic.controller.workers.device_quarantine import DeviceQuarantine
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Failed
 from everstep.health.events import DeviceId, FailureEvent, FaultKind, Severity

@@ -4,8 +4,8 @@ import pytest
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
-from everstep.elastic.controller.events import DomainLabels
-from everstep.elastic.planning.job_shape import cluster_devices
+from everstep.elastic.controller.base.events import DomainLabels
+from everstep.elastic.planning.shape.job_shape import cluster_devices
 from everstep.health.events import DeviceId
 from everstep.health.node_signals import CLIQUE, NO_CLUSTER, KubeNode, Metadata, node_state
 

@@ -10,12 +10,12 @@ from typing import get_args
 import pytest
 from builders import LIMITS, devices_of, job_shape
 
+from everstep.elastic.controller.base.events import Event
+from everstep.elastic.controller.base.phases import NEXT, OVER, Phase, ProtocolError, Transition
 from everstep.elastic.controller.controller import (
     TABLE,
     Controller,
 )
-from everstep.elastic.controller.events import Event
-from everstep.elastic.controller.phases import NEXT, OVER, Phase, ProtocolError, Transition
 from everstep.elastic.controller.takeover import TakeOver
 from everstep.elastic.protocol.messages import StopRequested
 

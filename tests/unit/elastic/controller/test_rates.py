@@ -3,7 +3,7 @@
 import pytest
 from builders import member_on, step_done
 
-from everstep.elastic.controller.save_interval import DEVICE_SECONDS, Rates
+from everstep.elastic.controller.state.rates import DEVICE_SECONDS, Rates
 
 PRIOR = DEVICE_SECONDS / 20_000
 

@@ -8,7 +8,7 @@ import pytest
 from builders import stall
 from megatron_stage import SAVES, MegatronStage, shape_of
 
-from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.controller.state.saves import NO_SAVES
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
     ConnectionLost,

@@ -7,7 +7,7 @@ from builders import DEMO
 from journals import entry_of
 from megatron_stage import MegatronStage, shape_of
 
-from everstep.elastic.planning.job_shape import ReplicaRange
+from everstep.elastic.planning.shape.job_shape import ReplicaRange
 from everstep.elastic.planning.sizes import size_problem
 from everstep.elastic.protocol.messages import ScaleRequested
 from everstep.elastic.protocol.plan import Action

@@ -2,7 +2,7 @@
 
 from megatron_stage import MegatronStage, shape_of
 
-from everstep.elastic.controller.phases import Phase
+from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.protocol.messages import ConnectionLost, NodeAlive, NodeProgress, UserCodeSlow
 from everstep.health.heartbeat import Activity
 from tests.unit.elastic.controller.effect_filters import entries, fenced

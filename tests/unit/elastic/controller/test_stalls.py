@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.agent.progress import PendingProgress
-from everstep.elastic.controller.adoption import Adoption
-from everstep.elastic.controller.events import Effect, Outage, Send
-from everstep.elastic.controller.phases import Phase
-from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.controller.base.events import Effect, Outage, Send
+from everstep.elastic.controller.base.phases import Phase
+from everstep.elastic.controller.workers.adoption import Adoption
+from everstep.elastic.controller.workers.stalls import Stalls
 from everstep.elastic.protocol.messages import (
     DrainRequested,
     NodeAlive,

@@ -1,6 +1,6 @@
 """Whole recoveries as text that a person can read.
 
-A new scenario is a new file in `transcripts/megatron_loop`. `transcript` describes the format, and
+A new scenario is a new file in `transcripts`. `transcript` describes the format, and
 `megatron_grammar` has the commands. EVERSTEP_REWRITE=1 rewrites the output in the files; read the
 difference before you keep it.
 """
@@ -11,16 +11,16 @@ import os
 from pathlib import Path
 
 import pytest
-from megatron_grammar import COMMANDS, MEGATRON_LOOP
+from megatron_grammar import COMMANDS, GRAMMAR
 from transcript import IMPOSSIBLE, TranscriptError, perform
 
-FOLDER = Path(__file__).parent / "transcripts" / "megatron_loop"
+FOLDER = Path(__file__).parent / "transcripts"
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
 
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.txt")), ids=lambda it: it.stem)
 def test_a_controller_does_what_the_transcript_says(path: Path) -> None:
-    text, _ = perform(path.read_text(), path.name, MEGATRON_LOOP)
+    text, _ = perform(path.read_text(), path.name, GRAMMAR)
     if REWRITE:
         path.write_text(text)
     assert text == path.read_text()
@@ -55,8 +55,8 @@ def test_a_controller_does_what_the_transcript_says(path: Path) -> None:
 )
 def test_a_transcript_ends_alike_if_every_event_meets_another_controller(name: str) -> None:
     text = (FOLDER / f"{name}.txt").read_text()
-    _, one = perform(text, name, MEGATRON_LOOP)
-    _, many = perform(text.replace("\njob", "\njob successors=1"), name, MEGATRON_LOOP)
+    _, one = perform(text, name, GRAMMAR)
+    _, many = perform(text.replace("\njob", "\njob successors=1"), name, GRAMMAR)
     assert outcome(many) == outcome(one)
 
 
@@ -67,7 +67,7 @@ def outcome(stage):
 
 
 def test_an_event_that_the_controller_did_not_allow_is_marked_in_the_output() -> None:
-    text, _ = perform("job replicas=2\n1 the ranks stop\n", "scenario.txt", MEGATRON_LOOP)
+    text, _ = perform("job replicas=2\n1 the ranks stop\n", "scenario.txt", GRAMMAR)
     assert text.endswith(f"{IMPOSSIBLE}the ranks were not told to stop\n")
 
 
@@ -86,7 +86,7 @@ def test_a_line_that_is_not_understood_is_named_with_file_and_number(
 ) -> None:
     text = f"# Two nodes.\njob replicas=2\n\n2 the ranks start\n{line}\n"
     with pytest.raises(TranscriptError) as caught:
-        perform(text, "scenario.txt", MEGATRON_LOOP)
+        perform(text, "scenario.txt", GRAMMAR)
     message = str(caught.value)
     assert message.startswith(f"scenario.txt:5: {line!r}: {problem}")
     if problem == "no command":
@@ -103,4 +103,4 @@ def test_a_line_that_is_not_understood_is_named_with_file_and_number(
 )
 def test_a_transcript_begins_with_a_valid_job(line: str, problem: str) -> None:
     with pytest.raises(TranscriptError, match=rf"(?s)scenario.txt:1: '{line}': .*{problem}"):
-        perform(f"{line}\n", "scenario.txt", MEGATRON_LOOP)
+        perform(f"{line}\n", "scenario.txt", GRAMMAR)

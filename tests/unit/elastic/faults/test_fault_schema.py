@@ -31,7 +31,7 @@ from everstep.elastic.faults.schema import (
     SlotTarget,
 )
 from everstep.trainer.config.file import load
-from everstep.trainer.launch.megatron.faults import check_injectable
+from everstep.trainer.launch.reading.faults import check_injectable
 
 GOOD = {"at_step": 3, "kind": "sigkill", "target": {"replica": 1, "slot": 2}}
 SLOW, EXIT = GOOD | {"kind": "slow"}, GOOD | {"kind": "exit"}

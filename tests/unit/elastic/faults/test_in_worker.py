@@ -18,7 +18,7 @@ from everstep.elastic.faults.schema import (
     NodeTarget,
     SaveMoment,
 )
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 HERE = Coordinate(1, 0, 2)
 

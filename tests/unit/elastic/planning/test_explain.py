@@ -8,7 +8,7 @@ from everstep.elastic.planning.explain import explain_change, explain_first_plan
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.topology import Layout, Member, RankPlacement, ReplicaLayout
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 
 PLACES = (Coordinate(0, 0, 0), Coordinate(0, 0, 1))
 HOMES = {place: DeviceId(0, place.slot) for place in PLACES}

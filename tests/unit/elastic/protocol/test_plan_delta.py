@@ -16,7 +16,7 @@ from megatron_cluster import Cluster
 from megatron_stage import shape_of
 from msgspec import structs
 
-from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.keys import COMPRESS_BYTES, decode, encode, key_of
 from everstep.elastic.protocol.messages import Adopt, StoreMessage, WholePlan
 from everstep.elastic.protocol.plan import Plan

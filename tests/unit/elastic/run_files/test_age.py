@@ -13,7 +13,7 @@ from statistics import fmean, median
 import pytest
 
 from benchmarks import age
-from everstep.elastic.controller.events import Finish
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.launch.processes import _read_end
 from everstep.elastic.leader import background_writes
 from everstep.elastic.metrics.job_metrics import JobMetrics

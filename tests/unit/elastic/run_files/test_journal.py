@@ -15,9 +15,9 @@ from journals import entry_of, event_of
 from megatron_stage import MegatronStage, shape_of
 from msgspec.structs import astuple, replace
 
-from everstep.elastic.controller.events import Finish
-from everstep.elastic.controller.journal_entries import failure_entry
-from everstep.elastic.controller.phases import Phase
+from everstep.elastic.controller.base.events import Finish
+from everstep.elastic.controller.base.journal_entries import failure_entry
+from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.protocol.journal.encoding import entry_to_json
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import QuiesceEntry

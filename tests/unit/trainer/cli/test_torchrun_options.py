@@ -23,7 +23,7 @@ from everstep.elastic.allocation.torchrun_parser import USUAL, parse, parse_usua
 from everstep.trainer.cli import torchrun_options
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.first_save import shared_run_dir
+from everstep.trainer.launch.reading.first_save import shared_run_dir
 from tests.run_settings import write_settings
 
 COMMANDS = get_command(app).commands

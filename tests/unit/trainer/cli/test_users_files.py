@@ -9,9 +9,10 @@ from typer.testing import CliRunner
 from everstep.elastic.run_files.ownership import GPU_CHECK, ForeignFile, check_output
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
-from everstep.trainer.launch import preflight, run_spec
-from everstep.trainer.launch.prepare import RunRefused, prepare
+from everstep.trainer.launch import preflight
 from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.starting import run_spec
+from everstep.trainer.launch.starting.prepare import RunRefused, prepare
 from everstep.trainer.selftest.demo.jobs import run_and_compare
 from everstep.trainer.selftest.gpu_check.results import Results
 from everstep.trainer.verify.jobs import Node

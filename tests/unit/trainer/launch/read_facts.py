@@ -2,7 +2,7 @@
 
 from everstep.trainer.config.file import merged
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import Flags, config_of_flags
+from everstep.trainer.launch.reading.flags import Flags, config_of_flags
 
 FACTS = {
     "script": {"world_size": 8},

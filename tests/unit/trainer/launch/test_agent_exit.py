@@ -17,8 +17,8 @@ from everstep.elastic.protocol.messages.requests import ASKED, StoppedBy
 from everstep.elastic.run_files.not_started import NOTE, note_not_started, why_not_started
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.cli.main import app
-from everstep.trainer.launch import agent_exit
-from everstep.trainer.launch.job_file import JobFile
+from everstep.trainer.launch.reading.job_file import JobFile
+from everstep.trainer.launch.starting import agent_exit
 
 STORE = {"kind": "etcd", "endpoints": ["etcd:2379"]}
 FILE = JobFile(Path("job.yaml"), {"job": "run1", "cluster": {"nodes": 4}, "store": STORE})
@@ -79,7 +79,7 @@ def test_a_job_is_given_up_only_if_most_nodes_keep_refusing_it(store, nodes, err
     ("option", "codes"), [("--drained-exit-code=75", [2, 2, 3]), ("--linger", [2, 2, 2])]
 )
 def test_an_agent_with_an_invalid_job_file_reports_it(store, option, codes, tmp_path, monkeypatch):
-    monkeypatch.setattr("everstep.trainer.launch.roles.outlive_terminal", lambda: None)
+    monkeypatch.setattr("everstep.trainer.launch.starting.roles.outlive_terminal", lambda: None)
     path = tmp_path / "job.yaml"
     path.write_text(yaml.safe_dump({"job": "run1", "store": STORE, "script": {"pth": "a.py"}}))
     command = ["agent", str(path), "--node=0", option]

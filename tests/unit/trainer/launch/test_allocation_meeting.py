@@ -22,8 +22,8 @@ from everstep.elastic.protocol.messages import DrainRequested
 from everstep.elastic.store.etcd_members import EtcdMembers
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.health.node_signals import NodeState
-from everstep.trainer.launch import allocation_meeting
-from everstep.trainer.launch.allocation_meeting import Rendezvous
+from everstep.trainer.launch.allocation import meeting as allocation_meeting
+from everstep.trainer.launch.allocation.meeting import Rendezvous
 from tests.unit.trainer.launch.starting_job import job, saved
 
 __all__ = ["job"]

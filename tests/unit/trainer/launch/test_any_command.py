@@ -11,12 +11,12 @@ from typer.testing import CliRunner
 from everstep.elastic.faults.parsing import fault_of
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Form, Script
-from everstep.trainer.launch.megatron.command_form import as_python_file, script_of
-from everstep.trainer.launch.megatron.faults import check_injectable
-from everstep.trainer.launch.megatron.source_search import may_use_megatron
-from everstep.trainer.launch.read_job import load_job_file
-from everstep.trainer.launch.script_command import Launch
-from everstep.trainer.launch.script_job_file import job_file
+from everstep.trainer.launch.reading.command_form import as_python_file, script_of
+from everstep.trainer.launch.reading.faults import check_injectable
+from everstep.trainer.launch.reading.read_job import load_job_file
+from everstep.trainer.launch.reading.script_command import Launch
+from everstep.trainer.launch.reading.script_job_file import job_file
+from everstep.trainer.launch.reading.source_search import may_use_megatron
 from everstep.trainer.script import code_archive, user_files
 
 PROGRAM = Form(is_program=True)

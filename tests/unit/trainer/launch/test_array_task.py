@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.trainer.launch import allocation_node
-from everstep.trainer.launch.allocation_meeting import Rendezvous
+from everstep.trainer.launch.allocation import node as allocation_node
+from everstep.trainer.launch.allocation.meeting import Rendezvous
 
 TASK = Allocation("array", 3, 0, "n0", 1, "127.0.0.1", is_numbered=False, is_array_task=True)
 

@@ -8,7 +8,7 @@ import pytest
 from builders import DEMO
 
 from everstep.elastic.allocation import slurm
-from everstep.trainer.launch.batch_script import batch_script, planned
+from everstep.trainer.launch.allocation.batch_script import batch_script, planned
 
 STAND_INS = {
     "srun": 'echo "$SLURM_PTY_PORT $SLURM_OOM_KILL_STEP" > srun-had; eval "$SRUN"',

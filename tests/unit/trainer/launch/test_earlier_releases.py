@@ -12,7 +12,7 @@ import everstep
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.short_job import ShortJob, load_as_written
-from everstep.trainer.launch.prepare import RunRefused
+from everstep.trainer.launch.starting.prepare import RunRefused
 from everstep.trainer.operations.running_job import config_of_run
 
 RELEASED = Path(__file__).parents[3] / "released"

@@ -8,10 +8,10 @@ import yaml
 from msgspec import structs
 
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron import hints
-from everstep.trainer.launch.megatron.flags import Flags, without_hooks
-from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
-from everstep.trainer.launch.prepare import all_settings
+from everstep.trainer.launch.reading import hints
+from everstep.trainer.launch.reading.flags import Flags, without_hooks
+from everstep.trainer.launch.reading.hidden_runs import leave_pointer
+from everstep.trainer.launch.starting.prepare import all_settings
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.first_save import with_first_save
+from everstep.trainer.launch.reading.first_save import with_first_save
 from everstep.trainer.script import save_names
 from tests.unit.trainer.launch.launch_clock import clock
 

@@ -22,10 +22,10 @@ from everstep.trainer.config.facts import (
 from everstep.trainer.config.file import load, merged
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.inspection import update
-from everstep.trainer.launch import earlier_facts
-from everstep.trainer.launch.job_code import open_script
-from everstep.trainer.launch.prepare import RunRefused, all_settings, prepare
 from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.reading import earlier_facts
+from everstep.trainer.launch.reading.job_code import open_script
+from everstep.trainer.launch.starting.prepare import RunRefused, all_settings, prepare
 from everstep.trainer.megatron_loop.rank.differences import Comparison
 from tests.unit.trainer.launch.launch_clock import clock  # noqa: F401
 from tests.unit.trainer.launch.read_facts import FACTS, config_of, loads, saves

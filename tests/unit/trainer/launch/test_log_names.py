@@ -20,9 +20,9 @@ from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.facts import with_facts_of
 from everstep.trainer.config.updated import updated
-from everstep.trainer.launch.allocation_meeting import Rendezvous
-from everstep.trainer.launch.megatron.first_save import has_new_arguments, save_of_first_node
-from everstep.trainer.launch.prepare import all_settings
+from everstep.trainer.launch.allocation.meeting import Rendezvous
+from everstep.trainer.launch.reading.first_save import has_new_arguments, save_of_first_node
+from everstep.trainer.launch.starting.prepare import all_settings
 from tests.run_settings import write_settings
 from tests.unit.trainer.launch.starting_job import job, saved
 

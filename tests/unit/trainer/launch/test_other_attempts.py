@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.checkpoint.last_load import LAST_LOAD
-from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.starting.prepare import RunRefused
 from tests.run_settings import write_settings
 from tests.unit.trainer.launch.starting_job import (
     command,

@@ -16,10 +16,10 @@ from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.launch import start_watch
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.trainer.launch import allocation_node
-from everstep.trainer.launch.allocation_exit import end_of_outage, tell_batch_script
-from everstep.trainer.launch.early_settings import read_with_code
+from everstep.trainer.launch.allocation import node as allocation_node
+from everstep.trainer.launch.allocation.end_file import end_of_outage, tell_batch_script
 from everstep.trainer.launch.preflight import overlay_warning
+from everstep.trainer.launch.reading.early_settings import read_with_code
 
 
 def error(number):

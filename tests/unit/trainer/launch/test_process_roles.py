@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from everstep.trainer.launch.roles import node_number
+from everstep.trainer.launch.starting.roles import node_number
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ from everstep.elastic.linux import landlock
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
-from everstep.trainer.launch.megatron.flags import read_flags
-from everstep.trainer.launch.script_command import Launch
+from everstep.trainer.launch.reading.flags import read_flags
+from everstep.trainer.launch.reading.script_command import Launch
 from everstep.trainer.model import in_subprocess
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive, user_files

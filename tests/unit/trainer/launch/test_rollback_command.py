@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, latest_iteration
 from everstep.elastic.checkpoint.skipped import SKIPPED
-from everstep.elastic.leader.checkpoint_location import SaveLocation
+from everstep.elastic.leader.save_location import SaveLocation
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import RollbackRequested
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -23,8 +23,8 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.launch.prepare import RunRefused
-from everstep.trainer.launch.stored_run import may_have_saved_after
+from everstep.trainer.launch.resuming.stored_run import may_have_saved_after
+from everstep.trainer.launch.starting.prepare import RunRefused
 from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.script.torchrun_flags import skip_flags
 from tests.unit.trainer.launch.starting_job import (

@@ -6,14 +6,14 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.launch import script_command
-from everstep.trainer.launch.megatron import flags as megatron_flags
-from everstep.trainer.launch.megatron.flags import Flags, without_hooks
-from everstep.trainer.launch.megatron.hints import job_code
-from everstep.trainer.launch.read_job import load_job_file
-from everstep.trainer.launch.script_command import Launch
-from everstep.trainer.launch.script_job_file import job_file
+from everstep.trainer.config.errors import InputRefused
+from everstep.trainer.launch.reading import flags as megatron_flags
+from everstep.trainer.launch.reading import script_command
+from everstep.trainer.launch.reading.flags import Flags, without_hooks
+from everstep.trainer.launch.reading.hints import job_code
+from everstep.trainer.launch.reading.read_job import load_job_file
+from everstep.trainer.launch.reading.script_command import Launch
+from everstep.trainer.launch.reading.script_job_file import job_file
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
@@ -94,7 +94,7 @@ def test_an_io_error_costs_the_hooks_but_writes_no_job_file(machine, is_wrapped)
     wrapper.__context__ = stale
     machine.refusal = refusal_for(wrapper if is_wrapped else stale, str(stale))
     assert "Stale file handle" in machine.launch().job().config.megatron.why_no_hooks
-    with pytest.raises(ModelRefused, match=r"Stale file handle\n.* level `restarts`"):
+    with pytest.raises(InputRefused, match=r"Stale file handle\n.* level `restarts`"):
         machine.written()
 
 
@@ -158,7 +158,7 @@ def test_the_command_line_gives_no_hooks_to_a_job_that_was_set_up_without_any(ma
 
 def test_a_refusal_that_only_quotes_an_io_error_stands(machine):
     machine.refusal = refusal_for(ValueError(), "OSError: [Errno 2] is an example")
-    with pytest.raises(ModelRefused, match="is an example"):
+    with pytest.raises(InputRefused, match="is an example"):
         machine.launch().job()
 
 

@@ -24,7 +24,7 @@ from everstep.elastic.run_files.output import open_log
 from everstep.elastic.run_files.run_dir import CODE_FILE, JOURNAL, LOCK, held, write_missing
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.cli.main import app
-from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.reading.job_code import final_code
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings

@@ -6,7 +6,12 @@ from everstep.elastic.allocation import slurm
 from everstep.elastic.allocation.time_limit import TimeLimit
 from everstep.elastic.launch.requests import discard_stops, waiting
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.trainer.launch.srun_step import SaveBeforeLimit, advice, exit_seconds, spans_job
+from everstep.trainer.launch.starting.srun_step import (
+    SaveBeforeLimit,
+    advice,
+    exit_seconds,
+    spans_job,
+)
 
 STEP = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_NODES": "2"}
 

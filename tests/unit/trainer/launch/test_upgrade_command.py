@@ -17,7 +17,7 @@ from everstep.health.pod_signals import Pod
 from everstep.trainer.config.file import with_overrides
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.launch.job_file import JobFile
+from everstep.trainer.launch.reading.job_file import JobFile
 from everstep.trainer.operations.running_job import RunningJob
 
 upgrade = pytest.importorskip("everstep.trainer.operations.upgrade")

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.script import ScriptConfig
-from everstep.trainer.launch.job_code import final_code
-from everstep.trainer.launch.megatron import flags
 from everstep.trainer.launch.process_role import Role
-from everstep.trainer.launch.run_spec import _code
+from everstep.trainer.launch.reading import flags
+from everstep.trainer.launch.reading.job_code import final_code
+from everstep.trainer.launch.starting.run_spec import _code
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive, code_changes
 

@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.megatron_loop.adapter import features, library, names
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 
@@ -114,7 +114,7 @@ def test_a_missing_name_rules_out_hooks_only_if_every_job_needs_it(monkeypatch, 
         "Switched off flying, because this Megatron lacks os.wing. The job walks."
     ]
     listed.append(features.Feature("walking", uses=("os:leg",)))
-    with pytest.raises(ModelRefused, match=r"0.18.3 .* lacks os.leg; use Megatron 0.13"):
+    with pytest.raises(InputRefused, match=r"0.18.3 .* lacks os.leg; use Megatron 0.13"):
         features.check()
     assert features.why_no_hooks().startswith("this Megatron lacks os.leg; ")
 

@@ -11,7 +11,7 @@ import pytest
 from msgspec import structs
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.controller.workers.stalls import Stalls
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.heartbeat import Activity

@@ -11,7 +11,7 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.health.error_causes import ErrorCause
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import config_of_flags, without_hooks
+from everstep.trainer.launch.reading.flags import config_of_flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import reading
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.rank.rank import Rank

@@ -7,7 +7,7 @@ import torch
 
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.reruns.culprits import (
     OTHER_MASKS,
     Sender,

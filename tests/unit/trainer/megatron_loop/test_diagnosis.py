@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.planning.megatron.verdicts import TOLERANCES
+from everstep.elastic.planning.verdicts import TOLERANCES
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member

@@ -6,7 +6,7 @@ from itertools import accumulate, count, islice, product
 
 import pytest
 
-from everstep.elastic.planning.megatron.memory import Fit
+from everstep.elastic.planning.costs.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral, TwoSizes
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas

@@ -11,7 +11,7 @@ import yaml
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.faults.schema import FaultsError
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.adapter.steps import fault_points
 from everstep.trainer.megatron_loop.base.assignment import Gpu
 from everstep.trainer.megatron_loop.watch import faults

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots import server
 from everstep.elastic.snapshots.host_memory import Slots
 from everstep.trainer.megatron_loop.base.interruption import Interruption
@@ -41,7 +41,7 @@ class Rank:
         }
         assignment = Mock(rank=0, node=0, world_size=1)
         assignment.plan = SimpleNamespace(generation=1, resume_step=0)
-        assignment.megatron = MegatronPart(servers=servers, buddies={0: 1})
+        assignment.megatron = RankSetup(servers=servers, buddies={0: 1})
         assignment.spec.token, assignment.spec.clock.now = TOKEN, lambda: self.step
         assignment.config.megatron.max_snapshot_overhead = limit
         self.step, self.link, self.committed = -1, Mock(), []

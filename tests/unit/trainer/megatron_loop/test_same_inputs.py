@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from everstep.elastic.controller.megatron.policy import table
+from everstep.elastic.controller.policy import table
 from everstep.elastic.protocol.attempts import Response
-from everstep.elastic.protocol.snapshots import MegatronPart
+from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import ErrorCause
 from everstep.trainer.megatron_loop.adapter import library
@@ -29,7 +29,7 @@ def run(tmp_path, monkeypatch):
         (tmp_path / f"{name}.bin").write_text(content)
 
     def run_script(data="web", *, late=(), as_rank=0, token="first", plan=(), **flags):
-        megatron_part = MegatronPart(servers={}, buddies={}, **dict(plan))
+        megatron_part = RankSetup(servers={}, buddies={}, **dict(plan))
         assignment = Mock(rank=as_rank, logs=tmp_path, megatron=megatron_part)
         assignment.spec.token = token
         inputs, args = SameInputs(Baseline(assignment, store)), Namespace(world_size=2, **flags)

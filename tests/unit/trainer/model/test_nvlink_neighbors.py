@@ -6,7 +6,7 @@ import pytest
 
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import (
+from everstep.trainer.launch.reading.flags import (
     job_settings,
     without_hooks,
 )

@@ -4,7 +4,7 @@ import pytest
 
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.launch.reading.flags import Flags, job_settings
 from everstep.trainer.model.job_shape import job_shape
 
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.numerics.culprit import FirstWrong, find_culprit
 
 CLEAN = FirstWrong(None)

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from everstep.elastic.run_files.run_dir import held
 from everstep.trainer.cli.main import app
 from everstep.trainer.config import versions
-from everstep.trainer.launch.prepare import RunRefused
+from everstep.trainer.launch.starting.prepare import RunRefused
 from everstep.trainer.selftest import requirements
 from everstep.trainer.selftest.demo import command, jobs
 from everstep.trainer.selftest.demo.comparison import Event, EverstepRun, compare, printed_losses

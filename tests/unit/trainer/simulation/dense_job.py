@@ -1,6 +1,11 @@
 """The shape of a dense model at TP8, whose tensor-parallel groups stay inside nodes."""
 
-from everstep.elastic.planning.job_shape import GuestRules, JobShape, MegatronRules, PlacementRules
+from everstep.elastic.planning.shape.job_shape import (
+    GuestRules,
+    JobShape,
+    PlacementRules,
+    ScriptRules,
+)
 
 
 def job(gpus, stages=1):
@@ -13,5 +18,5 @@ def job(gpus, stages=1):
         micro_batch_size=1,
         steps=1,
         rules=PlacementRules(tensor_across_nodes=False),
-        megatron=MegatronRules(guests=GuestRules(tuple(range(1, 9)))),
+        megatron=ScriptRules(guests=GuestRules(tuple(range(1, 9)))),
     )

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.trainer.simulation.costs import FREE, HOST_SECONDS
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, Failure

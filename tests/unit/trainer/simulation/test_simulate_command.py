@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
-from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.launch.reading.flags import Flags, job_settings
 from everstep.trainer.simulation.costs import Costs
 from everstep.trainer.simulation.scenario import Scenario
 

@@ -3,7 +3,7 @@
 import pytest
 from megatron_stage import MegatronStage, shape_of
 
-from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.messages import GuestsRefused
 from everstep.trainer.views.progress_text import guest_of

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from everstep.elastic.planning.module_grids import LANGUAGE
+from everstep.elastic.planning.shape.module_grids import LANGUAGE
 
 
 def is_mimo(config: Any) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from typing import NamedTuple, TypeVar
 
-from everstep.elastic.planning.megatron.memory import Fit
+from everstep.elastic.planning.costs.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.interleaving import Interleaving
 from everstep.ntp.layout.ranges import Range

@@ -1,6 +1,6 @@
 """Reads which CUDA graphs a script asks for, and switches them off.
 
-`elastic.planning.megatron.cuda_graphs` says when a job on another number of replicas keeps them.
+`elastic.planning.costs.cuda_graphs` says when a job on another number of replicas keeps them.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from typing import Any, Final, get_args
 
-from everstep.elastic.planning.job_shape import CudaGraphs
+from everstep.elastic.planning.shape.job_shape import CudaGraphs
 from everstep.elastic.run_files.output import say
 
 _SWITCHES: Final = (

@@ -1,9 +1,9 @@
 """Routes the embeddings of a MIMO model when its encoders or language model have fewer replicas.
 
-Megatron's bridge communicator still moves the embeddings, and `elastic.planning.module_grids` says
-which ones each language model replica needs. An encoder's backward pass gets gradients only for the
-embedding rows that it has sent. Each row therefore counts once per step, even if its batch ran
-several times.
+Megatron's bridge communicator still moves the embeddings, and `elastic.planning.shape.module_grids`
+says which ones each language model replica needs. An encoder's backward pass gets gradients only
+for the embedding rows that it has sent. Each row therefore counts once per step, even if its batch
+ran several times.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.elastic.planning.module_grids import BatchSegment, Bridge
+from everstep.elastic.planning.shape.module_grids import BatchSegment, Bridge
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 _SPLIT_SIZES = "_mimo_bridge_split_sizes"

@@ -15,7 +15,7 @@ from functools import partial
 from math import gcd
 from typing import Any
 
-from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
+from everstep.elastic.planning.shape.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding

@@ -13,7 +13,7 @@ from dataclasses import replace
 from math import lcm, prod
 from typing import Any, Final
 
-from everstep.elastic.planning.module_grids import LANGUAGE, ModuleGrid
+from everstep.elastic.planning.shape.module_grids import LANGUAGE, ModuleGrid
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import limits as fewer_replicas_limits
 from everstep.trainer.megatron_loop.adapter.given_flags import given_flags

@@ -1,0 +1,1 @@
+"""The changes of layout that no failure forces."""

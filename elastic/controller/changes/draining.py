@@ -1,0 +1,174 @@
+"""Changes of plan that no failure forces, made after the current step. This module is pure.
+
+Such a change drains a node, adds ready workers, mitigates stragglers, or changes the job's size
+(`elastic.controller.state.scaling`). A draining node may leave once no plan needs it. If the job
+cannot spare it, the job saves at once (`Job.save_before_drain`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from everstep.elastic.controller.base.events import Effect, Send
+from everstep.elastic.controller.base.journal_entries import drained_entry
+from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.predictions import can_replace, newcomers, without_leaving
+from everstep.elastic.planning.situation import PlannerInput
+from everstep.elastic.planning.straggler_mitigation import best_to_exclude
+from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
+from everstep.elastic.protocol.messages import AgentRecord, Leave
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.health.events import DeviceId
+
+_Available = tuple[int, frozenset[DeviceId]]
+"""A cache key for the set of available workers: how often the set has changed, and the quarantined
+GPUs."""
+
+
+class Draining:
+    """The logic for reconfiguring `job` without a failure, such as to drain a node.
+
+    It remembers which changes it has already considered.
+    """
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._considered: tuple[int, _Available, bool] = (0, (0, frozenset()), True)
+        self._drain_considered = self._considered[1]
+        self._mitigated: object = None
+        self._in_use: tuple[object, frozenset[int]] = (None, frozenset())
+
+    def improve(self, now: float) -> list[Effect]:
+        """Reconfigure the job if that moves it off a draining node or puts idle GPUs to work."""
+        job = self._job
+        plan = self._job.plan
+        # If a plan has no use for the available workers, that holds until they change.
+        available = (job.members.changes, job.quarantine.held(now))
+        considered = (job.generation, available, job.may_pause)
+        is_last = job.step_in_flight() >= job.shape.steps - 1
+        if plan is None or considered == self._considered or is_last or job.ending:
+            return []
+        self._considered = considered
+        situation = job.situation(now)
+        waits: list[Effect] = []
+        # Checked once for each set of available workers, since nothing else changes the answer.
+        if available != self._drain_considered:
+            self._drain_considered = available
+            waits = self._give_up_draining(situation.with_degraded(), plan, now)
+            if job.phases.is_interrupted:
+                return waits
+        if not job.may_pause:
+            return waits
+        impaired = sorted(m.device for m in job.placed if m.device in situation.degraded)
+        if impaired and can_replace(job.shape, situation, plan):
+            names = ", ".join(map(str, impaired))
+            return [*waits, *job.stop_ranks(f"other GPUs can replace {names}", now, urgent=False)]
+        wanted = newcomers(job.shape, situation, plan)
+        if not wanted:
+            return waits
+        if postponed := job.postpone_growth(wanted, now):
+            return waits + postponed
+        if job.awaits_warm_up(wanted, now):
+            return waits
+        names = ", ".join(str(member.device) for member in wanted)
+        return [*waits, *job.stop_ranks(f"{names} can join the job", now, urgent=False)]
+
+    def rescale(self, now: float) -> list[Effect]:
+        """Reconfigure the job if it should change its number of replicas or use fewer nodes."""
+        job = self._job
+        scaling = self._job.scaling
+        size = self._job.shape.replicas
+        effects: list[Effect] = []
+        if job.may_resize and job.may_pause:
+            target = scaling.target(job.shape, now)
+            if target > size and not scaling.is_requested and not job.pays(size, target, now):
+                effects = job.postpone_scaling(target, now)
+            elif target > size and job.awaits_warm_up(job.members.alive(), now):
+                return []
+            elif target != size:
+                return job.stop_ranks(scaling.describe(size, target), now, urgent=False)
+            scaling.pack_if_due(job.shape, now)
+            if scaling.vacated:
+                effects += self.improve(now)
+        if not job.phases.is_interrupted and scaling.is_settling(size) and job.has_trained:
+            effects += scaling.settle(size, job.generation, job.nodes_in_use())
+        return effects
+
+    def mitigate_stragglers(self, now: float) -> list[Effect]:
+        """Reconfigure the job if it is faster without slow GPUs."""
+        job = self._job
+        plan = self._job.plan
+        slow = self._job.slow
+        if (
+            not (slow.slowness or slow.left_out)
+            or not plan
+            or not job.may_pause
+            or job.ending
+            or job.step_in_flight() >= job.shape.steps - 1
+        ):
+            return []
+        if released := slow.release(job.step_in_flight(), now):
+            job.members.reconsider()
+            return released
+        overdue = slow.overdue()
+        # Tried once for each situation, so that a plan that gains too little is not repeated.
+        if self._mitigated == (known := (slow.changes, job.members.changes, overdue)):
+            return []
+        self._mitigated = known
+        least = job.shape.rules.least_gain
+        placed = [member.device for member in job.placed if member.device in overdue]
+        devices, gain = best_to_exclude(job.shape, job.situation(now), plan, slow.slowness, placed)
+        if gain > least:
+            slow.leave_out(devices, now)
+            names = ", ".join(few(map(str, devices)))
+            return job.stop_ranks(
+                f"the job is {gain:.0%} faster without {names}", now, urgent=False
+            )
+        return []
+
+    def _give_up_draining(self, situation: PlannerInput, plan: Plan, now: float) -> list[Effect]:
+        """Reconfigure the job so that it stops using its draining nodes.
+
+        If the job cannot spare all of these nodes, it tries to leave only those whose agents are
+        shutting down. It keeps the nodes that merely have a hardware warning or a drain request.
+        """
+        waits: list[Effect] = []
+        while nodes := placed_nodes(self._job, situation.leaving):
+            choice = without_leaving(self._job.shape, situation, plan)
+            if not isinstance(choice, NoPlan):
+                names = ", ".join(f"node{node} drains" for node in nodes)
+                return [*waits, *self._job.stop_ranks(names, now, urgent=False)]
+            waits.append(DrainWaitsEntry(nodes=nodes, reason=choice.reason))
+            if not situation.asked:
+                return waits + self._job.save_before_drain(now)
+            situation = situation.with_asked()
+        return waits
+
+    def dismiss(self) -> list[Effect]:
+        """Tell each draining agent that it may exit, if the job does not use its node."""
+        job = self._job
+        draining = self._job.members.draining
+        if not draining:
+            return []
+        # This runs for every event. The nodes change only when a plan is made, runs or commits.
+        known = (max(job.plans, default=0), job.ran, job.has_trained)
+        if known != self._in_use[0]:
+            self._in_use = known, job.nodes_in_use()
+        rendezvous = job.plan.rendezvous if job.plan and known[0] != job.ran else None
+        effects: list[Effect] = []
+        for agent in draining:
+            if agent.node not in self._in_use[1] and agent.rendezvous != rendezvous:
+                effects += let_go(job, agent)
+        return effects
+
+
+def let_go(job: Job, agent: AgentRecord) -> list[Effect]:
+    """Tell a draining agent that it may exit."""
+    job.members.dismiss(agent.node, agent.life)
+    return [Send(Leave(agent.node, agent.life)), drained_entry(agent.node, agent.life)]
+
+
+def placed_nodes(job: Job, devices: Collection[DeviceId]) -> list[int]:
+    """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
+    return sorted({m.device.node for m in job.placed if m.device in devices})

@@ -1,0 +1,1 @@
+"""What the controller does when ranks or storage hang."""

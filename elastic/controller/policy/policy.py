@@ -1,0 +1,580 @@
+"""Keeps a job's failed attempts and bans in the store, and applies the table to each failed plan.
+
+The record is written before the plan that it affects, and each plan is judged once. So a new leader
+neither forgets a failure nor counts it twice, and continues a pause where the last one left it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence, Set
+from functools import cache
+from typing import Any
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.base.errors import OF_SOFTWARE
+from everstep.elastic.controller.base.events import Effect, Send
+from everstep.elastic.controller.policy import network
+from everstep.elastic.controller.policy.evidence import FailureEvidence
+from everstep.elastic.controller.policy.history import (
+    LOSSES,
+    OF_KEPT_PROCESSES,
+    OUTAGES,
+    Circumstances,
+    History,
+)
+from everstep.elastic.controller.policy.pair_tests import PairTests
+from everstep.elastic.controller.policy.plain_command import why_no_attempt
+from everstep.elastic.controller.policy.restrictions import can_spare, throughput_without
+from everstep.elastic.controller.policy.table import DAY, Bans, decide, is_cleared
+from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.restore_points import RestorePoint
+from everstep.elastic.protocol.attempts import (
+    Attempt,
+    Decision,
+    Error,
+    ErrorKind,
+    FailureRecord,
+    Response,
+)
+from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.elastic.protocol.journal.failures import (
+    AttemptFailedEntry,
+    BansEntry,
+    RetryEntry,
+    SnapshotNotLoadedEntry,
+)
+from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
+from everstep.elastic.protocol.journal.training import ErrorCountedEntry
+from everstep.elastic.protocol.pair_tests import PairTested
+from everstep.elastic.protocol.plan import Plan
+from everstep.health.events import DeviceId
+from everstep.health.pair_test import PairTestOutcome, PairTestVerdict
+
+_LIKELY_TO_REPEAT = (*OF_SOFTWARE, ErrorKind.EXCEPTION, ErrorKind.STORAGE, ErrorKind.RESULT)
+
+
+class FailurePolicy:
+    """The stored `record` of `job`. `findings` returns the bans that its other parts impose."""
+
+    def __init__(
+        self,
+        job: Job,
+        record: FailureRecord,
+        findings: Callable[[], Iterable[Ban]] = tuple,
+    ) -> None:
+        self._job = job
+        self._findings = findings
+        self.record = self._stored = record
+        # The last leader may not have lived to journal its latest change.
+        self._journaled: tuple[Ban, ...] | None = None if record.has_banned else ()
+        self._test: PairTests | None = None
+        self.evidence = FailureEvidence(job, lambda: self.record.attempts)
+        if record.generation == self._generation and record.error is not None:
+            self.evidence.add(record.error)
+
+    @property
+    def _generation(self) -> int:
+        return max(self._job.plans, default=0)
+
+    @property
+    def _previous(self) -> int:
+        return max(self._job.plans.keys() - {self._generation}, default=0)
+
+    def _change(self, **fields: Any) -> None:
+        self.record = replace(self.record, **fields)
+
+    def store(self) -> list[Effect]:
+        """Write what has changed to the store and the journal."""
+        first = self.evidence.first
+        if first is not None and first is not self.record.error and self.decision is None:
+            self._change(generation=self._generation, error=first, decision=None)
+        if self.record.bans and not self.record.has_banned:
+            self._change(has_banned=True)
+        effects: list[Effect] = []
+        if self.record != self._stored:
+            effects.append(Send(self.record))
+        if self.record.bans != self._journaled:
+            effects.append(BansEntry(bans=self.record.bans))
+        self._stored = self.record
+        self._journaled = self.record.bans
+        return effects
+
+    # Failed plans.
+
+    @property
+    def decision(self) -> Decision | None:
+        """The response to the end of the latest plan, once that has been judged."""
+        return self.record.decision if self.record.generation == self._generation else None
+
+    def why_new_processes(self, now: float) -> str:
+        """Return why the latest plan's error rules out a recovery in place, or ""."""
+        if (history := self._history(now)) is None:
+            return ""
+        error = history.latest.error
+        if error.kind is ErrorKind.IN_PLACE:
+            return f"the recovery in place failed: {error.text}"
+        if error.kind in _LIKELY_TO_REPEAT or history.is_repeated:
+            return "only new processes can show whether the error repeats"
+        return ""
+
+    def patience_left(self, now: float) -> float:
+        """Return the seconds for which the job will still wait out the present outage."""
+        history = self._history(now)
+        return history.patience_left(now) if history else 0.0
+
+    def _history(self, now: float) -> History | None:
+        """Return the attempts up to the latest plan, or None if that has had no error."""
+        if (error := self.evidence.error()) is None:
+            return None
+        earlier = [it for it in self.record.attempts if it.generation < self._generation]
+        latest = self._attempt(error, self._job.commits.newest)
+        return History([*earlier, latest], self._circumstances(now))
+
+    def judge(
+        self,
+        committed: int,
+        now: float,
+        leaving: Error | None = None,
+        *,
+        is_unrelated: bool = False,
+    ) -> list[Effect]:
+        """Decide what follows the latest plan, whose ranks have stopped after step `committed`.
+
+        `leaving` says what went wrong when they tried to keep their processes. With `is_unrelated`,
+        the plan's failure is compared with neither earlier nor later ones.
+        """
+        job = self._job
+        plan = self._job.plan
+        if plan is None or self.decision is not None:
+            return []
+        if plan.is_in_place and job.has_trained:
+            # A stuck abort on the way into this very plan still counts.
+            self._forgive({Subject.IN_PLACE}, range(self._previous))
+        if is_unrelated:
+            self._change(has_run_long=True)
+        self._note_newcomers()
+        self._ban_tested_nodes(now)
+        error = self.evidence.error()
+        decision = Decision()
+        entries = []
+        if error is None and job.announced is not None and job.announced.urgent:
+            error = Error(ErrorKind.HANDLED, job.announced.cause, now)
+        if error is not None and error.kind in OF_KEPT_PROCESSES:
+            leaving = error
+            error = None
+        if leaving is not None:
+            entries += self._judge_processes(self._attempt(leaving, committed), now)
+        if error is not None and not error.is_rerun:
+            attempt = self._attempt(error, committed)
+            earlier = () if is_unrelated else self.record.attempts
+            decision = self._judge([*earlier, attempt], now)
+            entries += _entries(attempt, decision, self.checkpoint, now)
+        if is_unrelated:
+            self._change(attempts=())
+        self._change(generation=plan.generation, error=self.evidence.first, decision=decision)
+        return self.store() + entries
+
+    def _judge_processes(self, attempt: Attempt, now: float) -> list[Effect]:
+        ban = decide([attempt], self._bans, now, self._circumstances(now)).ban
+        assert ban is not None
+        self.ban(ban)
+        if not ban.recoveries:
+            self._expire([ban])
+            return []
+        is_of_plan = self.evidence.error() == attempt.error
+        entry = InPlaceFailedEntry(
+            generation=attempt.generation if is_of_plan else self._job.generation,
+            reason=ban.reason,
+            restarts_seconds=0.0,
+            recoveries=ban.recoveries,
+        )
+        return [entry]
+
+    def _judge(self, attempts: Sequence[Attempt], now: float) -> Decision:
+        history = History(attempts, self._circumstances(now))
+        self._forget(lambda ban: is_cleared(ban, history))
+        if history.may_be_network:
+            self._note_network_failure(history)
+        # A job that cannot spare all banned GPUs avoids the last ones, so those that failed again.
+        failed = set(map(str, history.latest.error.devices))
+        bans = sorted(self.record.bans, key=lambda ban: not failed.isdisjoint(ban.devices))
+        self._change(bans=tuple(bans))
+        decision = decide(attempts, self._bans, now, self._circumstances(now))
+        is_stuck = decision.response in (Response.PAUSE, Response.HALT)
+        if self._job.ending is not None and (is_stuck or decision.sets_snapshot_aside):
+            decision = Decision()
+        attempts = history.worth_keeping()
+        if decision.response in (Response.REVERT_UPDATE, Response.REVERT_SIZE):
+            attempts = tuple(it for it in attempts if not (it.tried_update or it.tried_size))
+        if decision.sets_snapshot_aside:
+            # The snapshot explains these failures, so their other suspects are cleared.
+            loads = {attempt.generation for attempt in history.failed_loads}
+            attempts = tuple(it for it in attempts if it.generation not in loads)
+            self._forgive(set(Subject), loads)
+        self._change(attempts=attempts)
+        if history.latest.error.is_bug and not history.latest.tried_size:
+            # A bug of ours must not use up the restarts that the script's errors would get.
+            self._change(
+                attempts=tuple(it for it in attempts if not it.error.is_bug),
+                bug_after=history.latest.committed,
+                drops_hooks=self.record.drops_hooks or decision.drops_hooks,
+            )
+        elif decision.drops_hooks:
+            self._change(suspects_hooks=True)
+        elif decision.response is not Response.PAUSE:
+            self._change(recoveries=self.record.recoveries + 1)
+            self._job.rates.record_failure()
+        if decision.ban is not None:
+            self.ban(decision.ban)
+            if not history.latest.has_trained:
+                # The suspect also explains why the plan before failed in place.
+                self._forgive({Subject.IN_PLACE}, {self._previous})
+        return decision
+
+    def _attempt(self, error: Error, committed: int) -> Attempt:
+        job = self._job
+        plan = self._job.plan
+        assert plan is not None
+        is_new_size = job.scaling.size_before(job.shape) is not None and job.ending is None
+        size = plan.full_replicas or job.shape.replicas
+        return Attempt(
+            generation=plan.generation,
+            error=error,
+            committed=committed,
+            has_trained=job.has_trained,
+            replicas=len(plan.full_tp_replicas),
+            gpus=len(plan.placement),
+            missing_gpus=max(0, size * job.shape.tensor * job.shape.stages - len(plan.placement)),
+            had_guests=bool(plan.guests),
+            microbatch_group=max(plan.megatron.microbatch_group, plan.megatron.catch_up_group),
+            tried_update=job.updates.is_on_trial(plan.generation),
+            tried_size=is_new_size and not job.has_trained,
+            only_saved=plan.megatron.saves_first,
+            trained=job.commits.trained,
+            first_step=plan.resume_step,
+        )
+
+    def _circumstances(self, now: float) -> Circumstances:
+        job = self._job
+        rules = self._job.shape.megatron
+        assert job.plan is not None
+        restore = job.plan.megatron.restore
+        verdict = self._verdict
+        is_new_run = rules.is_new_run and not rules.only_restarts
+        committed = job.step_in_flight() - 1
+        why_hooks = why_no_attempt(job, committed, job.shape.workers, self.evidence.why_hooks)
+        return Circumstances(
+            limits=job.limits,
+            patience_seconds=job.checkpoint_settings.timeout_seconds,
+            return_seconds=job.shape.return_seconds or job.limits.spawn_timeout_seconds,
+            recoveries=self.record.recoveries,
+            most_when_shrunken=job.shape.replicas - rules.replicas_together,
+            devices=job.members.devices,
+            addresses={
+                node: agent.rendezvous.rpartition(":")[0]
+                for node, agent in job.members.agents.items()
+            },
+            throughput_without=cache(
+                lambda gpus: throughput_without(job, job.situation(now), gpus)
+            ),
+            sees_steps=not rules.only_restarts,
+            is_at_start_of_run=is_new_run and job.step_in_flight() <= rules.first_step,
+            network=self.record.network,
+            is_network_down=verdict.outcome is PairTestOutcome.OUTAGE,
+            bad_nodes=network.nodes_of(job.plan).intersection(verdict.bad_nodes),
+            loads_snapshot=restore is not None,
+            loads_own_snapshot=restore is not None and restore.generation in job.plans,
+            errors_without_outage=_errors_without_outage(job.plan, verdict),
+            has_checkpoint=self.checkpoint is not None,
+            bug_after=self.record.bug_after,
+            is_at_start_of_launch=committed < rules.first_step and not self.record.has_run_long,
+            can_drop_hooks=not why_hooks,
+            takes_snapshots=not (rules.only_restarts or self.ban_of(Subject.SNAPSHOTS)),
+            error_with_hooks=rules.error_with_hooks,
+        )
+
+    @property
+    def checkpoint(self) -> RestorePoint | None:
+        """The state to go back to if no snapshot loads, which is never the initial weights."""
+        newest = self._job.saves.newest
+        if newest is not None:
+            return RestorePoint(newest.step, checkpoint=newest)
+        rules = self._job.shape.megatron
+        is_by_flags = rules.saved is None and rules.snapshot_on_disk is None
+        has_loaded = is_by_flags and rules.first_step and self._job.saves.is_on
+        return RestorePoint(rules.first_step - 1) if has_loaded else None
+
+    def can_spare(self, devices: Set[DeviceId], now: float) -> bool:
+        """Return whether the job can train without these GPUs."""
+        return can_spare(self._job, self._job.situation(now), devices)
+
+    def record_plan(self) -> None:
+        """Begin a new attempt, which uses up one recovery of each ban that counts them."""
+        self.evidence.begin()
+        self._test = None
+        bans = [
+            replace(ban, recoveries=ban.recoveries - 1) if ban.recoveries else ban
+            for ban in self.record.bans
+        ]
+        self._change(bans=tuple(bans))
+        self._expire([ban for ban in bans if ban.recoveries == 0])
+
+    def keep_transients(self, errors: Iterable[ErrorCountedEntry]) -> None:
+        """Replace the wrong results that count against GPUs."""
+        self._change(transients=tuple(errors))
+
+    # The network.
+
+    def test_network(self, now: float) -> list[Effect]:
+        """Advance the pair test, if the latest plan needs one. Its ranks must have stopped."""
+        job = self._job
+        if self.decision is not None or job.ending is not None or job.members.draining:
+            # Nodes that were told to stop have no time for it.
+            self._test = None
+        elif job.storage.is_widespread:
+            # A tester that waits for storage would make its node's links look broken.
+            self._test = None
+        elif self._test is None and self._needs_test(now):
+            seconds = job.limits.quiesce_timeout_seconds
+            self._test = PairTests(job.members, self._generation, seconds, now)
+        return self._test.advance(now) if self._test else []
+
+    def _needs_test(self, now: float) -> bool:
+        if any(ban.source is Source.PAIR_TEST for ban in self.record.expired):
+            # A node that has failed the test must pass it before it trains again.
+            return True
+        history = self._history(now) if self._job.plans else None
+        if history is None or not history.may_be_network:
+            return False
+        is_again = network.has_failed_before(self.record.network, history.latest.error.at)
+        return is_again or bool(history.series)
+
+    @property
+    def is_testing(self) -> bool:
+        """Whether the latest plan cannot be judged yet."""
+        return self._test is not None and not self._test.is_over
+
+    def record_test(self, answer: PairTested) -> None:
+        """Record a worker's part in the pair test."""
+        if self._test is not None:
+            self._test.record(answer)
+
+    @property
+    def _verdict(self) -> PairTestVerdict:
+        return self._test.verdict if self._test else PairTestVerdict()
+
+    def _ban_tested_nodes(self, now: float) -> None:
+        """Ban the nodes that the test has named, and lift the bans of those that have passed."""
+        if self._test is None:
+            # There was no time for a test, so these nodes stay out for one more plan.
+            for ban in self.record.expired:
+                if ban.source is Source.PAIR_TEST:
+                    self.ban(ban)
+            return
+        job = self._job
+        verdict = self._verdict
+        known = Bans(expired=(*self.record.bans, *self.record.expired))
+        # Without a result, a node whose ban is over gets its chance in training.
+        self._forget(
+            lambda ban: (
+                ban.source is Source.PAIR_TEST
+                and (
+                    ban in self.record.expired
+                    or DeviceId.parse(ban.devices[0]).node in verdict.passed
+                )
+            )
+        )
+        for node, error in verdict.bad_nodes.items():
+            if node in job.storage.nodes:
+                continue
+            ban = Ban(
+                subject=Subject.GPUS,
+                source=Source.PAIR_TEST,
+                reason=f"node{node} failed the network test with two partners: {error}",
+                remedy="have its adapters, cables and switch ports checked",
+                devices=tuple(str(gpu) for gpu in sorted(job.members.devices) if gpu.node == node),
+                generation=self._generation,
+            )
+            self.ban(known.timed(ban, job.limits.flap_window_seconds, now))
+
+    def _note_newcomers(self) -> None:
+        plans = self._job.plans
+        before = plans.get(self._previous, plans[self._generation])
+        nodes = network.nodes_of(plans[self._generation]) - network.nodes_of(before)
+        self._change(
+            network=network.with_newcomers(self.record.network, nodes, self._job.planned_at)
+        )
+
+    def _note_network_failure(self, history: History) -> None:
+        latest = history.latest
+        record = self.record.network
+        if history.job.is_network_down or history.job.bad_nodes:
+            record = replace(record, last_at=latest.error.at, failures=(), suspects=())
+        else:
+            plan = self._job.plans[latest.generation]
+            has_trained = latest.has_trained or len(history.attempts) == 1
+            record = network.with_failure(record, latest.error, plan, has_trained=has_trained)
+        self._change(network=record)
+        if not history.job.is_network_down:
+            self._forget(lambda ban: ban.source is Source.TRIAL and ban in self.record.bans)
+
+    # Bans.
+
+    @property
+    def _bans(self) -> Bans:
+        return Bans(self.record.bans, self.record.expired)
+
+    def ban_of(self, subject: Subject) -> Ban | None:
+        """Return the newest ban of `subject` that is in force."""
+        return next((ban for ban in reversed(self.record.bans) if ban.subject is subject), None)
+
+    def banned_features(self) -> dict[str, str]:
+        """Return the features that the ranks must not use, with the reasons."""
+        return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
+
+    def annotate_plan(self, plan: Plan) -> Plan:
+        """Tell the ranks of `plan` which features they must not use, and which copies to read."""
+        error = self.evidence.first
+        before = self._job.plan.megatron if self._job.plan else None
+        switches = bool(error and error.is_in_load and before and not before.reads_other_copies)
+        banned = self.banned_features()
+        megatron_part = replace(plan.megatron, banned_features=banned, reads_other_copies=switches)
+        return replace(plan, megatron=megatron_part)
+
+    def ban(self, ban: Ban) -> None:
+        """Put a ban into force, in place of those that it covers."""
+        self._forget(lambda old: old.overlaps(ban) and set(old.devices) <= set(ban.devices))
+        self._change(bans=(*self.record.bans, ban))
+        self._job.members.reconsider()
+
+    def lift(self, ban: Ban) -> None:
+        """Withdraw a ban that new evidence has refuted."""
+        self._forget(lambda it: it == ban)
+        self._job.members.reconsider()
+
+    def ban_for_storage(self, error: Error) -> None:
+        """End the plan with `error`, and do without its nodes, whose storage hangs."""
+        self.evidence.add(error)
+        ban = Ban(
+            subject=Subject.GPUS,
+            source=Source.FAILURES,
+            reason=error.text,
+            remedy="check the mounts there",
+            devices=tuple(map(str, error.devices)),
+            generation=self._generation,
+        )
+        self.ban(self._bans.timed(ban, self._job.limits.flap_window_seconds, error.at))
+
+    def _forget(self, is_void: Callable[[Ban], bool]) -> None:
+        self._change(
+            bans=tuple(ban for ban in self.record.bans if not is_void(ban)),
+            expired=tuple(ban for ban in self.record.expired if not is_void(ban)),
+        )
+
+    def _forgive(self, subjects: Set[Subject], generations: Container[int]) -> None:
+        """Withdraw the bans of `subjects` that the failures of these plans led to."""
+        self._forget(
+            lambda ban: (
+                ban.source is Source.FAILURES
+                and ban.subject in subjects
+                and ban.generation in generations
+            )
+        )
+
+    def _expire(self, over: list[Ban]) -> None:
+        bans = tuple(ban for ban in self.record.bans if ban not in over)
+        self._change(bans=bans, expired=(*self.record.expired, *over))
+
+    def release(self, now: float) -> None:
+        """End the bans whose time is up. Call this only once the job has trained under them."""
+        plan = self._job.plan
+        if plan is not None and plan.megatron.trial is not None:
+            # The update may be the very remedy, such as smaller microbatches.
+            self._forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
+        timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
+        due = (ban for ban in timed if (ban.until or now) <= now)
+        if over := [ban for ban in due if not self._lacks_storage(ban)]:
+            self._expire(over)
+            self._job.members.reconsider()
+        self._forget(lambda ban: ban.until is not None and ban.until + DAY < now)
+
+    def _lacks_storage(self, ban: Ban) -> bool:
+        return any(DeviceId.parse(name).node in self._job.storage.nodes for name in ban.devices)
+
+    def collect(self, now: float) -> None:
+        """Bring the bans of the job's other parts up to date. These have no `generation`."""
+        own = (ban for ban in self.record.bans if ban.generation)
+        bans = (*own, *self._findings(), *self._idle_gpus(now))
+        self._change(bans=tuple(replace(ban, is_in_use=self._is_in_use(ban)) for ban in bans))
+
+    def _is_in_use(self, ban: Ban) -> bool:
+        job = self._job
+        workers = self._job.members.workers()
+        if job.is_announced:
+            return ban.is_in_use
+        return any(workers.get(DeviceId.parse(name)) in job.placed for name in ban.devices)
+
+    def _idle_gpus(self, now: float) -> Iterator[Ban]:
+        for source, reason, release_times in (
+            (Source.QUARANTINE, "repeated failures", self._job.quarantine.release_times(now)),
+            (Source.STRAGGLER, "slow steps", self._job.slow.left_out),
+        ):
+            together: defaultdict[float, list[str]] = defaultdict(list)
+            for device, until in sorted(release_times.items()):
+                together[until].append(str(device))
+            for until, names in together.items():
+                ban = Ban(subject=Subject.GPUS, source=source, reason=reason)
+                yield replace(ban, devices=tuple(names), until=until)
+
+
+def _errors_without_outage(plan: Plan, verdict: PairTestVerdict) -> tuple[ErrorKind, ...]:
+    """Return the `OUTAGES` that cannot be outages, if they come while `plan` loads its snapshot."""
+    if not plan.megatron.holders:
+        # No test covers the storage.
+        return ()
+    if len(plan.megatron.servers) == 1:
+        return OUTAGES
+    # Nor does one cover the connections to the agents, but these time out rather than hang.
+    return (ErrorKind.HANG,) if network.nodes_of(plan).issubset(verdict.passed) else ()
+
+
+def _entries(
+    attempt: Attempt, decision: Decision, checkpoint: RestorePoint | None, now: float
+) -> Iterator[Effect]:
+    """Yield the journal's account of a failed plan. A kill has its `failure` entry instead."""
+    error = attempt.error
+    generation = attempt.generation
+    ban = decision.ban
+    if error.kind not in LOSSES and not attempt.tried_update:
+        yield AttemptFailedEntry(
+            generation=generation,
+            step=attempt.step,
+            kind=error.kind,
+            error=error.text,
+            member=str(error.member) if error.member else None,
+            log=f"logs/{error.member.log_name}" if error.member else None,
+            detected_at=error.at,
+            devices=list(map(str, error.devices)),
+            gpus=attempt.gpus,
+            missing_gpus=attempt.missing_gpus,
+            had_guests=attempt.had_guests,
+            microbatch_group=attempt.microbatch_group,
+        )
+    if decision.sets_snapshot_aside and checkpoint is not None:
+        yield SnapshotNotLoadedEntry(
+            generation=generation,
+            step=attempt.committed,
+            resume_step=checkpoint.step + 1,
+            reason=decision.reason,
+        )
+    elif ban is not None and ban.subject is Subject.REDUCED_TP:
+        yield GuestsRefusedEntry(generation=generation, member=None, reason=ban.reason)
+    elif decision.response in (Response.BAN, Response.PAUSE):
+        yield RetryEntry(
+            generation=generation,
+            reason=decision.reason,
+            without=ban.what if ban else None,
+            seconds=round(max(0.0, decision.retry_at - now), 3),
+        )

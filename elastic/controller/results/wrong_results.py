@@ -1,0 +1,334 @@
+"""What a job does about a wrong result. This module is pure.
+
+The ranks name the remedy: rerun the step, skip it, roll back, or halt. A rerun passes from plan to
+plan until its step is committed or given up. `rollbacks` carries out skips and rollbacks.
+`flaky_gpus` counts the errors that a rerun did not have.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import zlib
+from collections.abc import Collection
+from functools import partial
+
+from everstep.elastic.controller.base.events import Effect
+from everstep.elastic.controller.policy.evidence import MAX_SUSPECTS
+from everstep.elastic.controller.policy.policy import FailurePolicy
+from everstep.elastic.controller.policy.restrictions import banned_gpus, can_spare
+from everstep.elastic.controller.results.flaky_gpus import FlakyGpus, groups_of
+from everstep.elastic.controller.results.rollbacks import Rollbacks
+from everstep.elastic.controller.shutdown.shutdown import Shutdown
+from everstep.elastic.controller.snapshots.states import States
+from everstep.elastic.controller.state.anomalies import anomaly_entry
+from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.situation import PlannerInput
+from everstep.elastic.protocol.anomalies import MAX_PARTS, AnomalyKind, Diagnosis, Remedy, WrongRun
+from everstep.elastic.protocol.attempts import Error, ErrorKind
+from everstep.elastic.protocol.bans import Ban
+from everstep.elastic.protocol.messages import Anomaly
+from everstep.elastic.protocol.plan import PendingRerun, Plan
+from everstep.health.events import DeviceId
+
+RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
+
+
+class WrongResults:
+    """The responses to the anomalies of `job`."""
+
+    def __init__(
+        self,
+        job: Job,
+        policy: FailurePolicy,
+        states: States,
+        end: Shutdown,
+        rollbacks: Rollbacks,
+        flaky: FlakyGpus,
+    ) -> None:
+        self._job = job
+        self._states = states
+        self._end = end
+        self._rollbacks = rollbacks
+        self._policy = policy
+        self._flaky = flaky
+        self._is_rerunning = False
+        self.outcome = "halted"
+        """How the job ends if the failure policy halts it after the latest plan."""
+
+    @property
+    def awaits_rerun(self) -> bool:
+        """Whether the latest plan or the next one has yet to rerun a step."""
+        return self._job.pending_reruns.open is not None or self._is_rerunning
+
+    @property
+    def _rerun(self) -> PendingRerun | None:
+        """The latest plan's rerun, until its step is committed."""
+        plan = self._job.plan
+        return plan.pending_rerun if plan and self._is_rerunning else None
+
+    @property
+    def why_new_processes(self) -> str:
+        """The reason why the next plan's rerun may use no process that has run the script, or "".
+
+        A job that reruns every spike cannot afford a restart for each. But a NaN may linger in a
+        process.
+        """
+        if (rerun := self._job.pending_reruns.open or self._rerun) is None:
+            return ""
+        is_spike = rerun.kind in (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
+        return "" if is_spike else "a step with a suspect result is rerun"
+
+    def remedy(self, anomaly: Anomaly, cause: str, now: float) -> list[Effect]:
+        """Have the next plan rerun the step, skip it or roll back, or else begin to end the job."""
+        is_corrupt = (
+            anomaly.kind is AnomalyKind.WEIGHTS or anomaly.diagnosis is Diagnosis.PERSISTENT
+        )
+        match anomaly.remedy:
+            case Remedy.REDO if not self._rollbacks.is_under_way:
+                self._job.pending_reruns.order(self._next_rerun(anomaly, now))
+            case Remedy.ROLLBACK if is_corrupt:
+                return self._leave_corrupt_weights(anomaly, cause)
+            case Remedy.SKIP | Remedy.ROLLBACK:
+                self._give_up_rerun()
+                self._rollbacks.record_bad_data(anomaly, cause)
+            case Remedy.HALT:
+                self._halt(anomaly, cause)
+            case _:
+                pass
+        return []
+
+    def _next_rerun(self, anomaly: Anomaly, now: float) -> PendingRerun:
+        """Return the rerun that `anomaly` asks for, with what the step's runs have shown so far."""
+        plan = self._job.plans[anomaly.generation]
+        last = plan.pending_rerun
+        rerun = PendingRerun(
+            anomaly.step,
+            anomaly.kind,
+            suspects=(),
+            has_moved=False,
+            since=anomaly.began_at,
+            seen=self._seen(anomaly, plan),
+            layout=_layout_of(plan),
+            is_counted=anomaly.diagnosis is Diagnosis.TRANSIENT,
+        )
+        suspects = {member.device for member in anomaly.suspects if anomaly.is_open}
+        if last is None or last.step != anomaly.step:
+            # The same GPUs come first, since a recovery alone may end the error. They also take the
+            # snapshot just before the step, because others might reach it with other weights.
+            # If it is the first step of another rerun, they have just run it from there.
+            is_first = last is not None and anomaly.step == plan.resume_step
+            is_sure = is_first and not self._policy.evidence.is_in_place
+            return self._without(suspects, rerun, plan, now) if is_sure else rerun
+        again = dataclasses.replace(
+            last, failures=last.failures + 1, has_moved=False, is_control=False
+        )
+        if anomaly.diagnosis is Diagnosis.CORRECT:
+            return dataclasses.replace(again, suspects=(), untested=(), is_settled=True)
+        if last.lacks_control and anomaly.is_open and not suspects:
+            return dataclasses.replace(again, is_control=True)
+        if last.has_moved and (remaining := suspects.intersection(last.untested)):
+            return self._without(remaining, again, plan, now)
+        rerun = dataclasses.replace(rerun, since=last.since, failures=again.failures)
+        if last.has_moved:
+            # No earlier suspect explains this run, so GPUs on trial that stood in come first.
+            suspects = suspects & banned_gpus(self._trials) or suspects
+        shape = self._job.shape
+        tested = {member.device for member in last.suspects}
+        if last.is_control and tested < suspects and len(groups_of(plan, shape, suspects)) > 1:
+            # Nothing names a replica, and any other part might leave yet another layout.
+            untested = tuple(sorted(suspects - tested))
+            return dataclasses.replace(rerun, suspects=last.suspects, untested=untested)
+        rerun = self._without(suspects, rerun, plan, now)
+        return dataclasses.replace(rerun, control=()) if last.is_control else rerun
+
+    def _without(
+        self, suspects: set[DeviceId], rerun: PendingRerun, plan: Plan, now: float
+    ) -> PendingRerun:
+        """Let `rerun` leave out as many of the `suspects` as the job can spare."""
+        if not suspects:
+            return rerun
+        groups = groups_of(plan, self._job.shape, suspects)
+        part = [device for group in groups for device in group]
+        # If Megatron's checks fail in several replicas, no single GPU is to be found.
+        if len(groups) == 1 or not rerun.seen.is_rejected:
+            half = [device for group in groups[: max(1, len(groups) // 2)] for device in group]
+            spared = self._flaky.sparable(half, now)
+            part = spared if len(spared) * MAX_PARTS >= len(part) else part
+        members = {member.device: member for member in plan.members}
+        return dataclasses.replace(
+            rerun,
+            suspects=tuple(members[device] for device in part),
+            untested=tuple(sorted(suspects.difference(part))),
+            control=self._control_for(set(part), plan, rerun),
+        )
+
+    def _control_for(
+        self, part: set[DeviceId], plan: Plan, rerun: PendingRerun
+    ) -> tuple[DeviceId, ...]:
+        """Return the GPUs to leave out so that the job is as small as without `part`, if it can."""
+        full = {member.device for _, member in plan.whole_placement}
+        groups = groups_of(plan, self._job.shape, full)
+        count = sum(len(group) for group in groups if not part.isdisjoint(group))
+        # If the suspects take turns, those that `plan` lacks return for the run without `part`.
+        others = [member.device for member in rerun.suspects]
+        others += [device for group in groups if part.isdisjoint(group) for device in group]
+        if not part <= full or count > len(others):
+            return ()
+        return tuple(sorted(others[:count]))
+
+    def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
+        """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""
+        seen = anomaly.seen or WrongRun()
+        sources: Collection[DeviceId] | None = seen.sources
+        if seen.is_rejected:
+            # A NaN spreads to the whole TP group, but its source may be elsewhere in the replica.
+            sources = {member.device for member in anomaly.suspects or (anomaly.member,)}
+            groups = groups_of(plan, self._job.shape)
+            groups = [group for group in groups if not sources.isdisjoint(group)]
+            is_wider = plan.stages > 1 or self._job.shape.megatron.replicas_together > 1
+            if len(groups) != 1:
+                sources = ()
+            elif is_wider or not anomaly.suspects:
+                sources = groups[0]
+        is_watched = anomaly.at < plan.megatron.watch_until
+        if sources is None and is_watched and len(plan.members) <= MAX_SUSPECTS:
+            # No later error will say more, so only leaving replicas out can.
+            sources = [member.device for member in plan.members]
+        return seen._replace(sources=None if sources is None else tuple(sorted(sources)))
+
+    def _give_up_rerun(self) -> None:
+        self._job.pending_reruns.order(None)
+        self._is_rerunning = False
+
+    def _halt(self, anomaly: Anomaly, cause: str) -> None:
+        """End the job, unless torchrun would restart it and the user has chosen no policy."""
+        job = self._job
+        settings = self._job.anomalies.settings
+        self._rollbacks.rule_out(anomaly.step, cause)
+        is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
+        self.outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
+        if anomaly.seen and not (anomaly.seen.is_rejected or settings.has_policy):
+            # Those two exit codes are Megatron's, whose reruns the script has turned off.
+            self.outcome = "halted"
+        if settings.has_policy or not job.limits.max_restarts:
+            self._end.begin(self.outcome, cause)
+            return
+        self._give_up_rerun()
+        self._policy.evidence.add(Error(ErrorKind.RESULT, cause, anomaly.at, step=anomaly.step))
+
+    def count(self, anomaly: Anomaly, now: float, *, is_repeatable: bool | None) -> list[Effect]:
+        """Count the error that `anomaly` shows to be gone, if any, against its possible sources."""
+        self._flaky.record(anomaly_entry(anomaly))
+        plan = self._job.plans.get(anomaly.generation)
+        if plan is None or anomaly.remedy not in (Remedy.REDO, Remedy.CONTINUE, Remedy.FENCE):
+            return []
+        count = partial(self._flaky.count, anomaly, plan, now)
+        rerun = plan.pending_rerun
+        is_redone = anomaly.remedy is Remedy.REDO
+        if is_redone and anomaly.diagnosis is Diagnosis.TRANSIENT:
+            # Megatron has rerun it in place.
+            return count(self._seen(anomaly, plan), is_exact=True)
+        if rerun is None or rerun.is_counted:
+            return []
+        # An error on the way takes the place of this one, which nobody will look at again.
+        is_replaced = is_redone and anomaly.step < rerun.step
+        is_normal = anomaly.step == rerun.step and anomaly.seen is None and not is_redone
+        if is_repeatable is None and (is_replaced or is_normal) and not rerun.has_moved:
+            # Without a control it counts against no GPU, and only toward a close watch.
+            return count(rerun.seen._replace(sources=None), is_exact=False)
+        if is_replaced:
+            return count(rerun.seen, is_exact=False) if is_repeatable else []
+        if anomaly.diagnosis not in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT):
+            return []
+        if rerun.has_moved:
+            sources = *(member.device for member in anomaly.suspects), *rerun.untested
+            return count(rerun.seen._replace(sources=sources), is_exact=True, has_repeated=True)
+        # The ranks name suspects only after an exact rerun.
+        return count(rerun.seen, is_exact=bool(anomaly.suspects))
+
+    def _leave_corrupt_weights(self, anomaly: Anomaly, cause: str) -> list[Effect]:
+        """Roll back without skipping any data, which is not to blame."""
+        if not self._job.anomalies.may_roll_back(anomaly.step):
+            settings = self._job.anomalies.settings
+            self._end.begin(
+                "halted",
+                f"{cause}, after {settings.max_rollbacks} rollbacks within "
+                f"{settings.rollback_window_steps} steps; the weights were last known to be "
+                f"intact after iteration {anomaly.sound_before}, and the next start loads no "
+                "later checkpoint; raise rerun.max_rollbacks to continue",
+            )
+        return self._rollbacks.abandon(anomaly.sound_before, anomaly.step, cause)
+
+    @property
+    def _tests_gpus(self) -> bool:
+        rerun = self._job.pending_reruns.open or self._rerun
+        return rerun is not None and rerun.tests_gpus
+
+    @property
+    def _trials(self) -> list[Ban]:
+        return [ban for ban in self._policy.record.bans if ban.is_on_trial]
+
+    def bans_in(self, situation: PlannerInput) -> tuple[Ban, ...]:
+        """Return the job's bans, except of GPUs on trial that must stand in for other suspects."""
+        bans = self._policy.record.bans
+        rerun = self._job.pending_reruns.open or self._rerun
+        trials = self._trials
+        if not (trials and rerun and rerun.tests_gpus):
+            return bans
+        if can_spare(self._job, situation, banned_gpus(trials) | rerun.sitting_out):
+            return bans
+        return tuple(ban for ban in bans if ban not in trials)
+
+    def restricting(self, situation: PlannerInput) -> PlannerInput:
+        """Keep guests and the suspected GPUs out of a rerun."""
+        rerun = None if self._job.pending_reruns.open else self._rerun
+        is_moved = rerun is not None and (rerun.has_moved or rerun.is_control)
+        under_test = rerun.sitting_out if rerun and is_moved else frozenset()
+        is_pending = self._tests_gpus
+        was_rejected = any(
+            attempt.error.kind is ErrorKind.RESULT and attempt.step > self._states.committed
+            for attempt in self._policy.record.attempts
+        )
+        return dataclasses.replace(
+            situation,
+            leaving=situation.leaving | under_test,
+            degraded=situation.degraded - under_test,
+            # A rerun proves nothing about a GPU if ranks also move for another reason.
+            damaged_nodes=frozenset() if is_pending or was_rejected else situation.damaged_nodes,
+            guests_paused=RERUN_PENDING if is_pending or was_rejected else "",
+        )
+
+    def carry_over(self, plan: Plan) -> None:
+        """Leave an unfinished rerun to `plan`, which is about to be published."""
+        pending = self._job.pending_reruns
+        rerun = self._rerun
+        if pending.open is None and rerun is not None and rerun.step >= plan.resume_step:
+            # A failure may have come between the verdict and the step's commit.
+            has_counted = self._flaky.has_counted(max(self._job.plans), rerun.step)
+            pending.order(dataclasses.replace(rerun, is_counted=rerun.is_counted or has_counted))
+        if (rerun := pending.open) is not None:
+            is_first = all(map(plan.skips, range(plan.resume_step, rerun.step)))
+            rerun = dataclasses.replace(
+                rerun,
+                has_same_weights=rerun.has_same_weights and is_first,
+                has_same_layout=rerun.layout == _layout_of(plan),
+            )
+            pending.order(rerun)
+        self._is_rerunning = pending.open is not None
+        self.outcome = "halted"
+
+    def readmit_suspects(self) -> None:
+        """Once the step has been rerun, let the suspects that were not fenced rejoin the job."""
+        if (rerun := self._rerun) and self._states.committed >= rerun.step:
+            self._is_rerunning = False
+            self._job.members.reconsider()
+
+    def recall(self) -> None:
+        """Find out whether a rerun is under way, once a new leader knows the committed step."""
+        rerun = self._job.plan.pending_rerun if self._job.plan else None
+        is_open = rerun is not None and self._states.committed < rerun.step
+        self._is_rerunning = is_open and not self._rollbacks.is_under_way
+
+
+def _layout_of(plan: Plan) -> int:
+    return zlib.crc32(repr((len(plan.placement), plan.batch_split)).encode())

@@ -1,0 +1,729 @@
+"""The controller's state of a job, and how the job moves from one recovery generation to the next.
+
+This module is pure. A generation is the period during which one plan applies. The controller
+announces a new generation, the workers stop (quiesce), the controller makes a plan, and the workers
+switch to that plan. Each method returns actions for the leader (effects) and advances the job's
+phase. The table in `elastic.controller.controller` has the handler of each event.
+
+There are two kinds of job. In `HookedJob`, everstep's hooks run inside the script and report its
+steps. In `RestartsJob`, the command runs untouched and can only be restarted.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+from msgspec import structs
+
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.config.numerics import RerunConfig
+from everstep.elastic.controller.base.ending import Ending
+from everstep.elastic.controller.base.events import Effect, ForgetPlan, Send, SnapshotsFound
+from everstep.elastic.controller.base.journal_entries import (
+    failure_entry,
+    hang_entry,
+    quiesce_entry,
+    restored_entry,
+    with_quiesce_entry,
+)
+from everstep.elastic.controller.base.phases import Phase, Phases, Transition
+from everstep.elastic.controller.state.anomalies import Anomalies
+from everstep.elastic.controller.state.commits import Commits
+from everstep.elastic.controller.state.pending_reruns import PendingReruns
+from everstep.elastic.controller.state.rates import Rates
+from everstep.elastic.controller.state.saves import Saves
+from everstep.elastic.controller.state.scaling import Scaling, planned_size
+from everstep.elastic.controller.state.updates import Updates
+from everstep.elastic.controller.workers.adoption import Adoption
+from everstep.elastic.controller.workers.device_quarantine import DeviceQuarantine
+from everstep.elastic.controller.workers.fabrics import Fabrics
+from everstep.elastic.controller.workers.failures import Failures
+from everstep.elastic.controller.workers.membership import Membership
+from everstep.elastic.controller.workers.quiescence import Quiescence
+from everstep.elastic.controller.workers.slow_devices import SlowDevices
+from everstep.elastic.controller.workers.slow_user_code import SlowUserCode
+from everstep.elastic.controller.workers.stalls import Stalls
+from everstep.elastic.controller.workers.start import Start
+from everstep.elastic.controller.workers.storage_waits import StorageWaits
+from everstep.elastic.planning.shape.job_shape import JobShape, preferred_devices
+from everstep.elastic.planning.situation import PlannerInput
+from everstep.elastic.planning.sizes import range_of, size_problem
+from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import StalledEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PhaseDoneEntry, PlanEntry, RunningEntry
+from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
+from everstep.elastic.protocol.messages import (
+    Anomaly,
+    CheckpointRefused,
+    DeviceNotice,
+    Failed,
+    PhaseDone,
+    Quiesce,
+    RecoveryPhase,
+    RollbackRequested,
+    SaveRequested,
+    ScaleRequested,
+    ScriptReport,
+    SnapshotDamaged,
+    SnapshotWritten,
+    StepDone,
+    WholePlan,
+    WorkerStatus,
+)
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import Update
+from everstep.health.classify import NodeGone, classify
+from everstep.health.events import DeviceId
+
+Check = Callable[[float], list[Effect]]
+"""A function of the time that acts if something is due."""
+
+JobReport = ScriptReport | SnapshotDamaged | SnapshotWritten | SnapshotsFound
+"""A report that the controller passes to the job without interpreting it."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class JobInputs:
+    """A job's settings, and the progress that the store has recorded."""
+
+    shape: JobShape
+    devices: tuple[DeviceId, ...]
+    limits: HealthConfig
+    checkpoints: CheckpointConfig
+    reruns: RerunConfig
+    generation: int
+    plans: Mapping[int, Plan]
+    committed: Mapping[Member, int]
+    record: FailureRecord
+
+
+class Job(ABC):
+    """The controller's state of a job, with or without hooks.
+
+    `plans` has the most recent plans, by generation number.
+
+    A subclass may add to the methods that do something here, but never replaces one. Other modules
+    read a job and call its methods, but assign nothing in it.
+    """
+
+    def __init__(self, inputs: JobInputs, now: float) -> None:
+        shape = inputs.shape
+        devices = inputs.devices
+        limits = inputs.limits
+        self.fabrics = Fabrics()
+        self._shape = shape
+        self.limits = limits
+        self.checkpoint_settings = inputs.checkpoints
+        self.generation = max(1, inputs.generation)
+        self.plans = dict(inputs.plans)
+        plan = self.plan
+
+        # The workers.
+        self.members = Membership(devices, preferred_devices(shape, devices))
+        self.placed = plan.members if plan else frozenset[Member]()
+        """The workers that have a rank in the latest plan."""
+        self.quarantine = DeviceQuarantine(limits)
+        self.slow = SlowDevices(shape, limits.straggler_seconds)
+        scalable = dataclasses.replace(shape, scaling=range_of(shape, len(devices)))
+        self.shape = dataclasses.replace(scalable, replicas=planned_size(scalable, self.plans))
+        self.scaling = Scaling(self.shape, devices, self.plans, self.members, self.quarantine)
+
+        # The way from one plan to the next.
+        self.phases = Phases()
+        start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
+        self.pending_reruns = PendingReruns(shape, plan)
+        self.start = Start(self.members, start_seconds)
+        self.quiescence = Quiescence((), now, start_seconds)
+        self.adoption = Adoption(())
+        self._announced: Quiesce | None = None
+        """The newest announcement, until its plan is made."""
+        self._short_since: float | None = None
+        """The time at which the next plan began to wait for missing workers or nodes."""
+        self.updates = Updates(self.plans, self.shape)
+        self._update_generation = 0
+        """The generation that was announced to try an update."""
+        self.ran = 0
+        """The newest generation that ran."""
+        self.running_since = self.planned_at = now
+        self.ending: Ending | None = None
+
+        # Training, and what goes wrong in it.
+        known = {m: step for m, step in inputs.committed.items() if m in self.placed}
+        self.commits = Commits(self.placed, known, plan.resume_step - 1 if plan else -1)
+        self.history_since = newest_return(self.plans)
+        """The latest generation that rolled back. Steps of earlier generations do not count."""
+        self.failures = Failures()
+        self.stalls = Stalls()
+        self.storage = StorageWaits(self._needed_nodes, limits)
+        self.slow_user_code = SlowUserCode(limits)
+        self.anomalies = Anomalies(inputs.reruns)
+        self.rates = Rates(self.shape.workers, now)
+        self.saves = Saves(inputs.checkpoints, shape.megatron)
+        for earlier in self.plans.values():
+            self.saves.record_plan(earlier)
+
+    # What both kinds of job implement.
+
+    @abstractmethod
+    def plan_now(self, now: float) -> list[Effect]:
+        """Make the next plan and `_publish` it. If that is impossible, wait or halt."""
+
+    @abstractmethod
+    def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
+        """Return the journal entry for `plan`."""
+
+    @abstractmethod
+    def record_report(self, note: JobReport, now: float) -> list[Effect]:
+        """Record a report about the user's script or a snapshot."""
+
+    @abstractmethod
+    def running_checks(self) -> Sequence[Check]:
+        """Return what to check on each tick of a running job, until a check interrupts it."""
+
+    @abstractmethod
+    def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
+        """Do what is due in every phase."""
+
+    @abstractmethod
+    def _update_problem(self, update: Update, now: float) -> str:
+        """Return why the job cannot try this `everstep update` now, or "" if it can."""
+
+    @abstractmethod
+    def save_before_drain(self, now: float) -> list[Effect]:
+        """Protect the training state, because nodes that the job cannot spare are leaving."""
+
+    @abstractmethod
+    def complete_if_done(self, now: float) -> list[Effect]:
+        """Act on the workers' reports so far, and end the job if training is over."""
+
+    @abstractmethod
+    def end_if_saved(self, now: float) -> list[Effect]:
+        """Advance a shutdown, and complete it once the state is saved or cannot be saved."""
+
+    @abstractmethod
+    def halt(self, reason: str, now: float) -> list[Effect]:
+        """End a job that cannot continue."""
+
+    @abstractmethod
+    def recall(
+        self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
+    ) -> list[Effect]:
+        """Restore what the workers have reported so far, after a change of leader."""
+
+    @abstractmethod
+    def _record_error(self, failed: Failed) -> None:
+        """Give the failure policy the failure of a worker that the plan needs."""
+
+    # What only a job with hooks has to do.
+
+    @property
+    def committed(self) -> int:
+        """The last step that a rank reported and that was not rolled back."""
+        return -1
+
+    def unfinished(self) -> Iterable[Member]:
+        """Return the workers that still have work to do, and so could be in a deadlock."""
+        return ()
+
+    def record_step(self, done: StepDone, is_timed: bool) -> None:  # noqa: B027
+        """Learn from a rank's committed step. Its times are reliable only if `is_timed`."""
+
+    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        """Handle a NaN, a loss spike or corrupted state."""
+        return []
+
+    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Load an older checkpoint if the plan's is damaged, or the same if it was unreadable."""
+        return []
+
+    def _awaits_nodes(self, now: float) -> bool:
+        """Return whether the next plan should wait although all workers have stopped."""
+        return False
+
+    def resume_ending(self, request: SaveRequested | None) -> None:  # noqa: B027
+        """Continue ending the job, if the previous leader had begun to."""
+
+    def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
+        """Accept or refuse a request from `everstep rollback`."""
+        reason = "a rollback on request needs everstep's hooks"
+        return [RollbackRefusedEntry(request=request.id, reason=reason)]
+
+    def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Add to the `effects` of the reports that a node has just sent."""
+        return effects
+
+    def pays(self, before: float, after: float, now: float) -> bool:
+        """Return whether raising the throughput from `before` to `after` is worth a pause."""
+        return True
+
+    def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
+        """Return the journal entry that says why these workers do not join yet, if they do not."""
+        return []
+
+    def postpone_scaling(self, replicas: int, now: float) -> list[Effect]:
+        """Return the journal entry that says why this size does not pay yet, unless it is known."""
+        return []
+
+    def awaits_warm_up(self, newcomers: Iterable[Member], now: float) -> bool:
+        """Return whether these workers should join only later, when they can start faster."""
+        return False
+
+    def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
+        """Add to an order to stop what becomes of the ranks' processes."""
+        return quiesce
+
+    @property
+    def may_pause(self) -> bool:
+        """Whether now is a good time for a reconfiguration that could also wait."""
+        return True
+
+    def discard_note(self) -> str:
+        """Return the clause that says what ending now would discard, or "" if nothing is known."""
+        return ""
+
+    # The present plan and its workers.
+
+    @property
+    def shape(self) -> JobShape:
+        """The job as the planner sees it, always with the nodes' present NVLink domains."""
+        self._shape = self.fabrics.added_to(self._shape)
+        return self._shape
+
+    @shape.setter
+    def shape(self, shape: JobShape) -> None:
+        self._shape = shape
+
+    def locate(self, nodes: Iterable[int]) -> list[Effect]:
+        """Update the NVLink domains of these nodes, which may make a better plan possible."""
+        agents = self.members.agents
+        entries: list[Effect] = [*self.fabrics.update(agents[n] for n in nodes if n in agents)]
+        self.members.changes += len(entries)
+        return entries
+
+    @property
+    def plan(self) -> Plan | None:
+        """The newest plan."""
+        return self.plans[max(self.plans)] if self.plans else None
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether the controller has told the workers to stop, and has yet to send the new plan."""
+        return self._announced is not None
+
+    @property
+    def announced(self) -> Quiesce | None:
+        """The order to stop for the next plan, until that plan is made."""
+        return self._announced
+
+    @property
+    def stops_at_once(self) -> bool:
+        """Whether the workers were told to stop without finishing their step."""
+        return self._announced is not None and self._announced.urgent
+
+    def nodes_in_use(self) -> frozenset[int]:
+        """Return the nodes that the latest plan needs, which may not leave the job."""
+        return frozenset(member.device.node for member in self.placed)
+
+    def step_in_flight(self) -> int:
+        """Return the step after the last one that is known to be finished."""
+        return max(self.commits.newest, self.commits.trained) + 1
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether a step has been committed under the newest plan."""
+        return self.plan is not None and self.commits.newest >= self.plan.resume_step
+
+    # The start.
+
+    def start_without_late_workers(self, now: float) -> list[Effect]:
+        """Start or halt a job whose workers were not all ready in time."""
+        has_checkpoint = self.saves.is_on and self.saves.newest is not None
+        verdict = self.start.without_late_workers(self.shape, has_checkpoint=has_checkpoint)
+        if isinstance(verdict, NoPlan):
+            return self.halt(verdict.reason, now)
+        return [verdict, *self.plan_now(now)]
+
+    def begin_after(self, generation: int) -> None:
+        """Continue the plan numbering of an earlier run, whose last plan was `generation`."""
+        self.generation = max(self.generation, generation + 1)
+
+    # Failures.
+
+    def record_losses(
+        self, lost: Collection[Member], evidence: str, now: float, *, is_host_silent: bool = False
+    ) -> list[Effect]:
+        """Record the failure of workers that were lost together with their node's agent.
+
+        The agent normally reports a worker's failure, so nobody reports these.
+        """
+        effects: list[Effect] = []
+        for member in sorted(lost):
+            self.members.remove(member)
+            self.quiescence.record_lost(member)
+            gone = NodeGone(member.device, member.incarnation, evidence)
+            failure = classify(gone, device_healthy=False, now=now)
+            fault = self.failures.agent_fault(member)
+            cause = (fault.fault, fault.at, None, fault.step) if fault else (None, None, None, None)
+            entry = self.record_failure(Failed(failure, *cause))
+            effects.append(structs.replace(entry, is_host_silent=True) if is_host_silent else entry)
+            effects += self.quarantine.record_failure(failure, now)
+            if self.members.is_ready(member.device):
+                # The node's next agent already has a new worker on this GPU.
+                self.quarantine.record_return(member.device, now)
+        return effects
+
+    def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
+        """Record a new failure of a worker or a GPU, and return its journal entry."""
+        placed = failed.member in self.placed or not self.plans
+        if isinstance(failed, DeviceNotice):
+            placed = False
+        elif placed:
+            self._record_error(failed)
+        if placed:
+            self.failures.record_interruption(failed.failure)
+        return failure_entry(
+            failed,
+            phase=self.phases.at_event,
+            step_in_flight=self.step_in_flight(),
+            placed=placed,
+            generation=max(self.plans, default=0),
+        )
+
+    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Record that a worker cannot load a checkpoint, which is no failure of its GPU."""
+        result = self.saves.exclude(refused)
+        if refused.generation != max(self.plans, default=0):
+            return result
+        return result + self.retry_load(refused, now)
+
+    def record_lost_connection(self, member: Member, now: float, detail: str = "") -> None:
+        """Record that a worker of the latest plan lost its connection to another worker."""
+        building = detail if self.phases.at_event is Phase.REBUILDING else ""
+        cause = f"{member} lost a connection that no failure explains"
+        if slow := self.slow_user_code.reason:
+            cause = f"{member} timed out in a collective, because {slow}"
+        elif building:
+            cause += (
+                f" while creating process groups ({building[-200:]}; each agent's --host must be "
+                "an address at which all other nodes reach it, on any port)"
+            )
+        self.adoption.suspect(cause, now + self.limits.corroboration_seconds)
+
+    def watch_stalls(self) -> None:
+        """Start to watch for deadlocks, once all workers have the latest plan's process groups."""
+        self.stalls.watch(max(self.plans))
+
+    def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
+        """Start a recovery if the `awaited` workers are deadlocked, all waiting for each other."""
+        known = self.stalls.hang
+        # After a failure, the workers wait for a culprit that is already known.
+        names = not self.stops_at_once
+        cause = self.stalls.cause(awaited, now, self.limits.corroboration_seconds, names)
+        if cause is None:
+            hang = self.stalls.hang
+            return [hang_entry(hang, self.step_in_flight())] if hang and not known else []
+        self.stalls.watch(0)
+        entry = StalledEntry(generation=max(self.plans), reason=cause)
+        return [entry, *self.recover_blindly(cause, now, abort_all=True)]
+
+    def recover_blindly(self, cause: str, now: float, *, abort_all: bool = False) -> list[Effect]:
+        """Start a recovery from a deadlock or a lost connection that no known failure explains."""
+        return self.stop_ranks(cause, now, urgent=True, ask_agents=True, abort_all=abort_all)
+
+    # From one plan to the next.
+
+    def stop_ranks(
+        self,
+        cause: str,
+        now: float,
+        *,
+        urgent: bool,
+        ask_agents: bool = False,
+        abort_all: bool = False,
+    ) -> list[Effect]:
+        """Start a recovery or another reconfiguration by telling the job's live workers to stop.
+
+        This increments the plan number (generation). If no worker has to stop, the new plan is made
+        at once. With `ask_agents`, every node's agent must confirm that it is alive, which reveals
+        a node that was lost unnoticed. With `abort_all`, the workers abort all process groups,
+        because it is unknown which one is broken.
+        """
+        self.generation += 1
+        self.resize(now)
+        if self._announced is not None:
+            # Not every agent may have received the announcement that this one replaces.
+            ask_agents |= self._announced.ask_agents
+            abort_all |= self._announced.abort_all
+        reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
+        lost = tuple(sorted(self.placed - self.members.alive()))
+        quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all, cause)
+        quiesce = self._with_processes(quiesce, now)
+        entry = self.quiesce(quiesce, now)
+        self.phases.move(Transition.ANNOUNCE)
+        return [Send(quiesce), entry, *self.plan_if_quiesced(now)]
+
+    def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
+        """Begin waiting for the job's live workers to stop training and report their progress."""
+        self._announced = quiesce
+        alive = self.members.alive()
+        limits = self.limits
+        # Unless it is urgent, workers finish the step in flight.
+        timeout = limits.quiesce_timeout_seconds if quiesce.urgent else limits.pause_timeout_seconds
+        self.quiescence = Quiescence(self.placed & alive, now, timeout, self.placed - alive)
+        if quiesce.ask_agents:
+            nodes = {member.device.node for member in self.quiescence.awaited}
+            self.quiescence.expect_agents(nodes, now + limits.agent_timeout_seconds)
+        return quiesce_entry(quiesce, len(self.quiescence.awaited))
+
+    def plan_if_quiesced(self, now: float) -> list[Effect]:
+        """Make the next plan if all workers have stopped and reported."""
+        if not self.plans:
+            is_due = self.start.is_due(self.shape, self.quiescence.waited(now))
+        else:
+            is_due = not self.quiescence.awaited and not self._awaits_nodes(now)
+        return self.plan_now(now) if is_due else []
+
+    def retry_plan(self, now: float) -> list[Effect] | None:
+        """Try again to make a plan that had to wait. Returns None if no plan is due yet."""
+        if not self.plans and self.shape.launched:
+            return self.plan_if_quiesced(now) or None
+        return self.plan_if_quiesced(now) if self.plans and not self.quiescence.awaited else None
+
+    @property
+    def return_seconds(self) -> float:
+        """The time for which a job with too few GPUs waits for more."""
+        shape = self.shape
+        if shape.return_seconds is not None:
+            return shape.return_seconds
+        if shape.launched and shape.launched.are_final and not self.members.silent:
+            # No new node can come, but one that was cut off for a moment may register again.
+            return self.limits.lease_seconds
+        return self.limits.spawn_timeout_seconds
+
+    def may_get_workers(self, now: float) -> bool:
+        """Return whether a job with too few workers for its first plan should wait for more.
+
+        Right after a worker fails, its node may not yet have reported whether it is starting a
+        replacement. The job waits up to health.corroboration_seconds for that report.
+        """
+        if not self.saves.is_on or self.members.complete:
+            return False
+        if self._short_since is None:
+            self._short_since = now
+        waits = self.return_seconds if self.members.may_grow else self.limits.corroboration_seconds
+        return now < self._short_since + waits
+
+    def _publish(self, plan: Plan, now: float) -> list[Effect]:
+        """Make `plan` the latest plan, and send it to the workers."""
+        self._short_since = None
+        self.planned_at = now
+        plan = self.pending_reruns.annotate_plan(plan, self.members.workers())
+        plan = self.scaling.annotate_plan(plan, self.shape)
+        published = publication(self.plans, plan)
+        lost_steps = max(0, self.committed + 1 - plan.resume_step)
+        before = self.plan
+        self.plans[self.generation] = plan
+        self.placed = plan.members
+        self._announced = None
+        self.await_adoption()
+        self.commits = Commits(self.placed, {}, plan.resume_step - 1)
+        if plan.rolls_back:
+            self.history_since = plan.generation
+        self.saves.record_plan(plan)
+        entry = self.plan_entry(plan, before, lost_steps)
+        self.phases.move(Transition.PLAN)
+        return [Send(published), *with_quiesce_entry(entry, self.quiescence.answers.values())]
+
+    def situation(self, now: float) -> PlannerInput:
+        """Return the planner's input: the workers, and the GPUs to avoid."""
+        degraded = self.members.degraded() | self.scaling.vacated | self._without_storage()
+        asked = self.members.asked_to_leave().union(self.slow.left_out)
+        leaving = self.members.leaving() | self.pending_reruns.devices
+        return PlannerInput(
+            generation=self.generation,
+            workers=self.members.workers(),
+            history=self.plans,
+            rendezvous=self.members.rendezvous,
+            preferred=self.members.preferred,
+            quarantined=self._quarantined(now),
+            leaving=leaving | asked | degraded,
+            degraded=degraded - asked - leaving,
+            asked=asked - leaving,
+            left_out=self.pending_reruns.left_out,
+            is_resized=self.scaling.is_resized(self.shape),
+            bad_nodes=self.members.nodes_on(self.shape.bad_hosts),
+            damaged_nodes=self.members.damaged_nodes(),
+        )
+
+    def _needed_nodes(self) -> set[int]:
+        return {member.device.node for member in self.placed} or set(self.members.agents)
+
+    def _without_storage(self) -> frozenset[DeviceId]:
+        """Return the GPUs of the unused nodes whose storage alone hangs."""
+        if not self.storage.nodes or self.storage.is_widespread:
+            return frozenset()
+        nodes = self.storage.nodes.keys() - {member.device.node for member in self.placed}
+        return frozenset(device for device in self.members.devices if device.node in nodes)
+
+    def _quarantined(self, now: float) -> frozenset[DeviceId]:
+        """Return the GPUs that the next plan must avoid because they failed too often.
+
+        A GPU whose worker is still running in the job is never included, and the job's first plan
+        avoids no GPU.
+        """
+        held = self.quarantine.held(now)
+        if not held or not self.plans:
+            return frozenset()
+        alive = self.members.alive()
+        return held - {member.device for member in self.placed if member in alive}
+
+    def await_adoption(self) -> None:
+        """Begin waiting for the workers to switch to the latest plan."""
+        self.adoption = Adoption(self.placed)
+        # Not every worker has begun to create its process groups, so a wait is no deadlock yet.
+        self.stalls.watch(0)
+
+    def record_phase(self, done: PhaseDone) -> list[Effect]:
+        """Record that a worker finished a recovery phase (rebuild, reshard or resume)."""
+        plan = self.plan
+        # A guest may be ready before the full replicas have committed the state that they loaded.
+        if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
+            self.commits.record_commit(done.member, plan.resume_step - 1)
+        result: list[Effect] = []
+        for phase, done_at in self.adoption.record_phase(done):
+            self.phases.move(Transition(phase))
+            result.append(PhaseDoneEntry(generation=done.generation, phase=phase, done_at=done_at))
+            if phase is RecoveryPhase.REBUILD:
+                self.watch_stalls()
+            if phase is RecoveryPhase.RESUME:
+                assert plan is not None
+                result += self._resume(plan, done_at)
+        return result
+
+    def _resume(self, plan: Plan, at: float) -> list[Effect]:
+        """Record that all workers train under `plan`."""
+        self.ran = plan.generation
+        self.running_since = at
+        self.failures.forget_first()
+        # Freeing so many answers takes time, so it is done now and not in a recovery.
+        self.quiescence = Quiescence((), 0.0, 0.0)
+        result: list[Effect] = [RunningEntry(generation=plan.generation)]
+        if plan.rolls_back:
+            result.append(restored_entry(plan))
+        self.saves.repeat_request()
+        return result
+
+    def forget_plans(self) -> list[Effect]:
+        """Delete the oldest plans (assignments of GPUs to ranks) from the store if it has too many.
+
+        Call this only once all workers have switched to the latest plan.
+        """
+        plan = self.plan
+        if len(self.plans) < 2 * KEPT_PLANS or plan is None:
+            return []
+        # The run's files may lack steps until the first and the last rank report a later one
+        # (`elastic.run_files.steps`). Until then, a new leader needs the plans of those steps.
+        steps = self.commits.steps
+        ends = (plan.whole_placement[0].member, plan.whole_placement[-1].member)
+        if min(steps.get(member, -1) for member in ends) <= plan.resume_step:
+            return []
+        old = list(self.plans)[:-KEPT_PLANS]
+        oldest, *_ = list(self.plans)[-KEPT_PLANS:]
+        effects: list[Effect] = [Send(WholePlan(self.plans[oldest]))]
+        for generation in old:
+            del self.plans[generation]
+            effects.append(ForgetPlan(generation))
+        return effects
+
+    def save_if_due(self, now: float) -> list[Effect]:
+        """Request a save that is due. An ending job requests its last one separately."""
+        return [] if self.ending else self.saves.check(self.commits.newest, now)
+
+    # Scaling and updates.
+
+    def record_scale_request(self, request: ScaleRequested) -> list[Effect]:
+        """Accept or refuse a request from `everstep scale`."""
+        return self.scaling.record_request(request, self._size_problem(request.replicas))
+
+    def _size_problem(self, replicas: int) -> str:
+        return size_problem(self.shape, replicas) if replicas else ""
+
+    @property
+    def may_resize(self) -> bool:
+        """Whether the job may change its number of replicas now.
+
+        It may not while it reruns a suspicious step, which must be repeated unchanged.
+        """
+        plan = self.plan
+        step = self.step_in_flight()
+        if plan is None or self.ending or self.pending_reruns.open or step >= self.shape.steps - 1:
+            return False
+        return plan.pending_rerun is None or step > plan.pending_rerun.step
+
+    def resize(self, now: float) -> None:
+        """Set the number of replicas for the next plan."""
+        size = self.scaling.target(self.shape, now) if self.may_resize else self.shape.replicas
+        if size != self.shape.replicas or self.scaling.is_resized(self.shape):
+            self.shape = dataclasses.replace(self.shape, replicas=size)
+            self.scaling.record_resize(self.shape, now)
+
+    def recall_updates(self, journaled: Journaled) -> list[Effect]:
+        """Restore the state of `everstep update`, after a change of leader."""
+        return self.updates.recall(journaled)
+
+    def advance_update(self, now: float) -> list[Effect]:
+        """Have a worker check a requested `everstep update`, and then pause the ranks to try it."""
+        updates = self.updates
+        if (request := updates.request) is None:
+            return []
+        if self.ending is not None:
+            return updates.refuse("the job is ending")
+        if updates.checked is None:
+            return updates.begin_check(self.members.alive(), self.placed)
+        if problem := self._update_problem(updates.checked, now):
+            return updates.refuse(problem)
+        if not self.may_pause:
+            return []
+        self._update_generation = self.generation + 1
+        return self.stop_ranks(f"update {request.id} is ready for its trial", now, urgent=False)
+
+    @property
+    def _next_trial(self) -> Update | None:
+        """The checked update that the next plan should try, if the ranks were paused for it.
+
+        After a failure, the training state may have no backup until the next step is committed.
+        """
+        is_clean = self._update_generation == self.generation and self.ending is None
+        return self.updates.checked if is_clean else None
+
+    # The end.
+
+    def begin_ending(
+        self, outcome: str, reason: str, deadline: float, *, is_urgent: bool = False
+    ) -> Ending:
+        """Have the job end once its state is saved, or else at `deadline`."""
+        self.ending = Ending(outcome, reason, deadline, is_urgent=is_urgent)
+        return self.ending
+
+    def stop_saved(
+        self, outcome: str, reason: str, now: float, *, is_urgent: bool = False
+    ) -> list[Effect]:
+        """Save a checkpoint of the current step, and then end the job.
+
+        The job ends with the status ``saved`` if the checkpoint is complete within
+        checkpoint.grace_seconds, and otherwise with the status `outcome`. If the job is already
+        shutting down, this call can only shorten its deadline.
+        """
+        deadline = now + self.checkpoint_settings.grace_seconds
+        if self.ending is None:
+            self.ending = Ending(outcome, reason, deadline)
+        self.ending.deadline = min(self.ending.deadline, deadline)
+        self.ending.is_urgent |= is_urgent
+        return self.end_if_saved(now)

@@ -1,0 +1,1 @@
+"""What the controller knows about a job's workers and their GPUs."""

@@ -1,0 +1,1 @@
+"""Estimates of the time and the GPU memory that a layout takes."""

@@ -1,0 +1,1 @@
+"""Which GPU gets which rank."""

@@ -1,0 +1,1 @@
+"""The description of a job that the planner works with."""

@@ -1,0 +1,1 @@
+"""Starts a job on the nodes of a Slurm or torchrun allocation."""

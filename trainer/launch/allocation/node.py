@@ -1,0 +1,531 @@
+"""Runs one node of a Slurm or torchrun allocation, from its checks to its exit code.
+
+The nodes meet (`allocation_meeting`) and launch the job, and do both again whenever it loses its
+etcd or asks for it. Only node 0 prints the job's output. The other nodes write to their logs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import math
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import yaml
+from msgspec.structs import replace
+
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.host_shell import host_shell
+from everstep.elastic.allocation.launch_facts import LaunchFacts, standing_requests
+from everstep.elastic.allocation.node import JobOver, NodeWork, serve_node
+from everstep.elastic.allocation.node_membership import (
+    NODES_LOST,
+    End,
+)
+from everstep.elastic.allocation.node_numbers import NodeNumbers
+from everstep.elastic.allocation.removals import ANSWER_SECONDS
+from everstep.elastic.allocation.requeues import Requeue
+from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port
+from everstep.elastic.allocation.slurm_job import AllocationOutcome, SlurmJob
+from everstep.elastic.checkpoint.retries import retried
+from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.faults.faults_file import dump_faults
+from everstep.elastic.launch.process_keeper import ProcessRefused
+from everstep.elastic.launch.signals import outlive_terminal, stop_signals
+from everstep.elastic.launch.start_watch import StartWatch
+from everstep.elastic.linux.file_systems import outage_in, raising_only_outages
+from everstep.elastic.linux.spool import flush_logs, open_spool
+from everstep.elastic.linux.system_calls import as_child
+from everstep.elastic.linux.threads import Threads
+from everstep.elastic.planning.choice import choose_on_nodes
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.shape.job_shape import LaunchedNodes
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.run_files.brief_journal import read_brief_journal
+from everstep.elastic.run_files.lines import replace_file
+from everstep.elastic.run_files.not_started import note_not_started
+from everstep.elastic.run_files.output import STDERR, STDOUT, last_line, say
+from everstep.elastic.run_files.own_errors import ErrorLog
+from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
+from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.store.job_clock import HostClocks
+from everstep.elastic.store.port import StoreRefused, StoreUnavailable
+from everstep.elastic.store.private_etcd import PrivateEtcd
+from everstep.trainer.launch.allocation.end_file import end_of_outage, tell_batch_script
+from everstep.trainer.launch.allocation.meeting import (
+    Meeting,
+    NoHardLinks,
+    ReadJob,
+    Rendezvous,
+    check_hard_links,
+    etcd_members,
+    job_file,
+)
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
+from everstep.trainer.launch.reading.early_settings import retry_seconds, trust_store
+from everstep.trainer.launch.resuming.stored_run import may_have_saved_after
+from everstep.trainer.launch.starting.local import PASSWORD
+from everstep.trainer.launch.starting.prepare import Prepared, all_settings
+from everstep.trainer.launch.starting.roles import KUBE_NODE
+from everstep.trainer.launch.starting.srun_step import following_step
+from everstep.trainer.views.job_output import notifier, shown_job, shown_node
+
+FINAL = (ExitCode.COMPLETED, ExitCode.FAILED_ON_RESULT_VALIDATION)
+"""The exit codes after which a job is never requeued."""
+
+
+class _NodeLeft(End, frozen=True):
+    """The departure of one node from a job that continues without it."""
+
+
+class _Signaled(BaseException):
+    """Raised in a node that is told to stop between two launches."""
+
+
+def run_node(
+    allocation: Allocation,
+    read_job: ReadJob,
+    run_dir: Path,
+    read_given: Callable[[], Mapping[str, Any]] = dict,
+) -> int:
+    """Run this node until the job ends or the node leaves it, and return the exit code.
+
+    `read_given` returns the user's settings, as far as they are known without reading the job.
+    """
+    outlive_terminal()
+    forget_pty_port(os.environ)
+    host_shell()  # From now on, it outlives the job's signals.
+    run_dir = run_dir.absolute()
+    with (
+        os.fdopen(os.dup(STDERR), "wb") as output,
+        os.fdopen(os.dup(STDOUT), "wb") as stdout,
+        ExitStack() as held,
+    ):
+        node = _Participant(allocation, run_dir, stdout.fileno(), output.fileno())
+        try:
+            if (end := node.take_place(read_given, held)) is not None:
+                print(last_line(end.says, end.exit_code), file=sys.stderr)
+                return end.exit_code
+            end, tells = node.participate(read_job)
+        except OSError as error:
+            return node.leave_for(error)
+        return node.report(end, tells=tells)
+
+
+def _exit_as_replaced(allocation: Allocation) -> None:
+    """Exit as if killed, since a drain or a save would act in the name of the successor."""
+    with suppress(OSError):
+        say(f"{allocation.node_name} was silent, and has been replaced as node{allocation.node}.")
+    flush_logs(0.3)
+    os._exit(ExitCode.UNDRAINED)
+
+
+def _unusable(allocation: Allocation, run_dir: Path, error: OSError) -> End:
+    if isinstance(error, NoHardLinks):
+        return End(ExitCode.REFUSED, f"refused: {NO_HARD_LINKS.format(run_dir)}", is_final=True)
+    if allocation.is_array_task and not isinstance(error, PermissionError):
+        # A refusal would cancel the queued tasks, perhaps for one node's bad mount.
+        return End(NODES_LOST, f"failed: {allocation.node_name} cannot use {run_dir} ({error}).")
+    says = (
+        f"refused: {allocation.node_name} cannot use --run-dir {run_dir} ({error}). Choose a "
+        "directory that all nodes can write to."
+    )
+    return End(ExitCode.REFUSED, says, is_final=True)
+
+
+class _Participant:
+    """This node's part in all launches of its allocation.
+
+    `stdout` and `stderr` are the descriptors of the job's main output, even if this node's own is
+    redirected to a log file.
+    """
+
+    def __init__(self, allocation: Allocation, run_dir: Path, stdout: int, stderr: int) -> None:
+        self._allocation = allocation
+        self._run_dir = run_dir
+        self._stdout = stdout
+        self._slurm = SlurmJob(os.environ, run_dir, HostClocks("")) if allocation.is_slurm else None
+        self._stderr = stderr
+        self._watch = StartWatch(
+            [run_dir],
+            retry_seconds({}),
+            allocation.node_name,
+            stderr,
+            self._give_up,
+            lambda: self._slurm.limit.left if self._slurm else math.inf,
+        )
+        self._was_signaled = threading.Event()
+        self._meetings: list[Meeting] = []
+        self._has_trained = False
+        self._has_journal = False
+        """Whether a controller of this allocation has written to the journal."""
+        self._fruitless = 0
+        """The latest launches in a row that have trained nothing."""
+
+    def take_place(
+        self, read_given: Callable[[], Mapping[str, Any]], held: ExitStack
+    ) -> End | None:
+        """Get a number and a log, or the end of a job that needed no spare. Raises OSError."""
+        allocation = self._allocation
+        watch = self._watch
+        with watch.watching():
+            with suppress(OSError):
+                watch.seconds = retry_seconds(read_given())
+            trust_store(watch.read(read_given))
+            # srun merges the output of all nodes.
+            is_heard = not (allocation.is_slurm and allocation.node)
+            if allocation.nodes > 1 and is_heard and (warning := overlay_warning(self._run_dir)):
+                watch.say(warning)
+            if not allocation.is_numbered:
+                watch.outlast(partial(check_hard_links, self._run_dir))
+                numbers = NodeNumbers(allocation, self._run_dir)
+                found = watch.outlast(partial(numbers.wait, say))
+                if isinstance(found, End):
+                    return found
+                allocation = dataclasses.replace(allocation, node=found.node, is_numbered=True)
+                self._allocation = allocation
+                # A spare may have waited for days.
+                watch.outage = ""
+                held.enter_context(numbers.holding(found, partial(_exit_as_replaced, allocation)))
+            if allocation.node:
+                own = self._run_dir / "logs" / f"agent{allocation.node}.log"
+                if is_heard:
+                    say(f"Node {allocation.node} logs to {own}. Node 0 prints the job's events.")
+                log = open_spool(own)
+                os.dup2(log, STDOUT)
+                os.dup2(log, STDERR)
+                os.close(log)
+        return None
+
+    def report(self, end: End, *, tells: bool) -> int:
+        """Tell the user and Slurm how the job has ended, and return the exit code."""
+        allocation = self._allocation
+        ends_job = tells and not isinstance(end, _NodeLeft)
+        self._ignore_signals()
+        end, requeue = self._with_requeue(end) if ends_job else (end, Requeue())
+        flush_logs()  # The outcome is the last line, even if stdout is another pipe.
+        # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
+        if tells or allocation.node or not allocation.is_slurm:
+            with suppress(OSError):  # srun may be gone.
+                line = f"{last_line(end.says, end.exit_code)}\n".encode(errors="replace")
+                os.write(self._stderr if tells else STDERR, line)
+        flush_logs()  # A requeue ends the output.
+        code = tell_batch_script(end, requeue, self._slurm) if ends_job else end.exit_code
+        if ends_job and allocation.node and allocation.is_slurm:
+            end_if_script_is_lost(os.environ, again=end.again, changes=requeue.changes)
+        return code
+
+    def leave_for(self, error: OSError) -> int:
+        """Report an error of the storage, and return the exit code."""
+        allocation = self._allocation
+        if outage_in(error):
+            self._ignore_signals()
+            return self._give_up(f"The storage of {allocation.node_name} still fails ({error}).")
+        end = _unusable(allocation, self._run_dir, error)
+        return self.report(end, tells=not (allocation.is_slurm and allocation.node))
+
+    def _ignore_signals(self) -> None:
+        for number in stop_signals() if self._slurm else ():
+            # A late signal must not cost the requeue.
+            signal.signal(number, signal.SIG_IGN)
+
+    def _give_up(self, why: str) -> int:
+        # The job may be training without this node. But the first one runs the batch script, which
+        # could never requeue the job without the storage.
+        slurm = None if self._allocation.node else self._slurm
+        end = end_of_outage(why, slurm)
+        self._watch.say_last(end.says, end.exit_code)
+        flush_logs()
+        return tell_batch_script(end, Requeue(), slurm) if slurm else end.exit_code
+
+    def participate(self, read_job: ReadJob) -> tuple[End, bool]:
+        """Return the job's outcome, and whether this node must report it. Raises OSError."""
+        allocation = self._allocation
+        say(
+            f"Starting {allocation.name}: {allocation.nodes} nodes check the job, and rendezvous "
+            f"in {self._run_dir}."
+        )
+        if self._slurm is not None and not allocation.node:
+            for warning in self._slurm.warnings():
+                say(f"WARNING: {warning}")
+        rendezvous = Rendezvous(allocation, read_job, self._run_dir, self._slurm, self._watch)
+        with self._watch.watching():
+            meeting = rendezvous.meet()
+        while True:
+            if meeting.is_late and (left := self._leave_if_removed()):
+                return left, True
+            self._meetings.append(meeting)
+            is_newcomer = meeting.is_late and meeting.folder.read(End) is not None
+            end, tells = self._launch(meeting)
+            if not end.meets_again:
+                return end, tells
+            assert meeting.job is not None
+            meet = partial(
+                rendezvous.meet_again, meeting, end, self._fruitless, is_newcomer=is_newcomer
+            )
+            seconds = meeting.job.config.checkpoint.timeout_seconds
+            try:
+                with self._raising_on_signals():
+                    if end.exit_code == NODES_LOST and (left := self._leave_if_removed()):
+                        return left, True
+                    new_etcd = f"{end.cause} The nodes meet again to start a new etcd."
+                    say(end.says if end.relaunch else new_etcd)
+                    meeting = retried(meet, "Meeting the other nodes", seconds, lambda _: True)
+            except (_Signaled, OSError):
+                return end, meeting.folder.claim_report()
+
+    def _leave_if_removed(self) -> _NodeLeft | None:
+        with suppress(TimeoutError):
+            why = self._slurm and Threads().submit(self._slurm.why_removed).result(ANSWER_SECONDS)
+            if why:
+                return _NodeLeft(ExitCode.UNDRAINED, why)
+        return None
+
+    @contextmanager
+    def _raising_on_signals(self) -> Iterator[None]:
+        def stop(_number: int, _frame: object) -> None:
+            if not self._was_signaled.is_set():
+                self._was_signaled.set()
+                raise _Signaled
+
+        before = {number: signal.signal(number, stop) for number in stop_signals()}
+        if self._was_signaled.is_set():
+            raise _Signaled
+        yield
+        # After a signal, the handler stays, so that a second one does not cut the report short.
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+    def _launch(self, meeting: Meeting) -> tuple[End, bool]:
+        """Run this node in the launch that `meeting` has decided on, if there is to be one."""
+        allocation = self._allocation
+        membership = meeting.membership
+        if membership.allocation != allocation.name:
+            says = (
+                f"refused: {self._run_dir} is in use by {membership.allocation}. End that job, "
+                "wait for it (sbatch --dependency=singleton), or choose another --run-dir."
+            )
+            if not allocation.is_slurm:
+                says += " To join it, give its --rdzv-id or --master-addr, even of a lost host."
+            return End(ExitCode.REFUSED, says, is_final=True), not allocation.node
+        if membership.end is not None:
+            is_failure = membership.end.exit_code in (ExitCode.REFUSED, NODES_LOST)
+            if meeting.tells and is_failure:
+                note_not_started(self._run_dir, membership.end.says)
+            is_stray = allocation.is_array_task and 2 * len(membership.nodes) <= allocation.nodes
+            if is_failure and is_stray and _size(self._run_dir / JOURNAL):
+                # A few unfit nodes cannot refuse a run for the tasks that are still queued.
+                return End(NODES_LOST, membership.end.says), meeting.tells
+            return membership.end, meeting.tells
+        present = membership.nodes
+        if absent := [f"node{n}" for n in range(allocation.nodes) if n not in present]:
+            say(f"WARNING: The job starts without {', '.join(few(absent))}.")
+        if meeting.job is None:
+            says = f"{meeting.info.name} does not join the job: {meeting.info.problem}"
+            return _NodeLeft(ExitCode.UNDRAINED, says), True
+        if (end := meeting.folder.read(End)) is not None:
+            return end, False
+        work = self._watch.outlast(partial(self._work, meeting, meeting.job))
+        self._watch.outage = ""
+        journal_bytes = _size(self._run_dir / JOURNAL)
+        end, tells = _serve(work, meeting.job, self._stdout, self._watch)
+        self._has_journal |= _size(self._run_dir / JOURNAL) != journal_bytes
+        self._has_trained |= work.has_trained()
+        self._fruitless = 0 if work.has_trained() or end.relaunch else self._fruitless + 1
+        return end, tells
+
+    def _work(self, meeting: Meeting, job: Prepared) -> NodeWork:
+        node = self._allocation.node
+        run = job.run
+        folder = meeting.folder
+        membership = meeting.membership
+        members = etcd_members(folder, membership)
+        is_private = not job.config.store.endpoints
+        store = members.access() if is_private else job.config.store
+        etcd = None
+        if is_private and node in members.places and not meeting.is_late:
+            etcd = PrivateEtcd(run.logs / f"etcd{node}.log", among=(members, node))
+        controller: tuple[str, ...] = ()
+        if any(info.node == node for info in membership.servers):
+            controller = _controller(job, store, job_file(folder, node))
+        if run.code and run.code.archive and node == membership.caller and not meeting.is_late:
+            # A node that joins would otherwise find the code of an earlier launch.
+            with raising_only_outages():
+                run.code.save(run.run_dir)
+        launched = None
+        if controller:
+            are_final = run.may_save and self._slurm is not None and self._slurm.can_requeue
+            launched = LaunchedNodes(len(membership.node_infos), membership.may_be_fewer, are_final)
+        bad_hosts = self._slurm.record().bad_hosts if self._slurm and controller else ()
+        continues = meeting.reason and node == membership.caller
+        journal = read_brief_journal(run.run_dir).entries if continues else []
+        # This file grows while the job trains.
+        progress = run.run_dir / (JOURNAL if job.config.megatron.why_no_hooks else STEPS)
+        progress_bytes = _size(progress)
+        return NodeWork(
+            run=run,
+            allocation=self._allocation,
+            folder=folder,
+            membership=membership,
+            host=meeting.host,
+            store=store,
+            slurm=job.config.slurm,
+            controller=controller,
+            is_private=is_private,
+            is_late=meeting.is_late,
+            etcd=etcd,
+            kube_node=os.environ.get(KUBE_NODE, ""),
+            facts=LaunchFacts(str(folder.path), launched, tuple(bad_hosts), meeting.reason),
+            standing_requests=standing_requests(journal),
+            slurm_job=self._slurm,
+            forecast=partial(_throughput_on, job),
+            may_meet_again=run.may_save,
+            has_trained=lambda: _size(progress) != progress_bytes,
+            was_signaled=self._was_signaled,
+        )
+
+    def _with_requeue(self, end: End) -> tuple[End, Requeue]:
+        """Decide whether Slurm is to requeue the job, and how."""
+        jobs = [meeting.job for meeting in self._meetings if meeting.job is not None]
+        if self._slurm is None or not jobs or end.is_final or end.exit_code in FINAL:
+            return end, Requeue()
+        config, run, _ = jobs[-1]
+        code = end.exit_code
+        before = max(info.saved for info in self._meetings[0].membership.node_infos)
+        # A launch without hooks does not know what the one before it has saved.
+        configs = {bool(job.config.megatron.why_no_hooks): job.config for job in jobs}.values()
+        has_saved = any(may_have_saved_after(before, it, run.run_dir, code) for it in configs)
+        could_not_save = code == ExitCode.INTERRUPTED and self._has_trained and bool(run.save)
+        outcome = AllocationOutcome(
+            has_saved=has_saved or (code == NODES_LOST and self._has_trained),
+            was_unlucky=code == NODES_LOST or could_not_save,
+            has_journal=self._has_journal,
+        )
+        requeue = Requeue(is_early=True) if has_saved else None
+        with ErrorLog(run.logs).contained("Choosing the nodes for the requeue"):
+            requeue = self._slurm.requeue(run, config.slurm, outcome)
+        says = end.says
+        if requeue and requeue.node_changes:
+            says += f" The job asks Slurm for {' '.join(requeue.node_changes)}."
+        elif requeue is None and code != ExitCode.REFUSED:
+            says += " The job saved no new step, so it is not requeued."
+        end = replace(end, says=says, again=requeue is not None)
+        if self._meetings[-1].membership.end is None:
+            self._meetings[-1].folder.amend(end)
+        return end, requeue or Requeue()
+
+
+def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tuple[End, bool]:
+    name = work.allocation.node_name
+    is_first = not work.allocation.node
+    try:
+        with ExitStack() as showing:
+            if is_first:
+                if not work.is_late and (sentence := job.found.describe(job.run.run_dir)):
+                    say(sentence)
+                notify = showing.enter_context(_shown(job))
+            else:
+                node = work.allocation.node
+                showing.enter_context(shown_node(job.run.logs, node, stdout, say))
+                notify = say
+            if work.controller and not work.allocation.is_slurm:
+                nodes = work.allocation.nodes
+                step = following_step(job.config, job.run, notify, nodes=nodes, is_first=is_first)
+                showing.enter_context(step)
+            result = asyncio.run(serve_node(work, notify))
+    except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
+        if work.is_late or work.facts.reason or work.has_trained():
+            # The job is running, and continues without this node.
+            return _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
+        result = End(ExitCode.REFUSED, f"refused: On {name}: {error}", is_final=True)
+        has_run = any(info.saved >= 0 for info in work.membership.node_infos)
+        if watch.outage_in(error):
+            result = End(NODES_LOST, f"failed: On {name}: {error}")
+        elif has_run and isinstance(error, OSError | StoreUnavailable):
+            # The job is known to be valid, so this may be a full disk or a port of this node.
+            result = End(NODES_LOST, f"failed: On {name}: {error}")
+            if work.slurm_job is not None:
+                work.slurm_job.note_broken({name})
+    if (end := work.folder.read(End)) is not None:
+        return end, False
+    if result is None or (work.is_late and isinstance(result, End)):
+        return result or End(ExitCode.UNDRAINED, f"{name} has left the job."), False
+    end = result if isinstance(result, End) else _end_of_job(result, work.allocation)
+    tells = is_first
+    with suppress(OSError):
+        tells = work.folder.decide(end)
+    return work.folder.read(End) or end, tells
+
+
+def _end_of_job(over: JobOver, allocation: Allocation) -> End:
+    code = ExitCode.of(over.stop.outcome)
+    if over.by_user and not allocation.is_slurm:
+        # torchrun and Kubernetes restart every process that fails.
+        code = ExitCode.COMPLETED
+    says = outcome_line(over.stop.outcome, over.stop.reason)
+    return End(
+        code, says, meets_again=over.meets_again, is_final=over.by_user, relaunch=over.stop.relaunch
+    )
+
+
+def _throughput_on(job: Prepared, nodes: int) -> float:
+    forecast = choose_on_nodes(job.run.shape, nodes, job.run.cluster.devices_per_node)
+    return 0.0 if isinstance(forecast, NoPlan) else forecast.throughput
+
+
+def _size(path: Path) -> int:
+    with suppress(OSError):
+        return path.stat().st_size
+    return 0
+
+
+def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...]:
+    """Write a controller's job file to `path`, and return the controller's command line."""
+    if store.password is not None:
+        os.environ[PASSWORD] = store.password.get_secret_value()
+        store = store.model_copy(update={"password_env": PASSWORD})
+    config = job.config.model_copy(update={"store": store})
+    _write_if_changed(path, yaml.safe_dump(all_settings(config)))
+    words = ["controller", str(path), "--run-dir", str(job.run.run_dir)]
+    if job.run.faults:
+        faults = path.with_suffix(".faults.yaml")
+        _write_if_changed(faults, dump_faults(job.run.faults))
+        words += ["--faults", str(faults)]
+    return as_child(sys.executable, "-m", "everstep", *words, ignores_stop_signals=True)
+
+
+def _write_if_changed(path: Path, text: str) -> None:
+    # A node that returns to its job then needs no quota.
+    if not path.exists() or path.read_bytes() != text.encode():
+        replace_file(path, text.encode())
+
+
+@contextmanager
+def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
+    """Show the job's progress in a `with` block. Yield a function that prints an extra line."""
+    config = job.config
+    run_dir = job.run.run_dir
+    over = threading.Event()
+    with shown_job(config, config.job, job.run.logs, (0,)) as listener:
+        tail = RunTail(run_dir, listener)
+
+        def follow() -> None:
+            while not over.wait(0.5):
+                tail.deliver_if_changed()
+            tail.deliver()
+
+        (following := threading.Thread(target=follow, name="console", daemon=True)).start()
+        try:
+            yield notifier(listener)
+        finally:
+            over.set()
+            following.join(5.0)

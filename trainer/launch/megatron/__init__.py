@@ -1,1 +1,0 @@
-"""What the launcher and the commands do for a job on Megatron's loop."""

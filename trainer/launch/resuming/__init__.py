@@ -1,0 +1,1 @@
+"""The second step of a start: compares the job with what its run has stored."""

@@ -1,0 +1,107 @@
+"""Builds a job's `RunSpec`. Only the ranks open the data and build the model."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from everstep.elastic.agent.spawn import EarlyServer
+from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.code import Code
+from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_variables
+from everstep.trainer.config.errors import InputRefused
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.worker_settings import for_workers
+from everstep.trainer.launch.gpu_count import count_accelerators
+from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.reading import flags
+from everstep.trainer.launch.reading.hints import job_code
+from everstep.trainer.launch.reading.job_code import final_code, unread_code
+from everstep.trainer.launch.starting import head_start
+from everstep.trainer.launch.starting.command_digest import command_digest
+from everstep.trainer.megatron_loop import entry
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.model.obstacles import obstacles_of
+from everstep.trainer.process.accelerators import absent_gpus, accelerator_of
+from everstep.trainer.script import code_archive
+
+
+def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> RunSpec:
+    """Return the job as if it were new. Raises ValueError or OSError if its code is unusable."""
+    code = _code(config, role)
+    # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
+    if config.cluster.devices_per_node > 1:
+        os.environ.setdefault("OMP_NUM_THREADS", "1")
+    payload = for_workers(config, run_dir)
+    checkpoint = payload.checkpoint
+    main = entry.worker_main
+    return RunSpec(
+        job=config.job,
+        shape=job_shape(config),
+        cluster=config.cluster,
+        health=config.health,
+        faults=faults,
+        run_dir=run_dir,
+        worker_main=partial(code_archive.run_installed, code.archive, main) if code else main,
+        preload=head_start.PRELOAD,
+        payload=payload.model_dump_json(),
+        checkpoint=checkpoint,
+        rerun=config.rerun,
+        may_be_cut=config.faults.partitions and not config.store.endpoints,
+        metrics=config.metrics,
+        kubernetes=config.kubernetes,
+        code=code,
+        secrets=_secrets(config),
+        early_server=_early_server(config, role),
+        save=checkpoint.location if checkpoint.is_on else "",
+        obstacles=obstacles_of(config),
+        absent_gpus=absent_gpus(config.cluster, count_accelerators()) if role.nodes else 0,
+        command_digest=command_digest(config),
+        is_moe=bool(config.megatron.expert_sizes),
+    )
+
+
+def _code(config: RunConfig, role: Role) -> Code | None:
+    if config.megatron.why_no_hooks:
+        # The command reads its files itself.
+        code_archive.release()
+        return None
+    kept = code_archive.current()
+    if role.nodes and kept and kept.lacks_values:
+        # Only the script knows where its secrets are. Without them, nothing is preloaded.
+        with suppress(InputRefused):
+            final_code((), (), flags.read_flags(config.script.called).imports)
+    # Importing the script may need a GPU's driver, which a controller's own host may lack.
+    may_read = role.nodes or role.is_launched
+    return job_code(config) if may_read else unread_code(config)
+
+
+def _early_server(config: RunConfig, role: Role) -> EarlyServer | None:
+    """Tell the processes that have a head start what the job is."""
+    if (begun := head_start.current) is None:
+        return None
+    if role.existing is not None and config.store.kind != "memory":
+        # This launcher's agents are processes of their own.
+        begun.end()
+        return None
+    present = count_accelerators() or 0
+    gpus = {}
+    # Only its worker can find the CPUs that a rank is bound to before it imports anything.
+    for device in () if config.script.numa_binding else cluster_devices(config):
+        if device.node in role.nodes:
+            with suppress(ValueError):
+                if (gpu := accelerator_of(device, config.cluster, present)) is not None:
+                    gpus[device] = gpu
+    begun.confirm(code_archive.current(), gpus)
+    return begun.take
+
+
+def _secrets(config: RunConfig) -> frozenset[str]:
+    secrets = secrets_of_config(config.model_dump())
+    code = code_archive.current()
+    for each in code.imports if code else ():
+        secrets |= secrets_of_variables(each.variables)
+    return frozenset(secrets)
