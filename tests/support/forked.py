@@ -22,6 +22,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest.mock import patch
 
+from setproctitle import getproctitle
+
 from everstep.elastic.agent import fork_server, spawn
 from everstep.elastic.allocation import torchrun
 from everstep.elastic.allocation.torchrun import CommandLine, parse_command_line
@@ -136,6 +138,8 @@ def _run(
     patches: Sequence[Callable[[], None]],
 ) -> None:
     """Whatever the launcher leaves behind becomes a child of this process."""
+    # The library finds a process's title through the environment that the process was started with.
+    getproctitle()
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)

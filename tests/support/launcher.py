@@ -51,11 +51,11 @@ class Launch:
 
     def worker(self, node: int, index: int) -> int:
         """Process id of the worker on a device, told by its title."""
+        title = rf" node{node}/{index}#\S+ worker"
         for pid in self.descendants():
             with contextlib.suppress(OSError):
-                if f" node{node}/{index}#" in Path(f"/proc/{pid}/cmdline").read_text():
-                    # It leads the group in which the writer of its checkpoints is too.
-                    return os.getpgid(pid)
+                if re.search(title, Path(f"/proc/{pid}/cmdline").read_text()):
+                    return pid
         raise AssertionError(f"node{node}/{index} has no worker")
 
     def writer(self, log: str) -> int:

@@ -54,6 +54,9 @@ def test_the_wheel_alone_takes_the_example_through_a_kill(prefix, tmp_path):
     folder = shutil.copytree(ROOT / "examples/megatron_script", tmp_path / "example")
     # Megatron-LM has a package of this name, as the checkout does.
     (folder / "tests.py").write_text('raise SystemExit("these are the tests of a user")')
+    # These have the names of everstep's own packages.
+    for name in ("elastic", "health", "ntp", "trainer"):
+        (folder / f"{name}.py").write_text('raise SystemExit("this is a module of a user")')
     terminal = {"cwd": folder, "env": plain_environment() | {"DEMO_DIR": str(folder)}, "text": True}
     program = prefix / "bin/everstep"
     emulate = "emulate", "--gpus", "2", "--"

@@ -8,6 +8,8 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 from tests.support.cli import call_on_job
 
+FOUR_REPLICAS = "--micro-batch-size 1"
+
 
 def test_a_gpu_that_falls_off_the_bus_is_replaced_alone(stock, tmp_path):
     fault = kill(3, "forward", replica=1, kind="xid", args={"code": 79})
@@ -24,7 +26,7 @@ def test_a_gpu_that_falls_off_the_bus_is_replaced_alone(stock, tmp_path):
 
 @pytest.mark.chaos
 def test_a_program_error_on_all_gpus_blames_none(job):
-    job.configure(gpus=4)
+    job.configure(FOUR_REPLICAS, gpus=4)
     targets = [{"replica": replica, "slot": 0} for replica in range(4)]
     faults = [{"at_step": 3, "kind": "xid", "target": it, "args": {"code": 13}} for it in targets]
     launcher = job.start("run", job.faults(*faults))
@@ -39,7 +41,7 @@ def test_a_program_error_on_all_gpus_blames_none(job):
 
 @pytest.mark.chaos
 def test_an_nvswitch_takes_its_node_once_and_a_healed_gpu_returns(job, stock):
-    job.configure(nodes=2, gpus=2)
+    job.configure(FOUR_REPLICAS, nodes=2, gpus=2)
     fault = {"at_step": 3, "kind": "xid", "target": {"node": 1}, "args": {"code": 20034}}
     launcher = job.start("run", job.faults(fault))
     job.trains_with("node0/0", "node0/1")
@@ -53,7 +55,7 @@ def test_an_nvswitch_takes_its_node_once_and_a_healed_gpu_returns(job, stock):
     assert run.exit_code == ExitCode.SAVED and run.summary["lost_steps"] == 0, run.output
     failures = [(each["kind"], each["device"]) for each in run.summary["failures"]]
     assert failures == [("nvlink", "node1"), ("xid", "node0/1")]
-    job.check_losses(stock)
+    job.check_losses(stock, FOUR_REPLICAS)
 
 
 @pytest.mark.chaos

@@ -28,7 +28,7 @@ REFUSALS = {
 
 def recording(job, rank=0):
     """A long profile, once it records."""
-    command = [*EVERSTEP, "profile", job.run_dir, "--steps=500", f"--rank={rank}"]
+    command = [*EVERSTEP, "profile", job.run_dir, "--steps=50", f"--rank={rank}"]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     assert any(line.startswith("Recording") for line in process.stderr)
     return process
@@ -46,7 +46,7 @@ def test_commands_are_refused_or_interrupted_and_the_job_trains_on(job, stock):
 
     with recording(job) as interrupted:
         call_on_job(job, "inject sigkill --slot 1.0 --yes")
-        assert "Run the command again" in interrupted.stderr.read()
+        assert "interrupted the profile" in interrupted.stderr.read()
     assert interrupted.returncode == ExitCode.FAILED
     job.trains_with("node0/0")
     assert "to heal node0/1" in call_on_job(job, "inject heal --slot 0.0", 2)

@@ -44,7 +44,7 @@ def test_a_worker_that_is_stopped_from_outside_is_the_only_one_blamed(job, stock
 def test_a_job_that_loses_every_gpu_halts_and_names_the_first_failure(tmp_path):
     fault = {**kill(3, "forward"), "target": {"node": 0}}
 
-    job = run_job(tmp_path, *TINY, faults=[fault])
+    job = run_job(tmp_path, *TINY, faults=[fault], settings=["cluster.return_timeout_seconds=1"])
 
     assert job.run.exit_code == ExitCode.HALTED and not job.run.left_over, job.run.output
     (halt,), first = job.entries("halt"), job.entries("failure")[0]

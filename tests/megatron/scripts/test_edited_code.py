@@ -113,6 +113,7 @@ def test_an_agent_that_joins_later_gets_the_old_code_or_is_refused(job, script, 
 def test_a_pod_that_is_replaced_in_an_allocation_gets_the_old_code(job, script, monkeypatch):
     job.configure(nodes=2, script=script)
     monkeypatch.setenv("PET_NNODES", "2")
+    monkeypatch.setenv("PET_NPROC_PER_NODE", "1")
     monkeypatch.setenv("PET_MASTER_ADDR", "127.0.0.1")
 
     def start_pod(node):

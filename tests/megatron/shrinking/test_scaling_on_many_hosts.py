@@ -10,6 +10,8 @@ from tests.support.launcher import lose
 
 pytestmark = pytest.mark.chaos
 
+SIX_MICROBATCHES = "--global-batch-size 12"
+
 
 def healthy_status(job):
     status = json.loads(call_on_job(job, "status --json"))
@@ -20,7 +22,7 @@ def healthy_status(job):
 def test_a_job_takes_an_agent_that_joins_and_keeps_its_size_under_a_new_leader(job, etcd, stock):
     asyncio.run(etcd.start())
     store = {"endpoints": [etcd.endpoint]}
-    job.configure("--micro-batch-size 1", nodes=2, parallel={"max_replicas": 4}, store=store)
+    job.configure(SIX_MICROBATCHES, nodes=2, parallel={"max_replicas": 4}, store=store)
     leader = job.start("controller")
     for node in (0, 1):
         job.start("agent", f"--node={node}")
@@ -47,4 +49,4 @@ def test_a_job_takes_an_agent_that_joins_and_keeps_its_size_under_a_new_leader(j
     assert call("stop", job.config, "--save").exit_code == 0
     assert [len(plan["degrees"]) for plan in job.entries("plan")] == [2, 3, 2]
     assert not job.entries("failure")
-    job.check_losses(stock, "--micro-batch-size 1")
+    job.check_losses(stock, SIX_MICROBATCHES)
