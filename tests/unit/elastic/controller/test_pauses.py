@@ -6,7 +6,7 @@ import pytest
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.controller.base.phases import Phase
-from everstep.elastic.controller.state import rates as save_interval
+from everstep.elastic.controller.state import rates
 from everstep.elastic.planning.shape.job_shape import ReplicaRange
 from everstep.elastic.protocol.messages import ScaleRequested
 from everstep.health.events import DeviceId
