@@ -86,10 +86,11 @@ def shell(line, folder):
 
 @pytest.fixture(scope="module")
 def prepared(tmp_path_factory):
-    """A folder with two finished runs, and the files that the pages ask for."""
+    """A folder with finished runs, and the files that the pages ask for."""
     folder = tmp_path_factory.mktemp("quick-start")
     for name in "mine", "other":
         shutil.copytree(STORED_RUN, folder / "runs" / name)
+    shutil.copytree(ROOT / "tests/released/3f491d9/runs/tokens", folder / "runs/old")
     (folder / "texts").mkdir()
     (folder / "texts/a.jsonl").write_text('{"text": "one two"}\n')
     words = {"[UNK]": 0, "<|endoftext|>": 1, "one": 2, "two": 3}
