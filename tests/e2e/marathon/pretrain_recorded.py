@@ -13,7 +13,7 @@ import pretrain_plain
 import torch
 from megatron.core.datasets import utils
 from megatron.core.num_microbatches_calculator import get_num_microbatches
-from megatron.training.global_vars import get_args, get_train_state
+from megatron.training.global_vars import get_args, get_tensorboard_writer, get_train_state
 
 
 def forward_step(iterator, model):
@@ -38,3 +38,6 @@ if __name__ == "__main__":
     # Megatron would run make for its dataset helpers, and its wheel has no Makefile.
     utils.compile_helpers = lambda: None
     pretrain_plain.main(forward_step)
+    # Megatron does not flush after its last evaluations, and a daemon thread writes their points.
+    if os.environ.get("FLUSH_TENSORBOARD") and (writer := get_tensorboard_writer()):
+        writer.flush()

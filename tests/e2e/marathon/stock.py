@@ -39,7 +39,10 @@ def run_torchrun(job, ranks, flags=""):
     forks = server(True, module="tests.gpu.conformance.torchrun")
     options = f"--standalone --local-addr 127.0.0.1 --nproc-per-node {ranks}"
     log = job.folder / "torchrun.out"
-    forks.ask([(words(options, job.script, *job.flags, flags), job.folder, {}, log)], LIMIT_SECONDS)
+    # A reference must have every point. Under everstep, the script gets no such help.
+    environment = {"FLUSH_TENSORBOARD": "1"}
+    line = words(options, job.script, *job.flags, flags)
+    forks.ask([(line, job.folder, environment, log)], LIMIT_SECONDS)
     assert forks.answer(LIMIT_SECONDS) == [0], log.read_text()[-4000:]
 
 

@@ -79,14 +79,12 @@ def test_a_substitute_counts_only_if_it_is_named():
         check_like_torchrun(results, {})
 
 
-def shrunken_after(iteration, folder, flags=""):
-    """The results of a torchrun that has one GPU less after this retained iteration."""
+def shrunken_at_the_end(folder, flags=""):
+    """The results of a torchrun that has one GPU less after iteration `RETAINED`."""
     job = Job(shutil.copytree(reference(NODES).folder, folder))
-    for checkpoint in job.checkpoints.glob("iter_*"):
-        if int(checkpoint.name.removeprefix("iter_")) > iteration:
-            shutil.rmtree(checkpoint)
+    shutil.rmtree(job.checkpoints / f"iter_{END:07}")
     shutil.rmtree(job.tensorboard)
-    (job.checkpoints / "latest_checkpointed_iteration.txt").write_text(str(iteration))
+    (job.checkpoints / "latest_checkpointed_iteration.txt").write_text(str(RETAINED))
     (job.checkpoints / "latest_train_state.pt").unlink()
     run_torchrun(job, NODES - 1, flags)
     results = read_results(job)
@@ -97,9 +95,6 @@ def shrunken_after(iteration, folder, flags=""):
 
 
 def test_a_shrunken_job_may_round_differently_but_not_scale_its_gradients(tmp_path):
-    check_like_torchrun(shrunken_after(RETAINED, tmp_path / "correct"), {})
-    # The limit follows from the drift of a whole run, which varies severalfold with the CPU's
-    # kernels. A fault in only the last iterations can hide below it.
-    wrong = shrunken_after((START + END) // 2, tmp_path / "wrong", "--clip-grad 0.5")
+    check_like_torchrun(shrunken_at_the_end(tmp_path / "correct"), {})
     with pytest.raises(AssertionError, match="off by"):
-        check_like_torchrun(wrong, {})
+        check_like_torchrun(shrunken_at_the_end(tmp_path / "wrong", "--clip-grad 0.5"), {})
