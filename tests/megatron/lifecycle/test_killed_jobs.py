@@ -36,8 +36,10 @@ def wait_for_a_random_moment(job, launcher, rng):
 def check_resumes(job, stock):
     run = job.finish(job.start("run"))
     assert run.exit_code == ExitCode.SAVED and not run.left_over, run.output
-    assert run.summary["committed_steps"] == len(run.steps) == STEPS
-    job.check_losses(stock)
+    assert run.summary["committed_steps"] == STEPS
+    # Megatron may have saved steps that the killed job had not yet written to its files.
+    (restart,), plan = job.entries("restart"), job.entries("plan")[-1]
+    job.check_losses(stock, unrecorded=range(restart["committed_steps"], plan["resume_step"]))
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -79,7 +81,8 @@ def test_workers_that_are_all_killed_at_once_are_replaced(job, stock):
 
 def test_a_killed_job_frees_its_name_in_an_etcd_that_outlives_it(job, etcd):
     asyncio.run(etcd.start())
-    job.configure(store={"kind": "etcd", "endpoints": [etcd.endpoint], "controllers": 1})
+    store = {"kind": "etcd", "endpoints": [etcd.endpoint], "controllers": 1}
+    job.configure(store=store)
     first = job.start("run")
     job.wait_for(lambda: job.entries("start"))
     others = first.descendants()
@@ -91,6 +94,7 @@ def test_a_killed_job_frees_its_name_in_an_etcd_that_outlives_it(job, etcd):
     job.says(second, "An earlier run of job run1 was killed")
     job.trains_with("node0/0")
     elsewhere = job.folder / "elsewhere"
+    job.configure("--save saved-elsewhere", store=store)
     third = job.finish(job.launch(["run", job.config, "--run-dir", elsewhere]))
     assert third.exit_code == 2 and "Job run1 is running" in third.output, third.output
     assert not elsewhere.exists()

@@ -1,7 +1,6 @@
 """Jobs on a machine that lacks Transformer Engine, or what Megatron asks of the environment."""
 
 import os
-import re
 
 import pytest
 
@@ -20,7 +19,7 @@ def test_a_script_that_needs_transformer_engine_fails_without_it_as_under_torchr
 
     job = run_job(tmp_path, *FLAGS, gpus=1)
 
-    error = re.findall(r"\w+Error: .*", str(under_torchrun.value))[-1]
+    error = str(under_torchrun.value).splitlines()[-1]
     assert job.run.exit_code and error in job.run.output, job.run.output
     assert not job.run.left_over
 

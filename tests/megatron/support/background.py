@@ -125,13 +125,15 @@ class BackgroundJob(Job):
         started.process.send_signal(number)
         return self.finish(started)
 
-    def check_losses(self, stock, *flags):
-        """Assert that the job has each step once, with the loss that stock Megatron has."""
+    def check_losses(self, stock, *flags, unrecorded=()):
+        """Assert that the job has each step but the `unrecorded` once, with the loss of stock."""
         steps = self.steps()
-        assert [line["step"] for line in steps] == list(range(len(steps))), self.logs()
+        numbers = [step for step in range(len(steps) + len(unrecorded)) if step not in unrecorded]
+        assert [line["step"] for line in steps] == numbers, self.logs()
         # Rounded up, so that several tests share a stock run.
-        length = 2 ** max(7, len(steps).bit_length())
-        expected = stock(ENDLESS, *flags, f"--exit-interval {length}").losses[: len(steps)]
+        length = 2 ** max(7, numbers[-1].bit_length())
+        losses = stock(ENDLESS, *flags, f"--exit-interval {length}").losses
+        expected = [losses[step] for step in numbers]
         assert [line["loss"] for line in steps] == pytest.approx(expected, abs=1e-4)
 
 
