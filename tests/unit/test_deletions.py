@@ -47,7 +47,6 @@ MAY_DELETE = {
         trainer/operations/upgrade.py
     """,
     "checkpoints, trackers and data indexes": """
-        elastic/checkpoint/folder.py
         elastic/checkpoint/megatron_tracker.py
         elastic/checkpoint/skipped.py
         trainer/megatron_loop/adapter/steps/data_indexes.py

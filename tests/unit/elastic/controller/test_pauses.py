@@ -19,7 +19,7 @@ SHAPE = replace(shape_of(replicas=11, batch=22), batch_tolerance=0.5)
 @pytest.fixture(params=[False, True], ids=["one leader", "new leaders"])
 def stage(request, monkeypatch):
     """A job that expects a failure every hour, as one of 50,000 GPUs does."""
-    monkeypatch.setattr(save_interval, "DEVICE_SECONDS", HOUR * SHAPE.workers)
+    monkeypatch.setattr(rates, "DEVICE_SECONDS", HOUR * SHAPE.workers)
     return MegatronStage(SHAPE, successors=request.param)
 
 
@@ -95,7 +95,7 @@ def test_a_new_leader_counts_a_crash_of_many_ranks_as_one_failure(stage):
 
 
 def test_automatic_scaling_must_pay_but_a_requested_size_need_not(monkeypatch):
-    monkeypatch.setattr(save_interval, "DEVICE_SECONDS", HOUR * SHAPE.workers)
+    monkeypatch.setattr(rates, "DEVICE_SECONDS", HOUR * SHAPE.workers)
     stage = MegatronStage(replace(SHAPE, replicas=10, scaling=ReplicaRange(10, 1, 11)), spares=2)
     first_step_ends(stage, 3000)
     stage.wait()

@@ -170,7 +170,7 @@ def test_abbreviations_of_the_torchrun_above_an_agent(above):
     numbers = {"GROUP_WORLD_SIZE": "3", "LOCAL_WORLD_SIZE": "1", "GROUP_RANK": "2"}
     environment = numbers | {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "h"}
     found = of_torchrun(environment, parse(torchrun_words(commands), {})["options"])
-    assert (found.is_elastic, found.devices, found.host) == (True, 1, "10.0.0.3")
+    assert (found.devices, found.host) == (1, "10.0.0.3")
 
 
 def test_max_restarts_becomes_a_setting_and_is_not_ignored(read):

@@ -9,7 +9,6 @@ import json
 import os
 import shutil
 import zipfile
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -21,7 +20,7 @@ from failing_storage import failing_reads
 from journals import complete
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.checkpoint.ids import CheckpointId, Tier
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.last_load import LAST_LOAD, read_last_load, write_last_load
 from everstep.elastic.checkpoint.megatron_tracker import (
     METADATA,
@@ -47,7 +46,6 @@ from everstep.trainer.config.parallel_sizes import unfollowed_changes
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.process_role import Role
-from everstep.trainer.launch.reading import flags as megatron_flags
 from everstep.trainer.launch.reading.flags import read_flags
 from everstep.trainer.launch.reading.script_job_file import dry_run_notes
 from everstep.trainer.launch.resuming.history import History
@@ -90,8 +88,10 @@ def refuse(stage):
     """The ranks cannot load what the plan names."""
     plan = stage.plan
     what = plan.checkpoint or CheckpointId(*reversed(plan.megatron.restore))
-    tier = Tier.SHARED if plan.checkpoint else Tier.LOCAL
-    stage.report(0, CheckpointRefused(plan.generation, stage.ranks[0], what, "cut short", tier))
+    is_snapshot = plan.checkpoint is None
+    stage.report(
+        0, CheckpointRefused(plan.generation, stage.ranks[0], what, "cut short", True, is_snapshot)
+    )
     stage.answer()
 
 
@@ -796,11 +796,9 @@ def test_a_script_that_ends_before_pretrain_leaves_the_run_alone(job):
     assert job.prepare().run.run_dir == job.run_dir / "without_training"
 
 
-def test_an_older_job_file_of_an_evaluation_may_have_a_save(job):
-    older = job.config()
+def test_the_dry_run_of_an_evaluation_does_not_miss_snapshots(job):
     job.settings["checkpoint"] = {"every_seconds": None}
     job.settings["megatron"]["why_no_snapshots"] = TRAINS_NOTHING
-    megatron_flags.check_against_flags(older, job.script, job.flags())
     assert "No snapshots are taken" not in "".join(dry_run_notes(job.config()))
 
 
@@ -901,10 +899,7 @@ def test_a_damaged_tracker_is_named(job):
     ("setting", "words"),
     [
         ("train.learning_rate=0.1", "train.learning_rate: There is no such setting"),
-        ("model.num_layers=2", "With Megatron, use `--num-layers`"),
-        ("checkpoint.keep=5", "--save-retain-interval"),
-        ("checkpoint.local.directory=/fast", "snapshots in host memory"),
-        ("sdc.every_steps=3", "--check-weight-hash-across-dp-replicas-interval"),
+        ("model.num_layers=2", "The script's flags define the training"),
         ("parallel.replicas=2", "checked for 8 ranks, but the job has 4"),
         ("parallel.min_replicas=5", "Set it to 4 or less"),
         ("checkpoint.location=here", "without --save"),
@@ -945,7 +940,7 @@ def test_how_far_a_job_may_shrink(job, section, fewest, why):
 
 def test_a_job_keeps_its_replicas_in_any_allocation(job):
     def fitted(nodes, *overrides):
-        given = replace(Allocation("job 1", nodes, 0, "n0", 4, "n0"), is_elastic=True)
+        given = Allocation("job 1", nodes, 0, "n0", 4, "n0")
         config = job.config(*overrides, allocation=given)
         return config.parallel.replicas, config.cluster.nodes, config.cluster.spare_devices
 
@@ -955,7 +950,7 @@ def test_a_job_keeps_its_replicas_in_any_allocation(job):
         fitted(1)
 
 
-@pytest.mark.parametrize(("gpus", "words"), [(0, "runs on GPUs"), (4, "4 GPUs for 8 ranks")])
+@pytest.mark.parametrize(("gpus", "words"), [(0, "everstep emulate"), (4, "4 GPUs for 8 ranks")])
 def test_too_few_gpus_are_refused(job, monkeypatch, gpus, words):
     for module in gpu_count, preflight:
         monkeypatch.setattr(module, "count_accelerators", lambda: gpus)

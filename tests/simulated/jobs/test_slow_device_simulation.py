@@ -40,7 +40,7 @@ class SlowWorld(World):
             self.injector._faults, self.script.trouble, self.script.step = [], "", 1
 
     def new_clock(self, seed):
-        return Clock(seed, "test_slow_devices.py")
+        return Clock(seed, "test_slow_device_simulation.py")
 
     def draw_shape(self):
         return replace(super().draw_shape(), steps=STEPS)
