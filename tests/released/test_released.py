@@ -96,3 +96,16 @@ def test_a_frozen_run_is_verified_and_exported_with_all_its_values(run, tmp_path
         prefix = f"optimizer.state.{kinds[key.partition('.')[0]]}."
         of_kind = [each.flatten() for name, each in exported.items() if name.startswith(prefix)]
         assert torch.isin(values, torch.cat(of_kind)).all(), key
+
+
+@pytest.mark.parametrize("modules", [None, [], ["MyNorm"]])
+def test_a_frozen_model_with_custom_modules_does_not_become_a_stock_one(modules, tmp_path):
+    run = shutil.copytree(HERE / "3005860/megatron/runs/focal", tmp_path / "run")
+    recorded = json.loads((run / "model.json").read_text()) | {"own_modules": modules}
+    (run / "model.json").write_text(json.dumps(recorded))
+
+    ended = everstep("checkpoint", "export", run, tmp_path / "out", "--to", "torch_dist")
+
+    assert ("was not recorded" in ended.stderr) == (modules is None), ended.output
+    ended = everstep("checkpoint", "export", tmp_path / "out", tmp_path / "hf", "--to", "hf")
+    assert ("it has spec MyNorm" in ended.stderr) == bool(modules), ended.output

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sys
@@ -15,7 +16,7 @@ import torch
 import yaml
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.trainer.migration.locations import checkpoint_of
+from everstep.trainer.migration.locations import checkpoint_of, run_of
 from everstep.trainer.migration.manifest import StateKind, read_manifest
 from everstep.trainer.migration.model import fields_of, is_built_by_code
 from everstep.trainer.migration.tensors import StoredTensors, megatron_name, megatron_shape
@@ -38,6 +39,10 @@ _LAYOUT: Final = {
     "chained_optim_avoid_prefix": True,
 }
 _POSITIONS: Final = "embedding.position_embeddings.weight"
+_UNRECORDED: Final = (
+    "WARNING: The layer spec of this model was not recorded. Megatron-LM's flags and --to hf give "
+    "the same model only if that spec had no custom modules."
+)
 
 
 def export(where: str | Path, out: Path, step: int | None = None) -> None:
@@ -56,6 +61,7 @@ def export(where: str | Path, out: Path, step: int | None = None) -> None:
     training = Training(manifest)
     fields = fields_of(manifest.settings, shapes) | _of_stage(manifest.settings, training)
     by_code = is_built_by_code(manifest.settings)
+    modules = _custom_modules(run_of(where)) if by_code else []
     why_not = _why_not_loadable(fields, shapes, by_code)
     positions = shapes.get(_POSITIONS, (training.train["seq_length"],))[0]
     size = sum(map(prod, shapes.values())) * len(StateKind) * 4
@@ -71,7 +77,8 @@ def export(where: str | Path, out: Path, step: int | None = None) -> None:
                 writer.add(megatron_name(tensor), values, prefixes)
         common = _common(training, fields, positions, _data_paths(manifest.settings))
         writer.finish(common)
-        (folder / name / "run_config.yaml").write_text(_run_config(fields, training, positions))
+        description = _run_config(fields, modules, training, positions)
+        (folder / name / "run_config.yaml").write_text(description)
         if why_not:
             notes = [
                 f"WARNING: Megatron-LM cannot load this model, because {why_not}. Its tensors keep "
@@ -79,7 +86,15 @@ def export(where: str | Path, out: Path, step: int | None = None) -> None:
                 "everstep 0.9.0 can export it --to hf (docs/migration.md)."
             ]
         else:
-            lines, notes = _model_flags(fields, shapes, positions, training, by_code)
+            # Only Megatron Bridge's models have a seq_length, among many fields without flags.
+            has_own_code = bool(modules) or training.counts_samples or "seq_length" in fields
+            if by_code and (has_own_code or why_not_megatron(fields, shapes)):
+                lines: list[str] = []
+                notes = [f"{FLAGS} does not describe the model. Build it with your code and flags."]
+            else:
+                lines, notes = _model_flags(fields, positions)
+            if modules is None:
+                notes.append(_UNRECORDED)
             (folder / FLAGS).write_text("".join(f"{line}\n" for line in lines + training.flags()))
             notes += _how_to_continue(out, training)
         if fields.get("num_moe_experts") and not why_not:
@@ -109,18 +124,16 @@ def _why_not_loadable(
     return why_not_megatron(fields, () if by_code else names)
 
 
-def _model_flags(
-    fields: Mapping[str, Any],
-    names: Mapping[str, object],
-    positions: int,
-    training: Training,
-    by_code: bool,
-) -> tuple[list[str], list[str]]:
+def _custom_modules(run: Path | None) -> list[str] | None:
+    """Return the model's modules that are not Megatron's, or None if they were not recorded."""
+    if run is None or not (run / "model.json").exists():
+        return None
+    modules: list[str] | None = json.loads((run / "model.json").read_bytes()).get("own_modules")
+    return modules
+
+
+def _model_flags(fields: Mapping[str, Any], positions: int) -> tuple[list[str], list[str]]:
     """Return the flags that build the model, and what the user must know about them."""
-    # Only Megatron Bridge's models have a seq_length, among many other fields without flags.
-    has_own_code = training.counts_samples or "seq_length" in fields
-    if by_code and (has_own_code or why_not_megatron(fields, names)):
-        return [], [f"{FLAGS} does not describe the model. Build it with your code and flags."]
     flags = flags_of(fields, positions)
     if flags.lacking:
         return [], [
@@ -130,8 +143,6 @@ def _model_flags(
     notes = []
     if flags.recent:
         notes.append(f"WARNING: Use Megatron-LM 0.21 or newer, for {' and '.join(flags.recent)}.")
-    if by_code:
-        notes.append("WARNING: The flags build the same model only if it had no custom modules.")
     return flags.lines, notes
 
 
@@ -195,9 +206,14 @@ def _write_for_experts(iteration: Path, common: Mapping[str, Any]) -> None:
                 shutil.copyfile(file, second / file.name)
 
 
-def _run_config(fields: Mapping[str, Any], training: Training, positions: int) -> str:
+def _run_config(
+    fields: Mapping[str, Any], modules: list[str] | None, training: Training, positions: int
+) -> str:
     """Return the model's description, which `export --to hf` and `sample` read."""
     dtype = training.train["dtype"]
     job = {"seq_length": positions, "bf16": dtype == "bfloat16", "fp16": dtype == "float16"}
+    if modules:
+        # No config.json can describe them, so --to hf must refuse the model.
+        job["spec"] = ", ".join(modules)
     # This overrides the arguments' tokenizer_type, which is there only to pass Megatron's check.
     return yaml.safe_dump({"model": {**fields, **job, "tokenizer_type": ""}})

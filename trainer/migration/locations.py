@@ -67,8 +67,8 @@ def checkpoint_of(where: str | Path, step: int | None) -> str:
             )
         return where
     location = locations_of(where)[0]
-    runs = (Path(where), Path(where, "run"), Path(where).parent)
-    ignored = next(filter(None, map(_settings, runs)), {}).get("ignore", ())
+    run = run_of(where)
+    ignored = _settings(run).get("ignore", ()) if run else ()
     kept = {name: own for name, own in folders(location).items() if _is_complete(location, name)}
     for name in sorted(kept, key=lambda name: name in ignored):
         if kept[name].step == step or (step is None and name not in ignored):
@@ -81,6 +81,14 @@ def checkpoint_of(where: str | Path, step: int | None) -> str:
     which = "that is not ignored" if step is None else f"of step {step}"
     steps = ", ".join(map(str, sorted({found.step for found in kept.values()})))
     raise ValueError(f"{location} has no checkpoint {which}. Set --step to one of these: {steps}.")
+
+
+def run_of(where: str | Path) -> Path | None:
+    """Return the run directory that `where` is, or that lies next to its checkpoints."""
+    path = Path(_absolute(where))
+    if checkpoint_id(path.name):
+        path = path.parent
+    return next(filter(_settings, (path, path / "run", path.parent)), None)
 
 
 def _is_complete(location: str, name: str) -> bool:
