@@ -20,6 +20,7 @@ import typer
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.launch.job_end import wait_until_over
 from everstep.elastic.launch.kube_pods import AgentPods
+from everstep.elastic.launch.protocol_version import check_protocol
 from everstep.elastic.launch.serve import reached
 from everstep.elastic.launch.stored_job import NoJob, StoredJob, end_job, read_job, request_stop
 from everstep.elastic.linux.any_user import user_name
@@ -112,6 +113,7 @@ class Upgrade:
         """Upgrade a job that is training."""
         file = self.file
         name = self.file.job
+        await check_protocol(store, name)
         await self._await_controllers(store)
         job = await asyncio.to_thread(RunningJob, self.run_dir)
         before = await store.get(applied_file_key(name)) or await store.get(file_key(name))
@@ -169,12 +171,9 @@ class Upgrade:
         """Let the controllers' rollout end, since a change of leader can revert an update."""
         if self.controllers is None:
             return
-        # A controller with a newer protocol never becomes ready, so its rollout stops at one pod.
-        can_roll_out = await store.get(protocol_key(self.file.job)) in (None, b"%d" % PROTOCOL)
         for _ in range(ROLLOUT_SECONDS):
             leader = (await store.get(leader_key(self.file.job)) or b"").decode()
-            image = pod_images(self.namespace, self.controllers).get(leader)
-            if image == self.image or (image and not can_roll_out):
+            if pod_images(self.namespace, self.controllers).get(leader) == self.image:
                 return
             await asyncio.sleep(1.0)
 

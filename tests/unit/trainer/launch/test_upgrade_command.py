@@ -110,14 +110,17 @@ def test_a_new_image_restarts_the_job_only_after_its_update_succeeded(cluster):
     assert cluster.replaced == ["controllers", "agents"]
 
 
-def test_an_image_with_a_newer_protocol_awaits_no_rollout_and_keeps_old_pods_out(cluster):
-    key = keys.protocol_key("run1")
-    asyncio.run(cluster.store.put(key, b"%d" % (PROTOCOL - 1)))
-    cluster.images = {"agents": "old", "controllers": "old"}
-    asked = upgrade.Upgrade(file(), Path("run"), "new", "default", "controllers", "agents")
-    assert asyncio.run(asyncio.wait_for(asked.run(), upgrade.ROLLOUT_SECONDS / 2)) == 0
+def test_a_job_that_trains_with_an_older_protocol_is_left_alone(cluster):
+    asyncio.run(cluster.store.put(keys.protocol_key("run1"), b"%d" % (PROTOCOL - 1)))
+    with pytest.raises(ValueError, match="everstep stop --save"):
+        cluster.upgrade(file(), "new")
+    assert not cluster.stops and not cluster.replaced
+
+
+def test_a_restart_keeps_pods_with_an_older_protocol_out(cluster):
+    assert cluster.upgrade(file(), "new") == ExitCode.COMPLETED
     assert cluster.replaced == ["controllers", "agents"]
-    assert asyncio.run(cluster.store.get(key)) == b"%d" % PROTOCOL
+    assert asyncio.run(cluster.store.get(keys.protocol_key("run1"))) == b"%d" % PROTOCOL
 
 
 @pytest.mark.parametrize(
