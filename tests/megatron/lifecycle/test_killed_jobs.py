@@ -34,11 +34,14 @@ def wait_for_a_random_moment(job, launcher, rng):
 
 
 def check_resumes(job, stock):
+    file = job.run_dir / "steps.jsonl"
+    written = file.read_bytes().count(b"\n") if file.exists() else 0
     run = job.finish(job.start("run"))
     assert run.exit_code == ExitCode.SAVED and not run.left_over, run.output
     assert run.summary["committed_steps"] == STEPS
     # Megatron may have saved steps that the killed job had not yet written to its files.
     (restart,), plan = job.entries("restart"), job.entries("plan")[-1]
+    assert restart["committed_steps"] >= written
     job.check_losses(stock, unrecorded=range(restart["committed_steps"], plan["resume_step"]))
 
 

@@ -90,7 +90,8 @@ class Avoidance:
             for member in record.ready
             if record.node not in draining and str(member.device) not in held
         }
-        if (rerun := plan.pending_rerun) is not None:
+        rerun = plan.pending_rerun
+        if rerun is not None and not any(m.device in rerun.sitting_out for m in plan.members):
             # Its result proves nothing if the suspects take part.
             others = {member for member in others if member.device not in rerun.sitting_out}
         bans = self._new_bans.get(leader, self._bans)

@@ -74,14 +74,17 @@ class FilesOracle:
         """The journal has these entries, and has nothing twice."""
         check = self._clock.check
         written: Counter[tuple[EntryId, object]] = Counter()
-        rollbacks = 0
+        rollbacks: list[int] = []
         for entry in self._journal:
-            rollbacks += entry["event"] == "plan" and entry["action"] == "RESTORE"
+            if entry["event"] == "plan" and entry["action"] == "RESTORE":
+                rollbacks.append(entry["resume_step"])
             if (identity := entry_from_json(entry).identity) is None:
                 continue
             # A GPU may be slow again in a step that is repeated. A worker that was lost with its
             # node may be reported after that, in another way.
-            occasion = rollbacks if entry["event"] == "straggler" else entry.get("kind")
+            occasion = entry.get("kind")
+            if entry["event"] == "straggler":
+                occasion = sum(step <= entry["step"] for step in rollbacks)
             written[identity, occasion] += 1
         missing = expected - {identity for identity, _ in written}
         check(not missing, f"the file of the journal lacks {missing}")
