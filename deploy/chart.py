@@ -64,6 +64,8 @@ def schema() -> dict[str, Any]:
     job.pop("$schema", None)
     # In a short job file, the script's arguments provide the required settings.
     del job["required"], definitions["TrainConfig"]["required"]
+    # The chart fills in script.path from its value `script`.
+    del definitions["ScriptConfig"]["required"]
     for section, names in NEVER_USED.items():
         definition = job["properties"][section]["$ref"].rpartition("/")[2]
         definitions[definition]["properties"] |= {name: {"deprecated": True} for name in names}

@@ -25,6 +25,8 @@ def is_of_frozen_loop(settings: Mapping[str, Any]) -> bool:
     match settings:
         case {"script": {"loop": loop}}:
             return bool(loop == "everstep")
+        case {"megatron": dict()}:
+            return False
         case {"model": dict(model)}:
             return bool(model.keys() & {"num_layers", "hf", "provider"})
     return False
@@ -36,8 +38,8 @@ def needs_migration(subject: str, run: object = "RUN") -> str:
         f"{subject}, but everstep no longer has a training loop of its own. To continue a run in "
         "Megatron (docs/migration.md):\n"
         f"  everstep checkpoint export {shlex.quote(str(run))} OUT --to torch_dist\n"
-        "  everstep megatron pretrain_gpt.py $(cat OUT/megatron_flags.txt) --load OUT --save NEW "
-        "YOUR_FLAGS"
+        "  everstep megatron pretrain_gpt.py YOUR_FLAGS $(cat OUT/megatron_flags.txt) --load OUT "
+        "--save NEW"
     )
 
 

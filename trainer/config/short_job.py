@@ -25,6 +25,7 @@ from everstep.trainer.config.file import (
 )
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, ScriptConfig, job_name
+from everstep.trainer.config.train import TrainConfig
 
 OF_THIS_HOST: Final = ("store", "metrics", "kubernetes")
 """The sections that may differ between the processes of a job."""
@@ -68,7 +69,8 @@ class ShortJob:
 def is_short(settings: dict[str, Any]) -> bool:
     """Return whether these are the settings of a short job file."""
     train = settings.get("train")
-    return not (isinstance(train, dict) and "steps" in train)
+    required = (name for name, field in TrainConfig.model_fields.items() if field.is_required())
+    return not (isinstance(train, dict) and all(name in train for name in required))
 
 
 def short_job(settings: dict[str, Any], source: str, overrides: Sequence[str] = ()) -> ShortJob:

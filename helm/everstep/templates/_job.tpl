@@ -8,7 +8,8 @@
 
 {{/* Whether `job` is the output of a dry run, with the settings that follow from the script's arguments. */}}
 {{- define "everstep.isWholeJob" -}}
-{{- if dig "train" "steps" 0 .Values.job }}true{{ end -}}
+{{- $train := dig "train" dict .Values.job -}}
+{{- if and $train.steps $train.global_batch_size $train.micro_batch_size $train.seq_length }}true{{ end -}}
 {{- end -}}
 
 {{- define "everstep.graceSeconds" -}}

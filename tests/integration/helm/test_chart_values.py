@@ -32,6 +32,14 @@ def test_everstep_reads_the_script_and_its_arguments() -> None:
     assert [script.path, *script.arguments] == [MEGATRON["script"], *MEGATRON["args"].split()]
 
 
+@pytest.mark.parametrize("job", [{"script": {"numa_binding": "node"}}, {"train": {"steps": 5}}])
+def test_settings_in_job_are_added_to_the_script(job: Values) -> None:
+    found = objects(merged(MEGATRON, {"job": job}))
+    settings = yaml.safe_load(find(found, "ConfigMap", "-job")["data"]["job.yaml"])
+    assert is_short(settings) and settings == merged(settings, job)
+    assert short_job(settings, "job.yaml").script.path == MEGATRON["script"]
+
+
 def test_numbers_among_the_arguments_become_strings() -> None:
     found = objects(MEGATRON | {"args": ["--train-iters", 10**7, "--lr", 1e-5, "--min-lr", "1e-6"]})
     script = yaml.safe_load(find(found, "ConfigMap", "-job")["data"]["job.yaml"])["script"]

@@ -24,6 +24,7 @@ script: {path: /pretrain_gpt.py, arguments: [], world_size: 2, loop: megatron, f
 parallel: {tensor: 1, pipeline: 1, replicas: 2}
 model: {provider: '__main__:model'}
 data: {kind: script}
+megatron: {state_bytes: 1000}
 train: {steps: 10, global_batch_size: 4, micro_batch_size: 1, seq_length: 16, dtype: float32}
 checkpoint: {location: /save, every_steps: 5, retry_after_failure: false, grace_seconds: 600.0}
 """
@@ -50,9 +51,14 @@ def test_job_file_of_an_earlier_dry_run_loads_and_is_still_checked(tmp_path):
         load(written(tmp_path, DRY_RUN.replace("grace_seconds", "grace_second")))
 
 
+def test_job_file_of_an_earlier_dry_run_needs_no_loop(tmp_path):
+    assert load(written(tmp_path, DRY_RUN.replace(" loop: megatron,", ""))).train.steps == 10
+
+
 @pytest.mark.parametrize("loop", [{}, {"loop": "megatron"}])
 def test_short_job_file_needs_no_loop(tmp_path, loop):
     settings = {"script": {"path": "train.py", **loop}, "model": {"peak_flops": 1e15}}
+    settings["train"] = {"steps": 5}
     assert isinstance(load_as_written(written(tmp_path, yaml.safe_dump(settings))), ShortJob)
 
 
