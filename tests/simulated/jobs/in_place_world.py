@@ -105,6 +105,9 @@ class KeepingWorker(CheckingWorker):
             self.hear(GpuDraining(is_busy=False))
         if mishap == "is stuck" or (self.rank and self.rank.is_stuck):
             self.world.clock.log("the process of %s is stuck", self.member)
+            if self._restarts.stage is Stage.WARMING and self._warms_for:
+                # The other ranks wait for it, and the simulation gives a first step no extra time.
+                self.world.oracle.avoidance.is_calm = False
         elif mishap == "crashes":
             self._crash()
         else:
