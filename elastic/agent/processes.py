@@ -60,6 +60,8 @@ from everstep.health.rules import NO_RULES, Rules
 
 ERROR_FILE_SECONDS = 1.0
 """How long the report of a worker's exit waits for its error file on shared storage."""
+ORPHAN_SECONDS = 2.0
+"""How long the killed children of workers get to exit. Storage may hold one for much longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,9 +345,14 @@ class NodeProcesses:
         for child in children:
             if wait([child.sentinel], max(0.0, deadline - time.monotonic())):
                 child.join()
+                self._left.add(child.pid)
             else:
                 loop.add_reader(child.sentinel, _reap_late, child)
         self._processes.clear()
+        deadline = time.monotonic() + ORPHAN_SECONDS
+        while self._left and time.monotonic() < deadline:
+            time.sleep(0.005)
+            self._left = set(filter(reap_orphans, self._left))
 
     def _process_ids(self) -> Iterator[tuple[DeviceId, int]]:
         for member, process in self._processes.items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing
 from multiprocessing import Pipe
@@ -300,6 +301,18 @@ def test_a_draining_agent_leaves_when_it_may_and_its_workers_end_with_it(tmp_pat
         assert all(worker.exitcode is not None for worker in alive)
 
     assert with_node(tmp_path, story) is Departure.DRAINED
+
+
+def test_an_agent_ends_only_after_the_children_of_its_workers(tmp_path):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0) as orphan:
+
+        async def story(node):
+            node.spawner.workers[node.devices[0]].pid = orphan.pid
+            orphan.kill()
+
+        with_node(tmp_path, story)
+        with pytest.raises(ProcessLookupError):
+            os.killpg(orphan.pid, 0)
 
 
 def test_a_draining_agent_starts_no_more_processes(tmp_path: Path) -> None:
