@@ -319,4 +319,5 @@ class FailureEvidence:
 def _order(error: Error) -> tuple[bool, int, bool, float]:
     # In a recovery in place or after an injected fault, victims have their culprit's kind.
     is_of_victim = error.kind is not ErrorKind.CONNECTION and OF_PEER_MEMORY.search(error.text)
-    return error.is_late, _ROW[error.kind], bool(is_of_victim), error.at
+    is_of_network = error.kind is ErrorKind.IN_PLACE and cause_in(error.text).is_of_network
+    return error.is_late, _ROW[error.kind], bool(is_of_victim or is_of_network), error.at

@@ -82,6 +82,18 @@ def fail_attempt(stage, how=raises):
     train(stage)
 
 
+def test_a_failed_attempt_names_the_rank_that_raised_although_its_peer_reported_first():
+    def disconnects_and_raises(stage):
+        text = "torch.distributed.DistNetworkError: Failed to recv, got 0 bytes."
+        stage.report(1, ConnectionLost(stage.plan.generation, stage.ranks[-1], text))
+        stage.now += 0.01
+        raises(stage)
+
+    fail_attempt(stage := training(), disconnects_and_raises)
+    (entry,) = stage.entries("in_place_failed")
+    assert "it raised KeyError" in entry["reason"]
+
+
 @with_any_leader
 @pytest.mark.parametrize("how", [raises, disconnects, falls_silent])
 def test_two_failed_attempts_blame_nothing_and_mean_new_processes_for_four_recoveries(
