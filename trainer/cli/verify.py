@@ -30,7 +30,6 @@ from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
-    from everstep.trainer.launch.reading.run_dirs import run_dir_or_new
 
 
 def verify(
@@ -82,6 +81,7 @@ def verify(
     import msgspec
 
     from everstep.trainer.launch.gpu_count import count_accelerators
+    from everstep.trainer.launch.reading.run_dirs import run_dir_or_new
     from everstep.trainer.verify import verification
     from everstep.trainer.verify.command import Command
     from everstep.trainer.verify.table import render

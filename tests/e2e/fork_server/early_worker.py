@@ -38,6 +38,7 @@ if __name__ == "__main__":
     from everstep.trainer.launch.starting import head_start
 
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    head_start.count_accelerators = lambda: 1
     head_start.HeadStart.__init__.__defaults__ = ((),)
     with head_start.importing_ahead(lambda: Path(sys.argv[1]), 1):
         signal.pause()
