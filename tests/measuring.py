@@ -19,6 +19,8 @@ def ask(function, question, _doing):
         )
         try:
             return child.connection.recv()
+        except EOFError:
+            raise AssertionError(Path(folder, "log").read_text()) from None
         finally:
             child.kill()
             child.join()

@@ -34,6 +34,7 @@ from everstep.trainer.emulator.environment import GPUS
 from everstep.trainer.inspection.subprocess_main import reply
 from everstep.trainer.launch.starting import head_start
 from everstep.trainer.model import in_subprocess
+from everstep.trainer.script import code_archive
 from tests.emulator.environment import ENGINE, TRANSFORMER_ENGINE
 from tests.gpu.stock_megatron import bridge
 
@@ -61,7 +62,9 @@ def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.Fork
         preload = (*bridge.MODULES, *preload)
     # A fork server takes the path of this process, and not PYTHONPATH.
     path = [*bridge.FOLDERS * has_bridge, *sys.path, *[ENGINE] * has_engine]
-    with patch.object(sys, "path", [*map(str, path)]):
+    with patch.object(sys, "path", [*map(str, path)]), patch.dict(os.environ):
+        # The server outlives the code snapshot of the test that starts it.
+        os.environ.pop(code_archive.ARCHIVE, None)
         return spawn.ForkServer(preload, Path(tempfile.mkdtemp()) / "fork_server.log")
 
 

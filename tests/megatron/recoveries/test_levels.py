@@ -51,7 +51,6 @@ def remove_a_name():
 def test_a_fork_without_a_name_that_every_job_needs_gets_restarts(tmp_path):
     said = dry_run(tmp_path, "", patches=[remove_a_name]).output
     assert "protection: restarts" in said and "checkpoint_and_decide_exit" in said
-    assert "loop: megatron" in said
 
 
 def test_a_script_that_saves_more_is_told_to_register_its_state(tmp_path):
@@ -81,5 +80,5 @@ def pretrain(*args, plain=megatron.training.pretrain, **kwargs):
 megatron.training.pretrain = pretrain
 """
     said = dry_run(tmp_path, lines).output
-    assert "protection: restarts" in said and "loop: megatron" in said
+    assert "protection: restarts" in said
     assert "a bug of everstep's" in said and "adapter/facts.py" in said

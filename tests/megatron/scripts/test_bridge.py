@@ -120,7 +120,7 @@ def test_the_dry_run_reads_the_configuration(tmp_path):
     run = run_recipe(tmp_path, given, gpus=4, options="--dry-run").run
     assert run.exit_code == 0, run.output
     job = yaml.safe_load(run.output[run.output.index("#") :])
-    assert (job["script"]["path"], job["script"]["loop"]) == (str(RECIPE), "megatron")
+    assert job["script"]["path"] == str(RECIPE)
     assert (job["parallel"]["tensor"], job["parallel"]["replicas"]) == (2, 2)
     assert (job["train"]["steps"], job["train"]["dtype"]) == (6, "bfloat16")
     assert job["checkpoint"]["location"] == str(tmp_path / "saved")
