@@ -11,11 +11,13 @@ A folder beside this file is named after the commit of a release, and is never r
 """
 
 import json
+import pickle
 import pkgutil
 import re
 import shutil
 import warnings
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -39,6 +41,8 @@ def everstep(*words):
     return CliRunner().invoke(app, [*map(str, words)])
 
 
+# Once it is imported, Megatron restricts this module to what its own checkpoints need.
+@patch("torch.distributed.checkpoint.filesystem.pickle", pickle)
 def tensors_in(folder):
     reader = checkpoint.FileSystemReader(folder)
     state = {
@@ -91,6 +95,7 @@ def test_a_frozen_run_is_verified_and_exported_with_all_its_values(run, tmp_path
 
     iteration = json.loads((old / "manifest.json").read_text())["step"] + 1
     exported = tensors_in(tmp_path / f"out/iter_{iteration:07}")
+    assert b"getattr" not in (tmp_path / f"out/iter_{iteration:07}/.metadata").read_bytes()
     kinds = {"master": "param", "first_moment": "exp_avg", "second_moment": "exp_avg_sq"}
     for key, values in tensors_in(old).items():
         prefix = f"optimizer.state.{kinds[key.partition('.')[0]]}."

@@ -6,6 +6,7 @@ import json
 import pickle
 import re
 from collections.abc import Container, Mapping, Sequence
+from enum import Enum
 from io import BytesIO
 from itertools import product
 from pathlib import Path
@@ -110,6 +111,13 @@ class TorchDistReader:
         return whole
 
 
+class _MetadataPickler(pickle.Pickler):
+    """Python 3.11 may pickle an enum as a call of `getattr`, which Megatron refuses to load."""
+
+    def reducer_override(self, value: object) -> Any:
+        return (type(value), (value.value,)) if isinstance(value, Enum) else NotImplemented
+
+
 class TorchDistWriter:
     """A new checkpoint in `folder`, which is RELEASE or `iter_N` in a directory for --load.
 
@@ -150,7 +158,8 @@ class TorchDistWriter:
     def finish(self, common: Mapping[str, Any] | None = None) -> None:
         """Complete the checkpoint. `common` has its iteration and other state without tensors."""
         common = {"checkpoint_version": VERSION, "iteration": 0, **(common or {})}
-        (self._folder / ".metadata").write_bytes(pickle.dumps(self._metadata))
+        with (self._folder / ".metadata").open("wb") as file:
+            _MetadataPickler(file).dump(self._metadata)
         torch.save(common, self._folder / "common.pt")
         backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
         versions = {f"{name}_version": 1 for name in backends}
