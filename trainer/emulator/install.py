@@ -31,6 +31,8 @@ def install_stand_ins() -> None:
     _install_after("megatron.core", "megatron_kernels")
     before_import("transformer_engine", lambda: _install("engine"))
     after_import("everstep.trainer.launch.gpu_count", _count_gpus)
+    # Tests of stored data run the releases that wrote it, and those up to 0.8.0 count them here.
+    after_import("everstep.trainer.launch.preflight", _count_gpus)
     after_import("everstep.trainer.launch.preflight", _find_kernels)
     _shrink_burn_in()
     missing.install()

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.trainer.emulator import hardware
-from tests.emulator.forking import call
+from tests.emulator.forking import call, call_on_ranks
 
 
 @pytest.fixture
@@ -33,10 +33,11 @@ def test_a_dead_gpu_refuses_new_processes_until_it_is_repaired(host):
     assert call(compute_on, 1, gpus=2) == 2
 
 
-def all_reduce(rank, seconds=600):
+def all_reduce(rank, size, file, seconds):
     """Return the sum, or how the collective has failed."""
     limit = timedelta(seconds=seconds)
-    dist.init_process_group("nccl", store=rank.store(), rank=rank.rank, world_size=rank.size)
+    torch.cuda.set_device(rank)
+    dist.init_process_group("nccl", store=dist.FileStore(file, -1), rank=rank, world_size=size)
     ones = torch.ones(1, device="cuda")
     backend = dist.group.WORLD._get_backend(ones.device)
     backend._set_default_timeout(limit)
@@ -51,9 +52,12 @@ def all_reduce(rank, seconds=600):
 
 
 @pytest.mark.parametrize("symptom", ["hang", "error"])
-def test_a_broken_link_stops_only_the_traffic_that_crosses_it(cluster, host, symptom):
+def test_a_broken_link_stops_only_the_traffic_that_crosses_it(host, symptom, tmp_path):
+    def run(size, name, seconds=600):
+        return call_on_ranks(all_reduce, size, str(tmp_path / name), seconds)
+
     host.break_link([0, 1], symptom)
-    assert cluster.run(all_reduce, 2) == [2, 2]
-    assert cluster.run(all_reduce, 3, 0.5) == [symptom] * 3
+    assert run(2, "beside") == [2, 2]
+    assert run(3, "across", 0.5) == [symptom] * 3
     host.repair()
-    assert cluster.run(all_reduce, 3) == [3, 3, 3]
+    assert run(3, "repaired") == [3, 3, 3]
