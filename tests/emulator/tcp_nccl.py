@@ -28,6 +28,12 @@ def install():
     after_import("everstep.trainer.emulator.nccl.links", _use_tcp)
 
 
+def install_with(variables):
+    """A patch for a forked launcher, which has imported the emulator without these `variables`."""
+    os.environ.update(variables)
+    install()
+
+
 def _use_tcp(links):
     links.socket = SimpleNamespace(**vars(socket) | {"socket": _Link})
     links._write_some = _lost_on_error(links._write_some)

@@ -27,12 +27,9 @@ class ForkedNodes(ExitStack):
         """Run `everstep ARGUMENTS` in the folder, with its output in the file nodeN.out."""
         patches = partial(os.chdir, self._folder), *patches
         if self._hosts is not None:
-            patches += partial(_add_variables, self._variables), self._hosts.for_next_fork(node)
+            patches += (
+                partial(tcp_nccl.install_with, self._variables),
+                self._hosts.for_next_fork(node),
+            )
         log = self._folder / f"node{node}.out"
         return self.enter_context(launch_forked(arguments, log, patches))
-
-
-def _add_variables(variables):
-    os.environ.update(variables)
-    # This process has imported the emulator already.
-    tcp_nccl.install()

@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.e2e.torchrun.jobs import SECONDS
+from tests.emulator import tcp_nccl
 from tests.megatron.support.background import OWN_ETCD
 from tests.support.cli import call_on_job
 from tests.support.launcher import wait_until_gone
@@ -31,7 +33,8 @@ def _network():
 
 def start_two_nodes(job, **health):
     job.configure(nodes=2, store=OWN_ETCD, faults={"partitions": True}, health=health)
-    launcher = job.start("run")
+    over_tcp = partial(tcp_nccl.install_with, tcp_nccl.variables(job.folder / "nccl"))
+    launcher = job.start("run", patches=[over_tcp])
     job.trains_with(*BOTH)
     return launcher
 
