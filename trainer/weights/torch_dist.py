@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import copyreg
 import json
 import pickle
 import re
 from collections.abc import Container, Mapping, Sequence
-from enum import Enum
 from io import BytesIO
 from itertools import product
 from pathlib import Path
@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.distributed.checkpoint import metadata as records
 from torch.distributed.checkpoint.filesystem import _StorageInfo
+from torch.distributed.checkpoint.metadata import _MEM_FORMAT_ENCODING
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.trainer.config.errors import InputRefused
@@ -111,13 +112,6 @@ class TorchDistReader:
         return whole
 
 
-class _MetadataPickler(pickle.Pickler):
-    """Python 3.11 may pickle an enum as a call of `getattr`, which Megatron refuses to load."""
-
-    def reducer_override(self, value: object) -> Any:
-        return (type(value), (value.value,)) if isinstance(value, Enum) else NotImplemented
-
-
 class TorchDistWriter:
     """A new checkpoint in `folder`, which is RELEASE or `iter_N` in a directory for --load.
 
@@ -158,8 +152,9 @@ class TorchDistWriter:
     def finish(self, common: Mapping[str, Any] | None = None) -> None:
         """Complete the checkpoint. `common` has its iteration and other state without tensors."""
         common = {"checkpoint_version": VERSION, "iteration": 0, **(common or {})}
-        with (self._folder / ".metadata").open("wb") as file:
-            _MetadataPickler(file).dump(self._metadata)
+        # Python 3.11 may pickle an enum as a call of getattr, which Megatron refuses to load.
+        copyreg.pickle(_MEM_FORMAT_ENCODING, lambda member: (type(member), (member.value,)))
+        (self._folder / ".metadata").write_bytes(pickle.dumps(self._metadata))
         torch.save(common, self._folder / "common.pt")
         backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
         versions = {f"{name}_version": 1 for name in backends}
