@@ -4,7 +4,7 @@ Unlike the processes of the run, it sees everything at once: the history of the 
 leader knows, and what each rank does. The main invariants are these:
 
 - Only the leader gives orders, plans follow each other, and none has a worker that has failed.
-- A worker that works is not killed, and ranks that can go on are not taken for deadlocked.
+- A healthy worker is not killed, and ranks that can continue are not reported as deadlocked.
 - A loaded snapshot stays on its nodes until the ranks have committed a later one.
 - No committed step is lost, unless both nodes of some shard are lost.
 - While nothing fails, checkpoints come at their interval.
@@ -366,7 +366,7 @@ class Oracle:
         self._clock.check(not plan.members & gone, "failed %s are placed", {*plan.members & gone})
 
     def counts(self, leader: Process, committed: Mapping[Member, int]) -> None:
-        """What the controller of a leader takes for committed, in the history that goes on."""
+        """What a leader considers committed, in the history that was not rolled back."""
         if leader.name != self._leader:
             return
         since = max((number for number, plan in self.plans.items() if plan.rolls_back), default=0)
@@ -399,7 +399,7 @@ class Oracle:
             case Quiesce() if message.reason.startswith("all workers wait for each other"):
                 for member in self.plans[max(self.plans)].members:
                     goes_on = self._goes_on(self._workers[member])
-                    check(not goes_on, "everybody is said to wait, but %s goes on", member)
+                    check(not goes_on, "everybody is said to wait, but %s can continue", member)
 
     def _goes_on(self, worker: SimWorker) -> bool:
         """Whether its rank is at work, however slowly, and its heartbeats have shown that."""
