@@ -76,6 +76,34 @@ def test_a_script_that_wraps_loading_and_registers_nothing_gets_no_snapshots(sto
     check_same_bits(job, stock(*FLAGS, script=SCRIPT, with_everstep=True))
 
 
+KEEPS_A_FLAG = f"""
+import runpy, torch, everstep
+from megatron.training import get_args, training
+
+def save(iteration, *args, plain=training.save_checkpoint, **named):
+    get_args().strikes = strikes[0]
+    return plain(iteration, *args, **named)
+
+strikes = [0]
+training.save_checkpoint = save
+everstep.register_state("norm", torch.nn.BatchNorm1d(2))
+runpy.run_path("{FOCAL}", run_name="__main__")
+"""
+
+
+@pytest.mark.chaos
+def test_state_in_args_costs_the_snapshots_although_other_state_is_registered(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(KEEPS_A_FLAG)
+    faults = [kill(3, "optimizer", heal_at_step=0)]
+    job = run_job(
+        tmp_path, *TINY, f"{SAVES} 2 --train-iters 4", gpus=1, script=script, faults=faults
+    )
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert "the script sets args.strikes" in job.run.output
+    assert job.entries("plan")[-1]["state_source"] == "checkpoint"
+
+
 SAVES_A_FILE = f"""
 import runpy, torch
 from megatron.training import training

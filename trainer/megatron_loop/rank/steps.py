@@ -338,6 +338,7 @@ class StepCoordinator:
             flags = library.current().arguments()
             expected = audit.why_files_are_expected(flags, self._loop.callbacks)
             why = expected and audit.why_not_by_script(flags, self._loop.callbacks)
+            why = why or audit.why_not_by_arguments(flags)
             self._files.suspicion = "" if why else expected
             if not why:
                 self._files.unknown_code = audit.unknown_saving_code(flags, self._loop.callbacks)

@@ -31,6 +31,37 @@ def test_a_callback_that_saves_unregistered_state_costs_the_snapshots(monkeypatc
     assert why(save_average) == ""
 
 
+def keep_best_loss(args):
+    args.best_loss, args.average_state = min(args.losses), args.average.state_dict()
+
+
+def save_with_best_loss(args):
+    keep_best_loss(args)
+
+
+def load_patience(megatron, saved):
+    setattr(megatron.get_args(), "patience", saved["args"].patience)  # noqa: B010
+
+
+def save_with_average(args, average, folder):
+    args.average_state = average.state_dict()
+    args.save = folder
+    args.is_saving = True
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "lacking"),
+    [(save_with_best_loss, "best_loss"), (load_patience, "patience"), (save_with_average, "")],
+)
+def test_registering_one_object_excuses_no_state_in_args(monkeypatch, wrapper, lacking):
+    monkeypatch.setitem(audit.registered, "average", object())
+    monkeypatch.setattr(audit, "_wrappers", lambda _: [("save_checkpoint", wrapper)])
+    monkeypatch.setattr(audit, "_checkpointing", lambda: __name__)
+    monkeypatch.setattr(audit.checkpoint_code, "words_in", lambda _: {"args", "save"})
+    why = audit.why_not_by_arguments(Namespace(save="saved"))
+    assert f"args.{lacking} " in why if lacking else why == ""
+
+
 def test_declaring_stateless_saves_keeps_snapshots_without_trusting_the_script():
     assert MegatronConfig(sign_of_trouble="a wrapper").without_snapshots
     declared = MegatronConfig(sign_of_trouble="a wrapper", stateless_saves=True)

@@ -10,7 +10,7 @@ import inspect
 import re
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
 from itertools import chain
@@ -42,6 +42,29 @@ def why_not_by_script(args: Namespace, callbacks: Any = None) -> str:
     """Audit the script's wrappers and its CallbackManager for state that no file would show."""
     if args.save and not registered and (found := _suspect_part(callbacks, ignores_files=True)):
         return f"{found}, so its checkpoints may keep state of its own; {_REGISTER}"
+    return ""
+
+
+def why_not_by_arguments(args: Namespace) -> str:
+    """Audit the wrappers of a script that registers state for other state, kept in `args`.
+
+    A checkpoint has all of `args`, so neither its files nor its keys would show that state.
+    """
+    if not (args.save and registered):
+        return ""
+    source: list[ast.AST] = []
+    for _, wrapper in _wrappers(wrappers.FUNCTIONS):
+        helpers = origins.callees(wrapper, stop=lambda it: not origins.is_scripts(it))
+        for function in filter(origins.is_scripts, (wrapper, *helpers)):
+            source += checkpoint_code.source_of(function)
+    # The flags that Megatron reads, such as --load, only steer the save or the load.
+    steering = checkpoint_code.words_in(sys.modules[_checkpointing()])
+    for name in sorted(checkpoint_code.assigned_arguments(source) - steering):
+        if not is_named_after(name, registered):
+            return (
+                f"the script sets args.{name} as it saves or loads, and a snapshot would lack that "
+                f"value; add it with everstep.register_state({name!r}, ...), {_DECLARE}"
+            )
     return ""
 
 
@@ -194,14 +217,18 @@ def _wrapper_with_state(
     """Name a function of saving or loading to which the script may have added state, and where."""
     modules = map(sys.modules.get, (_checkpointing(), library.current().LOOP))
     megatron = [*filter(None, modules)]
+    for name, function in _wrappers(names):
+        if place := wrappers.suspect_code(function, name, megatron, ignores_files=ignores_files):
+            return f"{name} (see {place})"
+    return ""
+
+
+def _wrappers(names: Iterable[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the script's versions of these functions of Megatron, each with its name."""
     for name in names:
         changed = filter(hooks.is_changed_by_script, (f"{_checkpointing()}:{name}", name))
         owners = [Name.parse(text).place()[0] for text in changed] + [*copies.running]
-        for function in (getattr(it, name) for it in owners if hasattr(it, name)):
-            place = wrappers.suspect_code(function, name, megatron, ignores_files=ignores_files)
-            if place:
-                return f"{name} (see {place})"
-    return ""
+        yield from ((name, getattr(it, name)) for it in owners if hasattr(it, name))
 
 
 def _may_register(script: str) -> bool:

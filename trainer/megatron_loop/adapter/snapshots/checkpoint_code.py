@@ -20,6 +20,7 @@ STOCK_ENTRY: Final = re.compile(
     r"|param_to_group_meta"
 )
 """The keys at the top of stock Megatron's checkpoints, and of its optimizers' state dicts."""
+_FLAGS: Final = re.compile(r"args|flags|(\w+\.)*get_args\(\)")
 _DERIVED_FROM: Final = {"args", "iteration", "int", "float", "str", "getattr"}
 
 
@@ -104,6 +105,31 @@ def restored_arguments(source: list[ast.AST]) -> frozenset[str]:
                 if re.search(r"\b(checkpoint_args|ckpt_args|state_dict)\b", ast.unparse(value)):
                     found.add(name)
     return frozenset(found)
+
+
+def assigned_arguments(source: list[ast.AST]) -> set[str]:
+    """Return the attributes of `args` to which code assigns anything but a constant."""
+    found = set()
+    for node in (it for statement in source for it in ast.walk(statement)):
+        match node:
+            case ast.Assign(_, ast.Constant()):
+                pass
+            case ast.Assign(targets):
+                stores = (it for target in targets for it in ast.walk(target))
+                found |= {
+                    it.attr
+                    for it in stores
+                    if isinstance(it, ast.Attribute) and _FLAGS.fullmatch(ast.unparse(it.value))
+                }
+            case ast.Call(ast.Name("setattr"), [owner, ast.Constant(str(name)), _]):
+                if _FLAGS.fullmatch(ast.unparse(owner)):
+                    found.add(name)
+    return found
+
+
+def words_in(module: ModuleType) -> set[str]:
+    """Return all words in a module's file."""
+    return set(re.findall(r"\w+", "".join(linecache.getlines(str(module.__file__)))))
 
 
 def results_of(source: list[ast.AST]) -> int:
