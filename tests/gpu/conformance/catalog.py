@@ -223,7 +223,7 @@ LOADING = {
         Start("--load staged", edit=move("saved", "base")),
         habits="stages_its_checkpoint",
         is_misread=True,
-        says="resumes after iteration 4",
+        says=r"(?s)begins after iteration 4(?!.*No snapshots)",
     ),
     "a run continues in another folder": scenario(
         HALF, Start("--save saved2 --exit-interval 6"), Start("--save saved2 --load saved2")

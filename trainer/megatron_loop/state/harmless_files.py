@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
-from everstep.elastic.run_files.ownership import RUN
+from everstep.elastic.run_files.ownership import RUN, is_ours
 
 MAX_MARKER_BYTES: Final = 4096
 SAMPLES: Final = 16
@@ -82,17 +82,25 @@ class HarmlessFiles:
         return is_in_folder or any(map(path.is_relative_to, self.outputs))
 
     def by_content(self, path: Path, iteration: int) -> bool:
-        """Return whether a file is gone, a marker, or a copy of a file of the new checkpoint."""
+        """Return whether a file is gone, a marker, everstep's, or a copy from the checkpoint."""
         try:
             size = path.stat().st_size
         except (FileNotFoundError, NotADirectoryError):
             return True
         if not size or (size <= MAX_MARKER_BYTES and _MARKER.fullmatch(path.name)):
             return True
+        if any(_is_of_run(path, folder) for folder in path.parents):
+            return True
         checkpoint = folder_of(self.save, iteration)
         originals = checkpoint / path.name, checkpoint / path.parent.name / path.name
         originals_of_megatron = filter(self.by_name, (*originals, self.save / path.name))
         return any(_begins_alike(path, original, size) for original in originals_of_megatron)
+
+
+def _is_of_run(path: Path, folder: Path) -> bool:
+    """Return whether `folder` is some run's directory, as --load may have, and `path` its file."""
+    is_named = _IN_RUN_DIR.fullmatch(str(path.relative_to(folder)))
+    return bool(is_named) and is_ours(folder, "journal.jsonl")
 
 
 def _begins_alike(copy: Path, original: Path, size: int) -> bool:
