@@ -83,7 +83,7 @@ def test_a_loss_that_would_see_padded_logits_gets_no_guest_in_bfloat16(tmp_path,
 )
 def test_a_loop_that_guests_would_not_follow_gets_none(stock, tmp_path, habit, reason):
     # The faults of the passes fire in the schedule, which one of these scripts ignores.
-    flags, faults = f"{JOB} --train-iters 4 --habit={habit}", [kill(1, "optimizer", 1)]
+    flags, faults = f"{JOB} --train-iters 6 --habit={habit}", [kill(1, "optimizer", 1)]
     # On GPUs this slow, the planner chooses a guest without being told to.
     settings = "megatron.damaged_replicas=auto", "model.peak_flops=1e6"
     job = run_with_guests(tmp_path, flags, gpus=4, faults=faults, script=FORKED, settings=settings)

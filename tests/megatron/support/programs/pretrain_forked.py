@@ -123,7 +123,8 @@ def annealed_loss():
 def swapped_function():
     @wrap(training, "checkpoint_and_decide_exit")
     def _(end_step, *args, **kwargs):
-        if training.get_train_state().iteration == 3:
+        # If this comes before a recovery's first commit, new processes must find it again.
+        if training.get_train_state().iteration >= 3:
             training.penalty = lambda loss: loss
         return end_step(*args, **kwargs)
 
