@@ -1,4 +1,4 @@
-"""A guest changes an FP8 job about as much as another TP degree changes stock Megatron's."""
+"""A guest changes an FP8 job about as much as another layout changes stock Megatron's."""
 
 import pytest
 
@@ -43,6 +43,7 @@ CASES = {
 @pytest.mark.parametrize("flags", CASES.values(), ids=CASES)
 def test_an_fp8_job_continues_at_reduced_tp(stock, tmp_path, flags):
     tensor, options = 3 if TP3 in flags else 2, {"script": SCRIPT, "transformer_engine": True}
+    has_default_scaling = not flags
     # Each TP degree would initialize other weights.
     in_bfloat16 = flags.replace(GATHER, "").replace(NVFP4, "")
     first = stock(JOB, in_bfloat16, ONE_STEP, TP1, **options).folder / "saved"
@@ -60,8 +61,12 @@ def test_an_fp8_job_continues_at_reduced_tp(stock, tmp_path, flags):
     assert degrees(job)[1:] == [[tensor, tensor - 1]], job.run.output
     assert {entry["outcome"] for entry in job.entries("recovery_checked")} == {"verified"}
     reference = stock(flags, ranks=2 * tensor, **options)
-    at_tp1 = stock(flags, TP1, ranks=2, **options)
-    check_within_noise(job, reference, at_tp1)
+    others = [stock(flags, TP1, ranks=2, **options)]
+    if has_default_scaling:
+        # Each scale then comes from the last microbatch of each replica, and a guest adds none.
+        # Another TP degree leaves these samples as they are, but one replica fewer does not.
+        others.append(stock(flags, ranks=tensor, **options))
+    check_within_noise(job, reference, *others)
     assert samples(job) == samples(reference)
 
 

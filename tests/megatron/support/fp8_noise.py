@@ -1,4 +1,4 @@
-"""Compares an FP8 job with the spread between two runs of stock Megatron."""
+"""Compares an FP8 job with the spread between runs of stock Megatron."""
 
 import torch
 
@@ -19,13 +19,19 @@ def differences(losses, norms, weights, stock, names):
     }
 
 
-def check_within_noise(job, stock, at_other_tp):
-    """Assert that the job is at most `MARGIN` times as far from `stock` as `at_other_tp` is."""
+def check_within_noise(job, stock, *other_layouts):
+    """Assert that the job is at most `MARGIN` times as far from `stock` as other stock runs are."""
     assert job.run.summary["outcome"] == "completed", job.run.output
-    weights = at_other_tp.ranks[0].weights
-    unsharded = [n for n, it in stock.ranks[0].weights.items() if it.shape == weights[n].shape]
-    norms = [step.grad_norm for step in at_other_tp.steps.values()]
-    noise = differences(at_other_tp.losses, norms, weights, stock, unsharded)
+    unsharded = [
+        name
+        for name, weight in stock.ranks[0].weights.items()
+        if all(run.ranks[0].weights[name].shape == weight.shape for run in other_layouts)
+    ]
+    spreads = []
+    for run in other_layouts:
+        norms = [step.grad_norm for step in run.steps.values()]
+        spreads.append(differences(run.losses, norms, run.ranks[0].weights, stock, unsharded))
+    noise = {key: max(each[key] for each in spreads) for key in spreads[0]}
     losses, norms = ([line[key] for line in job.run.steps] for key in ("loss", "grad_norm"))
     found = differences(losses, norms, job.ranks.ranks[0].weights, stock, unsharded)
     print(f"Between stock runs: {noise}\nWith a guest: {found}")
