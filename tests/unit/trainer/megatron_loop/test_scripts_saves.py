@@ -1,7 +1,9 @@
 """What a script saves by itself is noticed in its callbacks."""
 
+import sys
+import time
 from argparse import Namespace
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
@@ -49,15 +51,73 @@ def save_with_average(args, average, folder):
     args.is_saving = True
 
 
+def count_saves(args):
+    args.saves += 1
+
+
+def save_history(args, iteration, loss):
+    args.history[iteration] = loss
+
+
+AVERAGE = SimpleNamespace(decay=0.9)
+
+
+def save_part_of_average(args):
+    args.decay_so_far = float(AVERAGE.decay)
+
+
+def save_with_labels(args, iteration):
+    args.saved_at, args.label = time.ctime(), f"step {iteration}"
+
+
+def save_without_a_handle(args, save, empty):
+    handle = args.tracker_handle
+    args.tracker_handle = empty
+    save()
+    args.tracker_handle = handle
+
+
+def time_each_experiment(args, seconds, taken):
+    seconds[args.experiment] = taken
+
+
+LIBRARY = {"__name__": "uploader"}
+SOURCE = "def upload(args, url):\n    args.url = url\n"
+
+
+def save_and_upload(request):
+    LIBRARY["upload"](request, "bucket")
+
+
 @pytest.mark.parametrize(
     ("wrapper", "lacking"),
-    [(save_with_best_loss, "best_loss"), (load_patience, "patience"), (save_with_average, "")],
+    [
+        (save_with_best_loss, "best_loss"),
+        (load_patience, "patience"),
+        (count_saves, "saves"),
+        (save_history, "history"),
+        (save_with_average, ""),
+        (save_part_of_average, ""),
+        (save_with_labels, ""),
+        (save_without_a_handle, ""),
+        (time_each_experiment, ""),
+        (save_and_upload, ""),
+    ],
 )
-def test_registering_one_object_excuses_no_state_in_args(monkeypatch, wrapper, lacking):
-    monkeypatch.setitem(audit.registered, "average", object())
+def test_only_unregistered_state_in_args_costs_the_snapshots(
+    monkeypatch, tmp_path, wrapper, lacking
+):
+    library = tmp_path / "site-packages" / "uploader.py"
+    library.parent.mkdir()
+    library.write_text(SOURCE)
+    exec(compile(SOURCE, library, "exec"), LIBRARY)
+    megatron = ModuleType("checkpointing")
+    megatron.__file__ = tmp_path / "checkpointing.py"
+    megatron.__file__.write_text("# This saves no history.\nfolder = args.save\n")
+    monkeypatch.setitem(sys.modules, "checkpointing", megatron)
+    monkeypatch.setitem(audit.registered, "average", AVERAGE)
     monkeypatch.setattr(audit, "_wrappers", lambda _: [("save_checkpoint", wrapper)])
-    monkeypatch.setattr(audit, "_checkpointing", lambda: __name__)
-    monkeypatch.setattr(audit.checkpoint_code, "words_in", lambda _: {"args", "save"})
+    monkeypatch.setattr(audit, "_checkpointing", lambda: "checkpointing")
     why = audit.why_not_by_arguments(Namespace(save="saved"))
     assert f"args.{lacking} " in why if lacking else why == ""
 

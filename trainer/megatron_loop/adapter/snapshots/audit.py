@@ -13,12 +13,14 @@ from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cache, partial
-from itertools import chain
+from itertools import chain, filterfalse
 from pathlib import Path
+from types import FunctionType
 from typing import Any, Final
 
 from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import copies, hooks, library, origins
+from everstep.trainer.megatron_loop.adapter.in_place.owners import package_of
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots import checkpoint_code, saving_code, wrappers
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -52,20 +54,44 @@ def why_not_by_arguments(args: Namespace) -> str:
     """
     if not (args.save and registered):
         return ""
-    source: list[ast.AST] = []
-    for _, wrapper in _wrappers(wrappers.FUNCTIONS):
-        helpers = origins.callees(wrapper, stop=lambda it: not origins.is_scripts(it))
-        for function in filter(origins.is_scripts, (wrapper, *helpers)):
-            source += checkpoint_code.source_of(function)
+    assigned = set[str]()
+    for wrapper in {id(it): it for _, it in _wrappers(wrappers.FUNCTIONS)}.values():
+        is_foreign = partial(_is_foreign, package_of(origins.full_name(wrapper)))
+        for function in filterfalse(is_foreign, (wrapper, *origins.callees(wrapper, is_foreign))):
+            if type(function) is FunctionType:
+                source = checkpoint_code.source_of(function)
+                assigned |= checkpoint_code.assigned_arguments(source, _stateless_in(function))
     # The flags that Megatron reads, such as --load, only steer the save or the load.
-    steering = checkpoint_code.words_in(sys.modules[_checkpointing()])
-    for name in sorted(checkpoint_code.assigned_arguments(source) - steering):
+    for name in sorted(assigned - checkpoint_code.flags_in(sys.modules[_checkpointing()])):
         if not is_named_after(name, registered):
             return (
                 f"the script sets args.{name} as it saves or loads, and a snapshot would lack that "
                 f"value; add it with everstep.register_state({name!r}, ...), {_DECLARE}"
             )
     return ""
+
+
+def _is_foreign(package: str, function: object) -> bool:
+    """Return whether code is Megatron's, or of a library, whose `args` are something else."""
+    if type(function) is FunctionType and not hasattr(function, "__wrapped__"):
+        home = package_of(origins.full_name(function))
+        is_installed = "-packages/" in function.__code__.co_filename
+        if home != package and (is_installed or home in sys.stdlib_module_names):
+            return True
+    return not origins.is_scripts(function)
+
+
+def _stateless_in(function: FunctionType) -> set[str]:
+    """Name the variables of a function that hold nothing which a snapshot lacks."""
+    names = {"iteration", "time", "datetime", "os"}
+    with suppress(ValueError):  # A variable has no value yet.
+        used = inspect.getclosurevars(function)
+        known = set(map(id, registered.values()))
+        names |= {
+            name for name, it in {**used.globals, **used.nonlocals}.items() if id(it) in known
+        }
+        names |= used.builtins.keys()
+    return names
 
 
 def why_files_are_expected(args: Namespace, callbacks: Any = None) -> str:

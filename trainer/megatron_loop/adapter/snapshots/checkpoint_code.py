@@ -8,7 +8,7 @@ from __future__ import annotations
 import ast
 import linecache
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from functools import lru_cache
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
@@ -107,29 +107,45 @@ def restored_arguments(source: list[ast.AST]) -> frozenset[str]:
     return frozenset(found)
 
 
-def assigned_arguments(source: list[ast.AST]) -> set[str]:
-    """Return the attributes of `args` to which code assigns anything but a constant."""
+def assigned_arguments(source: list[ast.AST], stateless: Set[str]) -> set[str]:
+    """Return the attributes of `args` that code sets from more than the `stateless` variables."""
     found = set()
-    for node in (it for statement in source for it in ast.walk(statement)):
-        match node:
-            case ast.Assign(_, ast.Constant()):
-                pass
-            case ast.Assign(targets):
-                stores = (it for target in targets for it in ast.walk(target))
-                found |= {
-                    it.attr
-                    for it in stores
-                    if isinstance(it, ast.Attribute) and _FLAGS.fullmatch(ast.unparse(it.value))
-                }
-            case ast.Call(ast.Name("setattr"), [owner, ast.Constant(str(name)), _]):
-                if _FLAGS.fullmatch(ast.unparse(owner)):
-                    found.add(name)
+    assignments = [*_assignments(source)]
+    # Code may change a flag for the time of one call, and then put back what it has kept.
+    kept = {(ast.unparse(target), ast.unparse(value)) for target, value in assignments}
+    restored = {target for target, value in kept if (value, target) in kept}
+    for target, value in assignments:
+        names = {it.id for it in ast.walk(value) if isinstance(it, ast.Name)}
+        if ast.unparse(target) in restored or names <= stateless:
+            continue
+        while isinstance(target, ast.Attribute | ast.Subscript):
+            if isinstance(target, ast.Attribute) and _FLAGS.fullmatch(ast.unparse(target.value)):
+                found.add(target.attr)
+            target = target.value
     return found
 
 
-def words_in(module: ModuleType) -> set[str]:
-    """Return all words in a module's file."""
-    return set(re.findall(r"\w+", "".join(linecache.getlines(str(module.__file__)))))
+def _assignments(source: list[ast.AST]) -> Iterator[tuple[ast.expr, ast.AST]]:
+    """Yield each target with the code from which its new value comes."""
+    for node in (it for statement in source for it in ast.walk(statement)):
+        match node:
+            case ast.Assign([ast.Tuple(parts)], ast.Tuple(values)) if len(parts) == len(values):
+                yield from zip(parts, values, strict=True)
+            case ast.Assign([ast.Tuple(targets)] | targets, value):
+                yield from ((it, value) for it in targets)
+            case ast.AnnAssign(target, _, ast.expr() as value):
+                yield target, value
+            case ast.AugAssign(target):
+                yield target, node
+            case ast.Call(ast.Name("setattr"), [owner, ast.Constant(str(name)), value]):
+                yield ast.Attribute(owner, name, ast.Store()), value
+
+
+@lru_cache
+def flags_in(module: ModuleType) -> frozenset[str]:
+    """Return the attributes of `args` that a module's file uses, and the words in its quotes."""
+    text = "".join(linecache.getlines(str(module.__file__)))
+    return frozenset(re.findall(r"""(?:args\.|['"](?=\w+['"]))(\w+)""", text))
 
 
 def results_of(source: list[ast.AST]) -> int:
