@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from functools import reduce
+from functools import cache, reduce
 from operator import or_
 from typing import NamedTuple
 
@@ -22,6 +22,21 @@ class Change(NamedTuple):
     failure: Failure | None
     mask: int = 0
     """A bit for each affected GPU of the block."""
+
+
+class History:
+    """The failures of a cluster, which are also those of any smaller one that lacks some spares."""
+
+    def __init__(self, scenario: Scenario, failures: Sequence[Failure]) -> None:
+        self._failures = failures
+        self._of_all = cache(lambda size: list(changes(scenario, failures, size)))
+
+    def changes(self, scenario: Scenario, size: int) -> list[Change]:
+        """Return the changes in the blocks of `size` GPUs that the cluster of `scenario` has."""
+        blocks, rest = divmod(scenario.gpus, size)
+        if rest:
+            return list(changes(scenario, self._failures, size))
+        return [change for change in self._of_all(size) if change.block < blocks]
 
 
 def changes(scenario: Scenario, failures: Sequence[Failure], size: int) -> Iterator[Change]:

@@ -7,15 +7,15 @@ rollbacks, so that the best checkpoint interval can follow from the policy's num
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cache
 from itertools import groupby
 from math import inf, sqrt
 from operator import attrgetter
 
 from everstep.trainer.simulation.allocations import Allocations
-from everstep.trainer.simulation.damage import Change, changes
+from everstep.trainer.simulation.damage import Change, History
 from everstep.trainer.simulation.failures import DAY, Failure
 from everstep.trainer.simulation.layouts import Layout
 from everstep.trainer.simulation.policies import Strategy, strategy, why_not
@@ -65,12 +65,15 @@ def simulate(
     timeline: bool = False,
 ) -> dict[Policy, Result]:
     """Simulate each of these recovery policies that can run the job, on the same `failures`."""
-    changes_of = cache(lambda size: list(changes(scenario, failures, size)))
-    results = {}
-    for policy in (candidate for candidate in policies if not why_not(scenario, candidate)):
-        job = strategy(scenario, policy)
-        results[policy] = _Run(scenario, job, timeline).play(changes_of(job.block))
-    return results
+    history = History(scenario, failures)
+    possible = (policy for policy in policies if not why_not(scenario, policy))
+    return {policy: play(scenario, history, policy, timeline) for policy in possible}
+
+
+def play(scenario: Scenario, history: History, policy: Policy, timeline: bool = False) -> Result:
+    """Simulate one recovery policy, which must be able to run the job."""
+    job = strategy(scenario, policy)
+    return _Run(scenario, job, timeline).play(history.changes(scenario, job.block))
 
 
 @dataclass(slots=True)
@@ -115,15 +118,16 @@ class _Run:
         self._to_repeat = 0.0
 
     def play(self, all_changes: Sequence[Change]) -> Result:
-        for change in all_changes:
-            if change.at >= 0:
-                break
-            self._note((change,))
+        first = bisect_left(all_changes, 0, key=attrgetter("at"))
+        self._note(all_changes[:first])
         self._adopt(self._possible())
         if self._layout.throughput:
             self._allocations.begin(0.0, self._gpus_out)
-        for at, simultaneous in groupby((e for e in all_changes if e.at >= 0), attrgetter("at")):
+        for at, simultaneous in groupby(all_changes[first:], attrgetter("at")):
             self._advance(at)
+            if self._scenario.time_limit is None:
+                self._decide(self._note(simultaneous))
+                continue
             if seen := list(self._allocations.seen_by_job(simultaneous)):
                 self._decide(self._note(seen))
             self._follow_scheduler()
@@ -170,7 +174,7 @@ class _Run:
             if job.requeues_after_loss:
                 after = self._possible()
         elif not hits:
-            if not job.grows(before, after):
+            if after == before or not job.grows(before, after):
                 return
             self._stall_for("rejoin", job.pause_to_grow(before, after))
         self._adopt(after)
@@ -183,12 +187,11 @@ class _Run:
         self._interruptions += 1
         self._unrecovered.update(hits)
         failures = self._unrecovered or {Failure(self._now, 0, 1, inf)}
-        ends_every_rank = any(not hit.gpus for hit in hits)
         self._earliest_start = self._now + job.detect
         if self._allocations.is_closed or job.requeues_after_loss:
             write = costs.write if job.has_snapshots else 0.0
             self._earliest_start += write + costs.requeue
-        if (ends_every_rank and not job.has_snapshots) or job.loses_state(failures, layout):
+        if job.loses_state(failures, layout):
             if job.requeues_after_loss and any(failure.seconds for failure in failures):
                 self._start("restart", self._earliest_start, job.restart)
             else:
@@ -257,16 +260,17 @@ class _Run:
     def _advance(self, until: float) -> None:
         """Simulate the time up to `until`. Changes during a stall take effect at its end."""
         while self._now < until:
-            end = min(until, self._replica_back_at)
             if self._now < self._stall_end:
-                end = min(end, self._stall_end)
+                end = min(until, self._replica_back_at, self._stall_end)
                 self._seconds[self._stall_cause] += end - self._now
             elif self._layout.throughput:
-                end = min(end, self._allocations.ends_at)
+                end = min(until, self._replica_back_at, self._allocations.ends_at)
                 self._unrecovered.clear()
-                self._stretches[-1].seconds += end - self._now
-                self._stretches[-1].work += (end - self._now) * self._layout.throughput
+                stretch = self._stretches[-1]
+                stretch.seconds += end - self._now
+                stretch.work += (end - self._now) * self._layout.throughput
             else:
+                end = min(until, self._replica_back_at)
                 self._seconds["waiting"] += end - self._now
             self._now = end
             if self._replan_after_stall and end >= self._stall_end:
@@ -276,7 +280,7 @@ class _Run:
                 self._replica_back_at = inf
                 self._replan_after_stall = end < self._stall_end
                 self._decide(())
-            if end in (self._stall_end, self._allocations.ends_at):
+            if self._scenario.time_limit and end in (self._stall_end, self._allocations.ends_at):
                 self._follow_scheduler()
         self._replan_after_stall = self._now < self._stall_end
 

@@ -14,6 +14,7 @@ all ranks.
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import cache
 
 from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.trainer.simulation import groups
@@ -35,6 +36,11 @@ class Pauses:
         self._costs = scenario.all_costs
         self._tried = _share_tried_in_place(scenario)
         self._groups = groups.of_job(self._shape)
+        rules = self._shape.megatron
+        group = self._shape.tensor * (rules.replicas_together // rules.context)
+        self._neighbors = group if rules.neighbors else 0
+        """The size of a DeepEP or Userbuffers group, whose survivors need new processes too."""
+        self._pause = cache(self._mean_pause)
         self._warm = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
 
@@ -44,31 +50,26 @@ class Pauses:
 
     def after_failures(self, hits: Collection[Failure], before: Layout, after: Layout) -> float:
         """Record the loss of the processes that `hits` end, and return the pause."""
-        costs = self._costs
-        rules = self._shape.megatron
         # A rank that crashes takes its worker and standby along, and the new worker tests its GPU.
-        new_worker = costs.burn_in + costs.imports
-        if any(not hit.gpus for hit in hits):
-            self._warm = 0
-            return new_worker + self._restart(after)
-        lost = sum(hit.gpus for hit in set(hits))
+        new_worker = self._costs.burn_in + self._costs.imports
+        lost = 0
+        loses_neighbors = awaits_worker = False
+        for _, _, gpus, seconds, _ in set(hits):
+            if not gpus:
+                self._warm = 0
+                return new_worker + self._restart(after)
+            lost += gpus
+            loses_neighbors |= gpus < self._neighbors
+            awaits_worker |= not (seconds or self._scenario.spares)
         self._warm -= lost
-        # The survivors of a DeepEP or Userbuffers group need new processes too.
-        group = self._shape.tensor * (rules.replicas_together // rules.context)
-        loses_neighbors = bool(rules.neighbors) and any(hit.gpus < group for hit in hits)
-        awaits_worker = any(not hit.seconds for hit in hits) and not self._scenario.spares
         is_cold = loses_neighbors or awaits_worker or self._takes_cold_gpus(after)
-        in_place = self._in_place(before, after, is_cold=is_cold) + HANGS * costs.stuck_rank
-        if not is_cold and after.gpus <= before.gpus - lost:
-            # No communicator survives a hang.
-            in_place -= (1 - HANGS) * self._kept_groups(before, after) * costs.communicator
-        pause = self._with_fallbacks(max(0.0, in_place), after)
+        only_shrinks = not is_cold and after.gpus <= before.gpus - lost
+        pause = self._pause(before, after, is_cold, only_shrinks, HANGS * self._costs.stuck_rank)
         return new_worker + pause if awaits_worker else pause
 
     def to_grow(self, before: Layout, after: Layout) -> float:
         """Return the pause for taking repaired GPUs back."""
-        is_cold = self._takes_cold_gpus(after)
-        return self._with_fallbacks(self._in_place(before, after, is_cold=is_cold), after)
+        return self._pause(before, after, self._takes_cold_gpus(after), False, 0.0)
 
     def to_drain(self, gpus: int, before: Layout, after: Layout) -> float:
         """Record that this many GPUs leave for their node's repair, and return the pause."""
@@ -77,6 +78,15 @@ class Pauses:
 
     def _takes_cold_gpus(self, layout: Layout) -> bool:
         return layout.gpus > self._warm and not self._scenario.warm_spares
+
+    def _mean_pause(
+        self, before: Layout, after: Layout, is_cold: bool, only_shrinks: bool, stuck: float
+    ) -> float:
+        in_place = self._in_place(before, after, is_cold=is_cold) + stuck
+        if only_shrinks:
+            # No communicator survives a hang.
+            in_place -= (1 - HANGS) * self._kept_groups(before, after) * self._costs.communicator
+        return self._with_fallbacks(max(0.0, in_place), after)
 
     def _in_place(self, before: Layout, after: Layout, *, is_cold: bool) -> float:
         """Return the time of a successful attempt in which some rank connects all its groups."""

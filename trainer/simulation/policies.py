@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import Counter, deque
-from collections.abc import Collection, Iterable
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import cache
 from math import inf
@@ -51,7 +51,7 @@ class Strategy(ABC):
     replica_restart = 0.0
     """The time for which a failed replica is missing, even if there is a spare."""
     has_snapshots = False
-    """Whether the state survives a failure that ends every rank."""
+    """Whether the state is in host memory, from where it is written before a requeue."""
     repeated = 0.0
     """The time for the finished steps that a recovery runs again."""
     requeues_after_loss = False
@@ -102,6 +102,7 @@ class Everstep(Strategy):
         costs = scenario.all_costs
         self._scenario = scenario
         self._shape = shape
+        self._workers = shape.workers
         source = (
             PlannedLayouts(cluster_of(scenario, shape))
             if scenario.asks_planner
@@ -140,27 +141,24 @@ class Everstep(Strategy):
     def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         """Return the pause, and a second one if ranks stay on a node until it is drained."""
         after = self._source.layout()
-        failed = [hit._replace(gpus=1) if hit.drains else hit for hit in hits]
-        drained = [gpu for gpu in _gpus(hits) - _gpus(failed) if gpu < self._scenario.gpus]
-        staying = self._layout_with(drained) if after.gpus < self._shape.workers else after
-        if is_better(staying, after):
-            pauses = [
-                self._pauses.after_failures(failed, present, staying),
-                self._pauses.to_drain(len(drained), staying, after),
-            ]
-        else:
-            pauses = [self._pauses.after_failures(hits, present, after)]
-        self._recent.extend(pauses)
-        return sum(pauses) + len(pauses) * self._first_snapshots
+        if after.gpus < self._workers:
+            failed, drained = _without_drains(hits, self._scenario.gpus, self.block)
+            staying = self._layout_with(drained)
+            if staying != after and is_better(staying, after):
+                first = self._pauses.after_failures(failed, present, staying)
+                second = self._pauses.to_drain(sum(drained.values()), staying, after)
+                self._recent += first, second
+                return first + second + 2 * self._first_snapshots
+        self._recent.append(pause := self._pauses.after_failures(hits, present, after))
+        return pause + self._first_snapshots
 
-    def _layout_with(self, drained: Iterable[int]) -> Layout:
-        """Return the layout that the job could have if it kept these GPUs."""
-        blocks = Counter(gpu // self.block for gpu in drained)
-        for block, gpus in blocks.items():
-            self.note(block, self._healthy[block], self._healthy[block] + gpus)
+    def _layout_with(self, drained: Mapping[int, int]) -> Layout:
+        """Return the layout that the job could have with so many more GPUs in each block."""
+        for block, gpus in drained.items():
+            self._source.note(block, self._healthy[block], self._healthy[block] + gpus)
         layout = self._source.layout()
-        for block, gpus in blocks.items():
-            self.note(block, self._healthy[block], self._healthy[block] - gpus)
+        for block, gpus in drained.items():
+            self._source.note(block, self._healthy[block] + gpus, self._healthy[block])
         return layout
 
     def pause_to_grow(self, present: Layout, possible: Layout) -> float:
@@ -198,9 +196,14 @@ class Everstep(Strategy):
         """
         node = self._scenario.node
         nodes = self._nodes
-        lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
-        is_lost = any((number + nodes // 2) % nodes in lost for number in lost)
-        return is_lost or not self.has_snapshots
+        lost = set[int]()
+        for _, gpu, gpus, seconds, _ in failures:
+            if gpus >= node and seconds:
+                lost.update(range(gpu // node, (gpu + gpus - 1) // node + 1))
+        for number in lost:
+            if (number + nodes // 2) % nodes in lost:
+                return True
+        return not self.has_snapshots
 
 
 class WholeReplicas(Strategy):
@@ -214,6 +217,7 @@ class WholeReplicas(Strategy):
         self._shape = scenario.shape_for(policy).with_megatron(eager_ratio=1.0)
         self._batch = scenario.batch
         self.shared_restart = scenario.all_costs.restart
+        self._replica = self._shape.tensor * self._shape.stages
         self._together = self._shape.megatron.replicas_together
         self._layout = cache(self._layout_with)
         self._between_failures = scenario.between_failures
@@ -221,8 +225,9 @@ class WholeReplicas(Strategy):
         self._gpus = scenario.gpus
         self._linked = scenario.linked
         self._domain = domain = max(scenario.domain, scenario.node)
-        self._healthy = [min(domain, self._gpus - first) for first in range(0, self._gpus, domain)]
-        self._groups = sum(gpus // self._linked for gpus in self._healthy)
+        whole, rest = divmod(self._gpus, domain)
+        self._healthy = [domain] * whole + [rest]
+        self._groups = domain // self._linked * whole + rest // self._linked
 
     def _save_locally(self, scenario: Scenario) -> None:
         """Restart from node-local checkpoints. The job still needs some that outlast its nodes."""
@@ -235,13 +240,12 @@ class WholeReplicas(Strategy):
         first = block * self.block
         size = min(self.block, self._gpus - first)
         domain = first // self._domain
-        self._groups -= self._healthy[domain] // self._linked
-        self._healthy[domain] += size * ((after == size) - (before == size))
-        self._groups += self._healthy[domain] // self._linked
+        had = self._healthy[domain]
+        self._healthy[domain] = has = had + size * ((after == size) - (before == size))
+        self._groups += has // self._linked - had // self._linked
 
     def layout(self, replicas: int) -> Layout:
-        usable = self._groups * self._linked
-        replicas = min(replicas, usable // (self._shape.tensor * self._shape.stages))
+        replicas = min(replicas, self._groups * self._linked // self._replica)
         return self._layout(replicas - replicas % self._together)
 
     def _layout_with(self, replicas: int) -> Layout:
@@ -302,7 +306,7 @@ class Dropping(WholeReplicas):
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
         super().__init__(scenario, policy)
         costs = scenario.all_costs
-        of_replica = scenario.resized(self._together).all_costs
+        of_replica = scenario.replica_costs
         self.recovery = costs.regroup
         self.rejoin = costs.regroup + costs.reshard
         if policy is Policy.IDEAL_DROP:
@@ -318,12 +322,27 @@ class Dropping(WholeReplicas):
             self.replica_restart = of_replica.restart
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        size = self._shape.tensor * self._shape.stages * self._together
+        if any(not failure.gpus for failure in failures):
+            return True
+        size = self._replica * self._together
         return len({failure.gpu // size for failure in failures}) >= present.gpus / size
 
 
-def _gpus(failures: Iterable[Failure]) -> set[int]:
-    return {gpu for failure in failures for gpu in range(failure.gpu, failure.gpu + failure.gpus)}
+def _without_drains(
+    hits: Iterable[Failure], gpus: int, size: int
+) -> tuple[list[Failure], dict[int, int]]:
+    """Split `hits` into what has really failed, and the drained GPUs in each block of `size`."""
+    failed = []
+    drained = set[int]()
+    for hit in hits:
+        failed.append(Failure(hit.at, hit.gpu, 1, hit.seconds, True) if hit.drains else hit)
+        drained.update(range(hit.gpu, min(gpus, hit.gpu + hit.gpus)))
+    for hit in failed:
+        drained.difference_update(range(hit.gpu, hit.gpu + hit.gpus))
+    blocks: dict[int, int] = {}
+    for gpu in drained:
+        blocks[gpu // size] = blocks.get(gpu // size, 0) + 1
+    return failed, blocks
 
 
 def strategy(scenario: Scenario, policy: Policy) -> Strategy:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from functools import cached_property
 from math import ceil, gcd, inf, lcm
 
 from numpy.random import default_rng
@@ -58,7 +59,7 @@ class Batch(StrEnum):
     PAUSE = "pause"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Scenario:
     """The inputs of a simulation. Construction raises ValueError if they cannot be simulated."""
 
@@ -128,17 +129,17 @@ class Scenario:
                 f"{self.days:g} days. Remove --replay to resample it."
             )
 
-    @property
+    @cached_property
     def gpus(self) -> int:
         """The number of GPUs in the cluster. The spares are the last ones."""
         return self.shape.workers + self.stranded + self.spares
 
-    @property
+    @cached_property
     def host(self) -> int:
         """The number of GPUs of a host, which is cluster.devices_per_node."""
         return self.domain // self.hosts
 
-    @property
+    @cached_property
     def linked(self) -> int:
         """The number of consecutive ranks that need one NVLink domain, such as a TP group."""
         shape = self.shape
@@ -171,7 +172,7 @@ class Scenario:
         """The rate of failures on the job's GPUs."""
         return self.failures.rate / 1000 / DAY * self.shape.workers / 8
 
-    @property
+    @cached_property
     def between_failures(self) -> float:
         """The mean seconds between two failures of the job's GPUs."""
         return 1 / self.failures_per_second if self.failures.rate else inf
@@ -193,7 +194,7 @@ class Scenario:
         is_small = self.shape.workers <= PLANNED_GPUS // 4
         return replace(self, planner=None if is_small and self.planner is not False else False)
 
-    @property
+    @cached_property
     def all_costs(self) -> Costs:
         """The published recovery and checkpoint costs for this job size, overridden by `costs`."""
         shape = self.shape
@@ -201,6 +202,11 @@ class Scenario:
         model = rules.model
         has_experts = model.sizes.experts > 0 if model else rules.replicas_together > rules.context
         return costs_at(shape, self.costs, groups.of_job(shape), has_experts=has_experts)
+
+    @cached_property
+    def replica_costs(self) -> Costs:
+        """The same for the smallest number of replicas that can train alone."""
+        return self.resized(self.shape.megatron.replicas_together).all_costs
 
     @property
     def warm_up_gain(self) -> float:

@@ -10,8 +10,8 @@ from itertools import accumulate
 from math import ceil
 from statistics import fmean
 
-from everstep.trainer.simulation.damage import changes
-from everstep.trainer.simulation.engine import Result, simulate
+from everstep.trainer.simulation.damage import History
+from everstep.trainer.simulation.engine import Result, play
 from everstep.trainer.simulation.failures import DAY, Trace
 from everstep.trainer.simulation.scenario import SHRINKING, Batch, Policy, Scenario
 
@@ -51,7 +51,7 @@ class Trials:
             self._most = min(self._most, extra_gpus // host)
         self.searches = searches
         self._largest = replace(scenario, spares=self._most * host) if searches else scenario
-        self._draw = cache(lambda seed: self._largest.draw(seed))
+        self._history = cache(lambda seed: History(self._largest, self._largest.draw(seed)))
         self._runs = cache(self._simulate)
 
     def runs(self, policy: Policy, spares: int) -> list[Result]:
@@ -105,7 +105,7 @@ class Trials:
         worst = 0
         size = max(cluster.host, cluster.linked)
         for seed in self._track(self._name, self._seeds):
-            events = changes(cluster, self._draw(seed), size)
+            events = self._history(seed).changes(cluster, size)
             damaged = accumulate((e.before == size) - (e.after == size) for e in events)
             worst = max(worst, max(damaged, default=0))
         if cluster.time_limit:
@@ -120,4 +120,4 @@ class Trials:
     def _simulate(self, policy: Policy, spares: int, planner: bool) -> list[Result]:
         trial = replace(self.scenario, spares=spares * self.scenario.host, planner=planner)
         seeds = self._track(f"{self._name}: {policy} with {spares} spare nodes", self._seeds)
-        return [simulate(trial, self._draw(seed), [policy])[policy] for seed in seeds]
+        return [play(trial, self._history(seed), policy) for seed in seeds]
