@@ -16,28 +16,13 @@ from typing import Self
 
 import torch._C as _C
 
-from everstep.trainer.emulator import hardware, start_costs
+from everstep.trainer.emulator import hardware, memory, start_costs
 from everstep.trainer.emulator.library import Hold, library
 
 CUDA = 1
 """torch's number for the device type."""
 CYCLES_PER_SECOND = 2e9
 NCCL_VERSION = (2, 28, 9)
-
-
-@dataclass
-class Memory:
-    """The size of a GPU. A test may lower it: only NCCL's connections can run out of memory."""
-
-    total: int = 80 << 30
-
-    @property
-    def free(self) -> int:
-        """What torch's cache has not reserved."""
-        return max(0, self.total - int(library.reserved_bytes()))
-
-
-MEMORY = Memory()
 
 
 class StreamBase(_C.Stream):
@@ -108,7 +93,7 @@ def initialize() -> None:
     devices = range(library.get_device_count())
     torch.cuda.default_generators = tuple(map(torch.ops.emulator.default_generator, devices))
     torch.cuda._get_device_properties = lambda device: DeviceProperties(
-        f"00000000-0000-0000-0000-{device:012}", MEMORY.total
+        f"00000000-0000-0000-0000-{device:012}", memory.total()
     )
 
 
@@ -131,6 +116,7 @@ def choose_device(device: int) -> None:
     """Since CUDA 12, `torch.cuda.set_device` creates the context."""
     set_device(device)
     hardware.check_alive(device)
+    memory.create_context()
     start_costs.charge_context()
 
 
@@ -200,7 +186,7 @@ def install() -> None:
         # Memory
         _cuda_memoryStats=memory_stats,
         _cuda_resetPeakMemoryStats=lambda _: library.reset_peak(),
-        _cuda_emptyCache=lambda: library.empty_cache(),
+        _cuda_emptyCache=memory.empty_cache,
         _host_emptyCache=lambda: None,
         _accelerator_emptyHostCache=lambda: None,
         _cudart=SimpleNamespace(
@@ -208,7 +194,7 @@ def install() -> None:
             cudaGetErrorString=lambda error: error.name,
             cudaHostRegister=host_register,
             cudaHostUnregister=host_unregister,
-            cudaMemGetInfo=lambda _: (MEMORY.free, MEMORY.total),
+            cudaMemGetInfo=lambda _: (memory.free(), memory.total()),
             # As without Nsight, --profile has no effect.
             cudaProfilerStart=lambda: CudaError(0),
             cudaProfilerStop=lambda: CudaError(0),

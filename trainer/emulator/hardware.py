@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -85,6 +86,17 @@ def fault_in_nvls(gpu: str, peers: Collection[str]) -> bool:
     with Path(kernel_log).open("a") as log:
         log.writelines(f"4,1,0,-;{line}\n" for line in lines)
     return True
+
+
+def write_natively(path: Path, text: str, flags: int = 0) -> None:
+    """Write to a file as a driver would, since a warm-up discards what Python writes."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.mkdir(bytes(path.parent), 0o777)
+    descriptor = libc.open(bytes(path), os.O_WRONLY | os.O_CREAT | flags, 0o666)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)
+    os.write(descriptor, text.encode())
+    os.close(descriptor)
 
 
 def _read(name: str) -> str | None:

@@ -4,6 +4,10 @@ The seconds are from TrainMover (OSDI 2026). On 8,192 GPUs, Megatron needs 65 s 
 and 108 s for the CUDA context, allocations, JIT compilation and data loader (section 2.3). These
 are split as on the paper's 64 GPUs, where a job has seven groups (5.1), and the first iteration
 takes 44 of 150 s (4.1). A process that only tests a GPU pays only for a bare context.
+
+Whatever a process does without NCCL as its default group is a warm-up. It pays for a set-up and a
+first step there too. In the job it pays for each again, in full, unless the warm-up had all the
+same parameters, or made all the same calls of modules. Only the job pays for the data loader.
 """
 
 from __future__ import annotations
@@ -12,59 +16,154 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+from everstep.trainer.emulator.hardware import write_natively
+
+if TYPE_CHECKING:  # This module is imported in the middle of torch's own import.
+    from torch import Tensor
 
 VARIABLE = "EMULATED_START_COSTS"
 """The factor by which the seconds are multiplied. Without it, nothing waits."""
 LEDGER = "EMULATED_START_CHARGES"
 """A file that gets a line for each charge, whether or not the process waits."""
 COMMUNICATOR_SECONDS = 65 / 7
+SHRINK_SECONDS = 3.8
+"""ncclCommShrink on 1,024 GPUs, the most that were timed (NVIDIA-NeMo/RL, pull request 3334)."""
+FIRST_SHRINK_SECONDS = 2.0
+"""What a process's first shrink adds, by the same source."""
 FIRST_STEP_SECONDS = 108 * 44 / 150
 CONTEXT_SECONDS = 108 - FIRST_STEP_SECONDS
-"""This includes allocations and the data loader, for which there is no separate figure."""
+"""This includes allocations and the data loader."""
 BARE_CONTEXT_SECONDS = 8 * 1.4
 """The part without those. A node creates its eight one at a time (rapidsai/dask-cuda, 198)."""
+DATA_LOADER_SECONDS = (CONTEXT_SECONDS - BARE_CONTEXT_SECONDS) / 4
+"""This is assumed, as no figure is published. In a dozen public logs of smaller jobs, Megatron's
+timer of the data iterators shows at most 13 s, and at most a sixth of any set-up over 30 s."""
+SET_UP_SECONDS = CONTEXT_SECONDS - BARE_CONTEXT_SECONDS - DATA_LOADER_SECONDS
 
 _connecting = threading.Lock()
-_with_context: set[int] = set()
+
+
+@dataclass
+class _Process:
+    """What a process has paid for, and what its warm-ups have prepared."""
+
+    paid: set[str] = field(default_factory=set)
+    parameters: Counter[object] = field(default_factory=Counter)
+    """Each parameter of the job uses one of these up."""
+    calls: set[object] = field(default_factory=set)
+    called_in_job: set[str] = field(default_factory=set)
+    """The TP degrees at which it has begun a step of the job."""
+
+
+@cache
+def _process(_pid: int) -> _Process:
+    return _Process()
 
 
 def install() -> None:
     """Charge a process when it first builds a model, and first calls one at some TP degree."""
     if _scale() or LEDGER in os.environ:
-        from torch.nn.modules import module
-
-        module.register_module_parameter_registration_hook(_charge_set_up)
-        module.register_module_forward_pre_hook(_charge_first_step)
+        _add_hooks()
 
 
-def _charge_set_up(*_: object) -> None:
+@cache
+def _add_hooks() -> None:
+    from torch.nn.modules import module
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    module.register_module_parameter_registration_hook(_charge_set_up)
+    module.register_module_forward_pre_hook(_charge_first_step)
+    register_optimizer_step_post_hook(_end_first_step)
+
+
+def _charge_set_up(module: object, name: str, parameter: Tensor) -> None:
+    process = _process(os.getpid())
     # A launcher that only reads the script builds its model without a GPU.
-    if os.getpid() in _with_context:
-        _charge_once(os.getpid(), "set-up", CONTEXT_SECONDS - BARE_CONTEXT_SECONDS)
+    if "context" not in process.paid:
+        return
+    kind = _class_of(module), name, parameter.shape, parameter.dtype, parameter.device.type
+    if not _is_in_job():
+        _charge_once("warm-set-up", SET_UP_SECONDS)
+        process.parameters[kind] += 1
+        return
+    _charge_once("data-loader", DATA_LOADER_SECONDS)
+    if process.parameters[kind]:
+        process.parameters[kind] -= 1
+    else:
+        _charge_once("set-up", SET_UP_SECONDS)
 
 
-def _charge_first_step(*_: object) -> None:
+def _charge_first_step(module: object, inputs: tuple[object, ...]) -> None:
+    process = _process(os.getpid())
     state = sys.modules.get("megatron.core.parallel_state")
     group = state and state.get_tensor_model_parallel_group(check_initialized=False)
-    _charge_once(os.getpid(), f"tp{group.size() if group else 1}", FIRST_STEP_SECONDS)
+    degree = f"tp{group.size() if group else 1}"
+    if degree in process.paid:
+        return
+    call = degree, _class_of(module), _kernel_inputs(inputs)
+    if not _is_in_job():
+        _charge_once(f"warm-{degree}", FIRST_STEP_SECONDS)
+        process.calls.add(call)
+        return
+    process.called_in_job.add(degree)
+    if call not in process.calls:
+        _charge_once(degree, FIRST_STEP_SECONDS)
+
+
+def _end_first_step(*_: object) -> None:
+    """Leave a process that a warm-up has brought this far no worse off than one that began cold."""
+    process = _process(os.getpid())
+    if process.called_in_job:
+        process.paid |= {"set-up", *process.called_in_job}
+
+
+def _class_of(module: object) -> str:
+    """Return a name, because the script's modules are imported again for each run."""
+    return f"{type(module).__module__}.{type(module).__qualname__}"
+
+
+def _kernel_inputs(inputs: tuple[object, ...]) -> tuple[object, ...]:
+    """Describe the activations. A matrix's rows are an expert's tokens, whose number varies."""
+    import torch
+
+    activations = [it for it in inputs if isinstance(it, torch.Tensor) and it.is_floating_point()]
+    return torch.is_grad_enabled(), *(
+        (it.shape if it.dim() > 2 else it.shape[1:], it.dtype, it.device.type) for it in activations
+    )
+
+
+def _is_in_job() -> bool:
+    import torch
+    import torch.distributed as dist
+
+    world, cuda = dist.group.WORLD, torch.device("cuda")
+    if world is None or cuda not in world._device_types:
+        return False
+    return type(world._get_backend(cuda)).__name__ == "ProcessGroupNCCL"
 
 
 def charge_context() -> None:
     """Wait, unless this process has chosen a GPU before."""
-    _with_context.add(os.getpid())
-    _charge_once(os.getpid(), "context", BARE_CONTEXT_SECONDS)
+    _charge_once("context", BARE_CONTEXT_SECONDS)
 
 
 def charge_communicator(name: str, size: int, aborted: threading.Event) -> None:
     """Wait for a communicator whose `size` ranks have met, or until the event `aborted` is set."""
     if size > 1:
-        record(name, COMMUNICATOR_SECONDS)
-    if size > 1 and _scale():
-        # Nothing published says that a process gains by connecting several at once.
-        with _connecting:
-            aborted.wait(COMMUNICATOR_SECONDS * _scale())
+        _charge_together(name, COMMUNICATOR_SECONDS, aborted)
+
+
+def charge_shrink(name: str, size: int, aborted: threading.Event) -> None:
+    """Wait as in `charge_communicator`, for one that NCCL makes by shrinking a connected one."""
+    if size > 1:
+        _charge_once("first-shrink", FIRST_SHRINK_SECONDS)
+        _charge_together(name, SHRINK_SECONDS, aborted)
 
 
 def record(name: str, seconds: float = 0) -> None:
@@ -73,13 +172,23 @@ def record(name: str, seconds: float = 0) -> None:
     It starts with the parent's id, which under everstep is that of the GPU's worker.
     """
     if ledger := os.environ.get(LEDGER):
-        with Path(ledger).open("ab", buffering=0) as file:
-            file.write(f"{os.getppid()} {name} {seconds}\n".encode())
+        write_natively(Path(ledger), f"{os.getppid()} {name} {seconds}\n", os.O_APPEND)
 
 
-@cache
-def _charge_once(pid: int, name: str, seconds: float) -> None:
-    record(f"{name}-of-{pid}", seconds)
+def _charge_together(name: str, seconds: float, aborted: threading.Event) -> None:
+    record(name, seconds)
+    if _scale():
+        # Nothing published says that a process gains by connecting several at once.
+        with _connecting:
+            aborted.wait(seconds * _scale())
+
+
+def _charge_once(name: str, seconds: float) -> None:
+    paid = _process(os.getpid()).paid
+    if name in paid:
+        return
+    paid.add(name)
+    record(f"{name}-of-{os.getpid()}", seconds)
     if _scale():
         time.sleep(seconds * _scale())
 

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from everstep.trainer.emulator import memory
 from everstep.trainer.emulator.library import library
 
 ALIGNMENT = 16
@@ -20,7 +21,7 @@ def install() -> None:
     if hasattr(torch, "_grouped_mm"):  # It came with torch 2.8.
         _align_grouped_mm()
     # It would ask NVML.
-    torch.cuda.device_memory_used = lambda device=None: library.reserved_bytes()
+    torch.cuda.device_memory_used = lambda device=None: memory.used()
 
 
 def forget_initialization() -> None:

@@ -1,5 +1,6 @@
 """Plans predict the peaks that the emulator's allocator then reaches, and fit into small GPUs."""
 
+import os
 from functools import partial
 
 import pytest
@@ -34,11 +35,12 @@ def lose_a_gpu(folder, *flags, gpus=4, total=80 << 30, settings=SETTINGS, **opti
 
 def with_gpus_of(total):
     from everstep.elastic.planning.costs import memory
-    from everstep.trainer.emulator.driver import MEMORY
+    from everstep.trainer.emulator.memory import CONTEXT_SIZE, SIZE
     from everstep.trainer.emulator.nccl import communicator
 
+    os.environ.update({SIZE: str(total), CONTEXT_SIZE: "0"})
     # An emulated connection asks for free memory without taking it, so no rank can measure it.
-    MEMORY.total, communicator.LINK_BYTES = total, 0
+    communicator.LINK_BYTES = 0
     # The messages are too short to need the buffer.
     memory.LINK_BYTES = memory.LINK_BYTES_PER_GUEST = memory.STAGING_BYTES = 0
 

@@ -16,8 +16,7 @@ from torch import Tensor
 from torch.cuda import Stream
 from torch.distributed import DistBackendError, Store
 
-from everstep.trainer.emulator import hardware, start_costs
-from everstep.trainer.emulator.driver import MEMORY
+from everstep.trainer.emulator import hardware, memory, start_costs
 from everstep.trainer.emulator.library import Hold, library
 from everstep.trainer.emulator.nccl.links import Interrupted, Links, Message, Mismatch
 from everstep.trainer.emulator.nccl.operations import Operation
@@ -143,7 +142,7 @@ class Communicator:
         outgoing, incoming = self._links.missing(sends, receives)
         if self._thread and not (outgoing or incoming):
             return
-        if MEMORY.free < LINK_BYTES:
+        if memory.free() < LINK_BYTES:
             raise DistBackendError(OUT_OF_MEMORY)
         seconds = float(os.environ.get("TORCH_NCCL_NONBLOCKING_TIMEOUT", 1800))
         deadline = None if self._blocking else time.monotonic() + seconds
