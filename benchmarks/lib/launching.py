@@ -47,8 +47,14 @@ def kill_between_checkpoints(folder: Path, interval: int) -> str:
 
 def run(launcher: Launcher, folder: Path, ranks: int, *flags: str, limit_seconds: float) -> Records:
     """Run a job like `launchers.run`, on emulated GPUs if this machine has no others."""
-    if gpu_count.count_accelerators() == 0:
-        emulator = "-m", "tests.emulator", "--gpus", str(ranks + launcher.spares), "--"
-        line = *emulator, sys.executable, *launcher.arguments(folder)
-        launcher = replace(launcher, arguments=lambda _: line)
+    launcher = with_gpus(launcher, folder, ranks)
     return launchers.run(launcher, folder, ranks, *flags, limit_seconds=limit_seconds)
+
+
+def with_gpus(launcher: Launcher, folder: Path, ranks: int) -> Launcher:
+    """Put the launcher in the emulator, if this machine has no GPUs."""
+    if gpu_count.count_accelerators() != 0:
+        return launcher
+    emulator = "-m", "tests.emulator", "--gpus", str(ranks + launcher.spares), "--"
+    line = *emulator, sys.executable, *launcher.arguments(folder)
+    return replace(launcher, arguments=lambda _: line)

@@ -109,9 +109,12 @@ class Progress:
         return call()
 
     def microbatch_begins(self) -> None:
-        """Kill this process if --kill-in says so, unless an earlier process was already killed."""
+        """Keep the pace, and kill this process if --kill-in says so and none was killed before."""
         args = get_args()
         self._microbatches += 1
+        if args.microbatch_seconds:
+            due = self._began + self._microbatches * args.microbatch_seconds
+            time.sleep(max(0.0, due - time.monotonic()))
         is_middle = self._microbatches == get_num_microbatches() // 2 + 1
         is_due = self._iteration == args.kill_in and is_middle and args.rank == args.world_size - 1
         if is_due and '"kill"' not in Path(args.records).read_text():
@@ -123,7 +126,8 @@ class Progress:
         result = call()
         # Only the last pipeline stage has a loss.
         loss = float(loss_dict["lm loss"]) if loss_dict else None
-        _record("step", iteration=self._iteration, began=self._began, loss=loss)
+        ranks = get_args().world_size
+        _record("step", iteration=self._iteration, began=self._began, loss=loss, ranks=ranks)
         return result
 
 
@@ -184,6 +188,7 @@ def _add_arguments(parser: ArgumentParser) -> ArgumentParser:
     parser.add_argument("--kill-in", type=int, help="Iteration in which the last rank dies.")
     parser.add_argument("--failure", choices=FAILURES, default="kill", help="How that rank fails.")
     parser.add_argument("--await-spare", help="Journal in which to wait for a spare's warm-up.")
+    parser.add_argument("--microbatch-seconds", type=float, help="Least time for a microbatch.")
     return parser
 
 
