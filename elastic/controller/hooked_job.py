@@ -5,8 +5,9 @@ It connects the parts in this folder, which add the following to the phases that
 - **Training state** is in the agents' memory (`states`), so a plan waits for every agent's
   report. The wait for an agent that does not answer lasts health.lease_seconds, or longer if
   committed steps would be lost without it (`snapshot_search`).
-- **A new plan stops all ranks**, so the job first waits for workers that are starting
-  (`replacements`). It grows only if that is worth the pause (`pauses`), or was requested.
+- **A new plan stops all ranks**, so the job either waits for workers that are starting
+  (`replacements`), or trains on until they are warm (`training_on`). It grows only if that is worth
+  the pause (`pauses`), or was requested.
 - **Healthy ranks keep their processes** if they can (`in_place`), and spares warm up (`warm_ups`).
 - **With too few GPUs**, the job writes its snapshot to disk and waits for more (`shortage`).
 - **Nodes that are told to stop** get no more ranks, and may force a save (`terminations`).
@@ -31,7 +32,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from everstep.elastic.controller.base.events import Effect, SnapshotsFound
 from everstep.elastic.controller.base.journal_entries import plan_entry
-from everstep.elastic.controller.base.phases import OVER
+from everstep.elastic.controller.base.phases import ADOPTING, OVER
 from everstep.elastic.controller.changes.guest_calibration import GuestCalibration
 from everstep.elastic.controller.changes.memory_readings import MemoryReadings
 from everstep.elastic.controller.changes.pauses import Pauses
@@ -171,7 +172,15 @@ class HookedJob(Job):
             self, self.updates, states, checks, controls, self._results, self._in_place
         )
         self._plan_choice = PlanChoice(
-            self, policy, states, self._rollbacks, self._terminations, self._in_place, repeats, end
+            self,
+            policy,
+            states,
+            self._rollbacks,
+            self._terminations,
+            self._in_place,
+            self._warm_ups,
+            repeats,
+            end,
         )
 
     @property
@@ -190,7 +199,6 @@ class HookedJob(Job):
         self._memory.record(done.memory)
         self._requests.record_commit(done)
         self._pauses.record_step(done)
-        self._warm_ups.record_step(done)
         if self._kept is not None:
             self._kept.record(done)
         if is_timed:
@@ -487,6 +495,7 @@ class HookedJob(Job):
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
         plan = self._rollbacks.annotate_plan(plan)
         plan = self._in_place.annotate_plan(plan)
+        plan = self._warm_ups.annotate_plan(plan)
         plan = self._states.annotate_plan(plan, now)
         plan = self.policy.annotate_plan(plan)
         plan = self._flaky.annotate_plan(plan, now)
@@ -584,6 +593,8 @@ class HookedJob(Job):
         result = self._hung_storage.check(now, is_tick=is_tick)
         if not is_tick or self.phases.current in OVER:
             return result + self.policy.store()
+        if self.phases.current in ADOPTING:
+            result += self._warm_ups.order(now)
         if self.has_trained and not self.is_announced:
             self.policy.release(now)
         self.policy.collect(now)

@@ -16,6 +16,7 @@ from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recompu
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
 from everstep.elastic.protocol.updates import Update
+from everstep.health.events import DeviceId
 
 NO_NODE = -1
 """The holder of a shard that is on disk, and the writer of a shard that needs none."""
@@ -129,6 +130,15 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The time that the ranks of such a plan get for each phase of their start."""
     start_seconds: float = 0.0
     """The measured time that new processes last took from their plan to its first step."""
+    is_warm: bool = False
+    """Whether the plan needs no new process."""
+    warm_pauses: tuple[float, ...] = ()
+    """The measured times from the latest such plans to their first steps."""
+    warm_up_seconds: float = 0.0
+    """The time of the latest warm-up that succeeded, or 0."""
+    has_warm_up_failed: bool = False
+    awaited: tuple[DeviceId, ...] = ()
+    """The GPUs that the plan does without only until their processes have warmed up."""
     rendezvous: dict[int, str] = msgspec.field(default_factory=dict)
     """The host:port of the rendezvous store of each node that has ranks, if these may stay. They
     compare there what they have launched in each communicator."""

@@ -292,6 +292,9 @@ class MegatronConfig(Settings):
     why_not_in_place: Text | None = None
     """Reason why every recovery needs new processes, or null if healthy ranks can keep theirs.
     `everstep megatron` derives it from the script's flags and the installed torch."""
+    deterministic: bool = False
+    """Whether the script runs with `--deterministic-mode`. Such a job waits for a killed rank's
+    successor, because fewer replicas would change the last bits."""
     why_exact_batch: Text | None = None
     """Reason why train.batch_tolerance cannot apply to the script, or null if it can."""
     why_no_recomputation: Text | None = None

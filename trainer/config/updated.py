@@ -31,6 +31,7 @@ BY_FLAGS: Final = (
     "megatron.neighbors_share_host",
     "megatron.why_not_fewer",
     "megatron.why_not_in_place",
+    "megatron.deterministic",
     "megatron.why_exact_batch",
     "megatron.why_no_recomputation",
     "megatron.cuda_graphs",

@@ -47,6 +47,7 @@ class Transition(StrEnum):
     HALT = "halt"
 
 
+ADOPTING = (Phase.REBUILDING, Phase.RESHARDING, Phase.RESUMING)
 OVER = (Phase.COMPLETED, Phase.HALTED)
 
 _AT_ANY_TIME = {

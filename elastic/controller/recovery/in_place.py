@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.payoff import RECENT_PAUSES
 from everstep.elastic.planning.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Error, ErrorKind
@@ -99,19 +100,20 @@ class InPlace:
 
     # The plan.
 
-    def _resting(self, now: float) -> Collection[Member]:
+    def resting(self, now: float) -> Collection[Member]:
+        """Return the workers whose warm processes the next plan may use."""
         return () if self.why_not(now) else self._job.quiescence.resting
 
     def is_warm(self, plan: Plan | NoPlan, now: float) -> bool:
         """Return whether `plan` needs no new process."""
-        return isinstance(plan, Plan) and plan.members.issubset(self._resting(now))
+        return isinstance(plan, Plan) and plan.members.issubset(self.resting(now))
 
     def warmest(
         self, situation: PlannerInput, restart: Restart, now: float
     ) -> tuple[PlannerInput, Plan | NoPlan]:
         """Make the next plan, and leave out the cold workers if the warm ones do just as well."""
         shape = self._job.shape
-        resting = self._resting(now)
+        resting = self.resting(now)
         plan = plan_restart(shape, situation, restart)
         if isinstance(plan, NoPlan) or len(resting) < len(plan.members) or self.is_warm(plan, now):
             return situation, plan
@@ -132,12 +134,15 @@ class InPlace:
         """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
         job = self._job
         megatron_part = plan.megatron
-        if plan.members.isdisjoint(self._resting(now)):
+        if plan.members.isdisjoint(self.resting(now)):
             return plan
         seconds = max(STAGE_STARTS * self.start_seconds, job.limits.quiesce_timeout_seconds)
         if plan.checkpoint is not None or megatron_part.folder:
             seconds += job.checkpoint_settings.timeout_seconds
-        return replace(plan, megatron=replace(megatron_part, in_place=True, stage_seconds=seconds))
+        megatron_part = replace(
+            megatron_part, in_place=True, stage_seconds=seconds, is_warm=self.is_warm(plan, now)
+        )
+        return replace(plan, megatron=megatron_part)
 
     @property
     def start_seconds(self) -> float:
@@ -151,11 +156,25 @@ class InPlace:
             return known
         return self._pauses.latest or max(known, job.running_since - job.planned_at)
 
+    @property
+    def warm_pauses(self) -> tuple[float, ...]:
+        """The same times for the latest plans that needed no new process, oldest first."""
+        plan = self._job.plan
+        if plan is None:
+            return ()
+        known = plan.megatron.warm_pauses
+        if not (plan.megatron.is_warm and self._pauses.latest):
+            return known
+        return (*known, self._pauses.latest)[-RECENT_PAUSES:]
+
     def annotate_plan(self, plan: Plan) -> Plan:
-        """Write the measured time of a start into the next `plan`, so that new leaders know it."""
+        """Write these measured times into the next `plan`, so that new leaders know them."""
         if self._job.shape.megatron.why_new_processes:
             return plan
-        return replace(plan, megatron=replace(plan.megatron, start_seconds=self.start_seconds))
+        megatron_part = replace(
+            plan.megatron, start_seconds=self.start_seconds, warm_pauses=self.warm_pauses
+        )
+        return replace(plan, megatron=megatron_part)
 
 
 def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:

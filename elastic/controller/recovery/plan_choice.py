@@ -1,8 +1,9 @@
 """Makes the next plan, once its state is chosen and the last one is judged. This module is pure.
 
 The job may have to wait first: for a snapshot to be written, for the failure policy's pause
-(`retries`), for workers that are starting (`replacements`), or for more GPUs (`shortage`). A job
-that is ending gets a plan only to save a checkpoint.
+(`retries`), for workers that are starting (`replacements`) unless it trains without them
+(`training_on`), or for more GPUs (`shortage`). A job that is ending gets a plan only to save a
+checkpoint.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from everstep.elastic.controller.recovery.repeated_steps import RepeatedSteps
 from everstep.elastic.controller.recovery.replacements import Replacements
 from everstep.elastic.controller.recovery.retries import Retries
 from everstep.elastic.controller.recovery.shortage import Shortage
+from everstep.elastic.controller.recovery.training_on import TrainingOn
+from everstep.elastic.controller.recovery.warm_ups import WarmUps
 from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.shutdown.shutdown import Shutdown
 from everstep.elastic.controller.snapshots.states import States
@@ -37,6 +40,7 @@ class PlanChoice:
         rollbacks: Rollbacks,
         terminations: Terminations,
         in_place: InPlace,
+        warm_ups: WarmUps,
         repeats: RepeatedSteps,
         end: Shutdown,
     ) -> None:
@@ -50,6 +54,7 @@ class PlanChoice:
         self._end = end
         self._retries = Retries(job, policy, states)
         self._replacements = Replacements(job)
+        self._training_on = TrainingOn(job, in_place, warm_ups)
         self._shortage = Shortage(job, states, terminations, end)
 
     def record_plan(self) -> None:
@@ -70,6 +75,10 @@ class PlanChoice:
         state = self._instead_of(newest)
         restart = self._states.restart_from(state)
         situation = self._situation(state, newest, now)
+        warm = self._training_on.consider(situation, restart, now)
+        if warm is not None and warm.lost.trains_on:
+            fewer = self._complete(warm.plan, warm.situation, state, newest, now, is_trial=is_trial)
+            return warm.annotate_plan(fewer)
         chosen_from, plan = self._in_place.warmest(situation, restart, now)
         written: list[Effect] = []
         if isinstance(plan, NoPlan) and self._terminations.nodes:
@@ -82,7 +91,20 @@ class PlanChoice:
             return written + self._without_layout(state, plan.reason, now)
         if self._would_spoil_resume(plan, state):
             return self._end.finish(state)
+        plan = self._complete(plan, chosen_from, state, newest, now, is_trial=is_trial)
+        return plan if warm is None else warm.annotate_plan(plan)
 
+    def _complete(
+        self,
+        plan: Plan,
+        chosen_from: PlannerInput,
+        state: RestorePoint,
+        newest: RestorePoint,
+        now: float,
+        *,
+        is_trial: bool,
+    ) -> Plan:
+        """Add to the chosen layout which processes it keeps, and how it is checked."""
         if state.step < newest.step:
             self._rollbacks.move_aside(newest.step)
         plan = self._in_place.add_to_plan(plan, now)

@@ -1,15 +1,14 @@
 """Delays a restart until replacement workers are ready. This module is pure.
 
-A new plan stops all ranks, so waiting for a replacement is cheaper than shrinking now and
-growing again a moment later. The job waits up to health.spawn_timeout_seconds if that avoids
-shrinking, and up to health.rebuild_timeout_seconds if it only avoids moving a rank to another node.
-A warm spare on another node is better than that, so the job takes it at once.
+A job that does not train on meanwhile (`training_on`) waits up to health.spawn_timeout_seconds if
+that avoids shrinking, and up to health.rebuild_timeout_seconds if it only avoids moving a rank to
+another node. A warm spare on another node is better than that, so the job takes it at once.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.state.job import Job
@@ -19,6 +18,7 @@ from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.journal.recovery import ReplacementAwaitedEntry
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
 from everstep.ntp.layout.coordinate import Coordinate
 
 
@@ -48,11 +48,8 @@ class Replacements:
         starting = job.members.starting() if job.plans else ()
         seconds = 0.0
         if starting:
-            workers = {**situation.workers, **{device: Member(device, 0) for device in starting}}
-            with_them = dataclasses.replace(situation, workers=workers)
-            seconds = self._worth_waiting(
-                plan, plan_restart(job.shape, with_them, restart), is_warm
-            )
+            hoped = plan_restart(job.shape, with_starting(situation, starting), restart)
+            seconds = self._worth_waiting(plan, hoped, is_warm)
         if not seconds:
             self._since = None
             return None
@@ -85,6 +82,12 @@ class Replacements:
         # A rank that stays on its node finds its snapshot shard there, and keeps its fast links.
         nodes = {place: member.device.node for place, member in job.plans[max(job.plans)].placement}
         return briefly if _moved(nodes, hoped) < _moved(nodes, plan) else 0.0
+
+
+def with_starting(situation: PlannerInput, starting: Iterable[DeviceId]) -> PlannerInput:
+    """Return `situation` as it will be once the workers on the `starting` GPUs are ready."""
+    workers = {**situation.workers, **{device: Member(device, 0) for device in starting}}
+    return dataclasses.replace(situation, workers=workers)
 
 
 def _moved(nodes: Mapping[Coordinate, int], plan: Plan) -> int:

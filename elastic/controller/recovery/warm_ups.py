@@ -2,30 +2,40 @@
 
 One cold rank makes all others wait for its CUDA context and its compilers. A new leader simply
 repeats the order, which warm workers answer at once.
+
+Spares wait until a recovery is over, so that they do not slow it down. The GPUs that a plan does
+without only because they are cold (`training_on`) begin as soon as their workers are ready.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
+from statistics import fmean
+
+from msgspec.structs import replace
 
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.recovery.in_place import InPlace
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.waiting import Timings
 from everstep.elastic.protocol.journal.recovery import (
     SpareWarmedEntry,
 )
 from everstep.elastic.protocol.messages import (
-    StepDone,
     WarmedUp,
     WarmSpares,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
 
 WARM_UP_STARTS = 4
 """The time for a warm-up, as a multiple of the job's start. It runs once for each kind of stage."""
-WORTH_WAITING = 10
-"""Newcomers wait for their warm-up only if the rest of the job takes this many times its limit."""
+WORTH_WAITING = 2
+"""Newcomers join cold if the rest of the job is shorter than this many warm-ups."""
+SHORTEST_WARM_UP_SECONDS = 30.0
+"""A start may have been measured without the imports, which a newcomer has yet to do."""
 
 
 class WarmUps:
@@ -37,7 +47,9 @@ class WarmUps:
         self._warm: set[Member] = set()
         self._cold: set[Member] = set()
         self._considered: object = None
-        self._step_seconds = 0.0
+        self._starting: set[DeviceId] = set()
+        self._took = job.plan.megatron.warm_up_seconds if job.plan else 0.0
+        self._has_failed = job.plan is not None and job.plan.megatron.has_warm_up_failed
         self._joins_at: float | None = None
         """The time at which waiting newcomers join even if they are cold."""
         self._is_holding = False
@@ -47,6 +59,30 @@ class WarmUps:
         least = self._job.limits.quiesce_timeout_seconds
         return max(WARM_UP_STARTS * self._in_place.start_seconds, least)
 
+    @property
+    def timings(self) -> Timings:
+        """What the job has measured of its starts, pauses and warm-ups."""
+        pauses = self._in_place.warm_pauses
+        return Timings(self._in_place.start_seconds, fmean(pauses) if pauses else 0.0, self._took)
+
+    @property
+    def rest_seconds(self) -> float:
+        """The time of the job's remaining steps. A new leader that has seen none expects many."""
+        job = self._job
+        step_seconds = job.rates.step_seconds
+        return (job.shape.steps - job.step_in_flight()) * step_seconds if step_seconds else math.inf
+
+    def may_succeed(self, members: Iterable[Member]) -> bool:
+        """Return False if one of these workers has failed to warm up, or all that have tried."""
+        return self._cold.isdisjoint(members) and (self._took > 0 or not self._has_failed)
+
+    def annotate_plan(self, plan: Plan) -> Plan:
+        """Write into the next `plan` how warm-ups have gone, so that new leaders know it."""
+        megatron_part = replace(
+            plan.megatron, warm_up_seconds=self._took, has_warm_up_failed=self._has_failed
+        )
+        return replace(plan, megatron=megatron_part)
+
     def record_plan(self, plan: Plan) -> None:
         """Forget the warm processes that a new plan uses or ends."""
         self._warm = self._warm - plan.members if plan.is_in_place else set()
@@ -54,16 +90,17 @@ class WarmUps:
         self._joins_at = None
         self._is_holding = False
 
-    def record_step(self, done: StepDone) -> None:
-        """Record a step's time, from which the rest of the job is estimated."""
-        self._step_seconds = done.compute_seconds
-
     def record(self, report: WarmedUp) -> list[Effect]:
         """Record how a warm-up has ended, or that a warm process has died."""
         known = self._cold if report.why_not else self._warm
         if report.member in known:
             return []
         known.add(report.member)
+        # Without a duration, the report is about a process that was warm already.
+        if report.seconds and report.why_not:
+            self._has_failed = True
+        elif report.seconds:
+            self._took = report.seconds
         self._reconsider_growth()
         entry = SpareWarmedEntry(
             generation=report.generation,
@@ -76,17 +113,19 @@ class WarmUps:
     def order(self, now: float) -> list[Effect]:
         """Order the warm-ups that are due. The data indexes exist once a step is committed."""
         job = self._job
-        if self._joins_at is not None and now >= self._joins_at:
+        starting = self._awaited_and_starting()
+        if self._starting - starting or (self._joins_at is not None and now >= self._joins_at):
             self._reconsider_growth()
-        # A recovery that repeats a step for its check is not over until the one after that.
-        if not job.has_trained or self._is_checking() or self._in_place.why_not(now):
+        self._starting = starting
+        if not (self._awaited or self._has_recovered()) or self._in_place.why_not(now):
             return []
         available = job.generation, job.members.changes, job.quarantine.held(now)
         if available == self._considered:
             return []
         self._considered = available
         if not (due := self._due(job.members.alive(), now)):
-            self._joins_at = None
+            if not starting:
+                self._joins_at = None
             return []
         # A spare may also have to import what the measured start had preloaded.
         seconds = self._seconds + job.limits.spawn_timeout_seconds
@@ -94,23 +133,36 @@ class WarmUps:
 
     def are_awaited(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether the job should train on without `newcomers` until they are warm."""
-        job = self._job
-        rest = (job.shape.steps - job.step_in_flight()) * self._step_seconds
-        if rest < WORTH_WAITING * self._seconds or self._in_place.why_not(now):
-            return False
-        if not self._due(newcomers, now):
+        if self._in_place.why_not(now) or not self._is_warm_up_coming(newcomers, now):
             return False
         if self._joins_at is None:
             self._joins_at = now + self._seconds
         self._is_holding = now < self._joins_at
         return self._is_holding
 
-    def _is_checking(self) -> bool:
-        plan = self._job.plan
-        assert plan is not None
-        return (
-            plan.megatron.check is not None and self._job.step_in_flight() <= plan.resume_step + 1
-        )
+    def _is_warm_up_coming(self, newcomers: Iterable[Member], now: float) -> bool:
+        # The rest of a dropped replica is warm, and would otherwise come back early as a guest.
+        workers = self._job.members.workers()
+        successors = (workers[device] for device in self._awaited if device in workers)
+        if self._awaited_and_starting() or self._due(successors, now):
+            return True
+        seconds = max(self.timings.expected_warm_up, SHORTEST_WARM_UP_SECONDS)
+        return self.rest_seconds >= WORTH_WAITING * seconds and bool(self._due(newcomers, now))
+
+    @property
+    def _awaited(self) -> tuple[DeviceId, ...]:
+        return self._job.plan.megatron.awaited if self._job.plan else ()
+
+    def _awaited_and_starting(self) -> set[DeviceId]:
+        return self._job.members.starting().intersection(self._awaited) if self._awaited else set()
+
+    def _has_recovered(self) -> bool:
+        job = self._job
+        plan = job.plan
+        if plan is None or not job.has_trained or job.ran != plan.generation:
+            return False
+        # A recovery that repeats a step for its check is not over until the one after that.
+        return plan.megatron.check is None or job.step_in_flight() > plan.resume_step + 1
 
     def _due(self, members: Iterable[Member], now: float) -> set[Member]:
         idle = set(members) - self._job.placed - self._warm - self._cold

@@ -122,6 +122,8 @@ class ScriptRules:
     """Whether each block of `neighbors` must even be on one host, because it uses CUDA IPC."""
     why_new_processes: str = "megatron.recovery is restart"
     """The reason why no rank keeps its process through a recovery, or "" if healthy ones may."""
+    may_train_on: bool = False
+    """Whether the job may shrink for as long as a new process warms up, instead of waiting."""
     cuda_graphs: CudaGraphs | None = None
     """The graphs that replay the job's forward and backward passes, if any."""
     eager_ratio: float = EAGER_RATIO

@@ -216,6 +216,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "virtual_stages": chunks,
         "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or lacking or None,
+        "deterministic": getattr(args, "deterministic_mode", False) or None,
         "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
         "why_no_recomputation": why_no_recomputation(args) or None,
         "cuda_graphs": cuda_graphs.kind_of(args),

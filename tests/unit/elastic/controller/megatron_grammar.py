@@ -358,7 +358,9 @@ def _repair(stage: MegatronStage, device: DeviceId) -> None:
 def _warm_up(stage: MegatronStage) -> None:
     members = _latest(stage, WarmSpares).members
     stage.processes |= dict.fromkeys(members, (Origin.WARM_SPARE,))
-    _report(stage, members, kind=WarmedUp)
+    # A new leader would have to ask again those that have answered already.
+    reports = (WarmedUp(stage.plan.generation, member) for member in members)
+    stage.report(members[0].device.node, *reports)
 
 
 def _write_snapshot(stage: MegatronStage, problem: str = "") -> None:

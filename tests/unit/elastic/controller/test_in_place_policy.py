@@ -263,7 +263,7 @@ def test_a_returning_node_joins_when_its_warm_up_ends_or_is_overdue(why_not):
 
 
 def test_a_short_job_grows_without_a_warm_up():
-    stage = with_returned_node(steps=1000)
+    stage = with_returned_node(steps=50)
     assert "can join" in stage.sent(Quiesce)[-1].reason and not stage.sent(WarmSpares)
 
 

@@ -1,0 +1,90 @@
+"""Lets a job train without the replicas whose processes are cold. This module is pure.
+
+The planner compares that with waiting (`elastic.planning.waiting`). The plan names the GPUs that it
+does without, which then warm up (`warm_ups`), and join like any others that return (`draining`).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.recovery.in_place import InPlace
+from everstep.elastic.controller.recovery.replacements import with_starting
+from everstep.elastic.controller.recovery.warm_ups import WarmUps
+from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.planner import Restart, is_better, plan_restart
+from everstep.elastic.planning.situation import PlannerInput
+from everstep.elastic.planning.waiting import CLEAR_GAIN_SECONDS, TimeLost, time_lost
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.health.events import DeviceId
+
+
+@dataclass(frozen=True, slots=True)
+class WarmPlan:
+    """A `plan` that needs no new process, its input, and how it compares with waiting for some."""
+
+    plan: Plan
+    situation: PlannerInput
+    cold: tuple[DeviceId, ...]
+    lost: TimeLost
+
+    def annotate_plan(self, plan: Plan) -> Plan:
+        """Add the forecast to the chosen `plan`, and the GPUs that it does without for now."""
+        awaited = self.cold if self.lost.trains_on else ()
+        megatron_part = replace(plan.megatron, awaited=awaited)
+        return replace(plan, megatron=megatron_part, reason=f"{plan.reason}; {self.lost}")
+
+
+class TrainingOn:
+    """The alternative to making all ranks of `job` wait for a new process."""
+
+    def __init__(self, job: Job, in_place: InPlace, warm_ups: WarmUps) -> None:
+        self._job = job
+        self._in_place = in_place
+        self._warm_ups = warm_ups
+
+    def consider(self, situation: PlannerInput, restart: Restart, now: float) -> WarmPlan | None:
+        """Return a plan without the cold workers, if the job has any use for them and a choice."""
+        job = self._job
+        before = job.plan
+        resting = self._in_place.resting(now)
+        if before is None or not resting or not self._may_shrink(situation):
+            return None
+        hoped = plan_restart(job.shape, with_starting(situation, job.members.starting()), restart)
+        if isinstance(hoped, NoPlan) or not (cold := hoped.members.difference(resting)):
+            return None
+
+        workers = {device: it for device, it in situation.admitted.items() if it in resting}
+        warm = dataclasses.replace(situation, workers=workers)
+        plan = plan_restart(job.shape, warm, restart)
+        if isinstance(plan, Plan) and (new_guests := plan.guest_members - before.guest_members):
+            # All would wait while these compile for their new shapes, and then again at the rejoin.
+            workers = {device: it for device, it in workers.items() if it not in new_guests}
+            warm = dataclasses.replace(situation, workers=workers)
+            plan = plan_restart(job.shape, warm, restart)
+        if isinstance(plan, NoPlan) or not is_better(hoped, plan):
+            return None
+        # A pause that no failure has forced must gain something, or it would be repeated forever.
+        if not (job.stops_at_once or is_better(plan, before)):
+            return None
+
+        lost = time_lost(
+            self._warm_ups.timings,
+            min(1.0, plan.throughput / hoped.throughput),
+            self._warm_ups.rest_seconds,
+            job.rates.between_failures(now),
+            can_warm_up=self._warm_ups.may_succeed(cold),
+        )
+        return WarmPlan(plan, warm, tuple(sorted(member.device for member in cold)), lost)
+
+    def _may_shrink(self, situation: PlannerInput) -> bool:
+        job = self._job
+        rules = job.shape.megatron
+        if not rules.may_train_on or self._in_place.start_seconds < CLEAR_GAIN_SECONDS:
+            return False
+        # A rerun or a new size needs its own layout, and a warm-up needs a job that has trained.
+        has_other_task = job.ending or job.pending_reruns.open or situation.is_resized
+        return not has_other_task and job.step_in_flight() > rules.first_step

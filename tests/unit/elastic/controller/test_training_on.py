@@ -1,0 +1,172 @@
+"""A job trains without a cold process's replica, and takes it back when the process is warm."""
+
+from dataclasses import replace
+
+import pytest
+from megatron_stage import LIMITS, MegatronStage, shape_of
+
+from everstep.elastic.controller.base.phases import Phase
+from everstep.elastic.planning.shape.job_shape import GuestRules
+from everstep.elastic.protocol.messages import Origin, WarmedUp, WarmSpares
+from everstep.health.events import DeviceId
+
+GPU, PARTNER, OTHER = DeviceId(3, 0), DeviceId(3, 1), DeviceId(1, 0)
+WITH_GUESTS = {"guests": GuestRules((1, 2), always=True)}
+pytestmark = pytest.mark.parametrize("successors", [False, True], ids=["one leader", "new leaders"])
+
+
+def training(successors, start=180, steps=100_000, spares=0, **rules):
+    """Return a job of four TP2 replicas, whose first start took `start` seconds."""
+    rules = {"why_new_processes": "", "may_train_on": True} | rules
+    shape = replace(shape_of(replicas=4, batch=24, **rules), steps=steps)
+    stage = MegatronStage(shape, spares=spares, successors=successors)
+    stage.now += start
+    stage.commit(4)
+    return stage
+
+
+def answer(stage):
+    """All ranks keep their processes."""
+    stage.processes |= dict.fromkeys(stage.ranks, (Origin.KEPT,))
+    stage.answer()
+
+
+def kill(stage, device=GPU):
+    lost = stage.kill(device, starting=True)
+    answer(stage)
+    return lost
+
+
+def train(stage, pause=20):
+    stage.run()
+    stage.now += pause
+    stage.commit(stage.plan.resume_step + 3)
+    stage.wait()
+
+
+def warm_up(stage, device=GPU, why_not=""):
+    """The worker on `device` ends its warm-up, and the idle ones that were ranks answer too."""
+    member = stage.ready[device]
+    stage.now += 100
+    if not why_not:
+        stage.processes[member] = (Origin.WARM_SPARE,)
+    generation = stage.plan.generation
+    idle = (it for it in stage.sent(WarmSpares)[-1].members if it in stage.processes)
+    kept = (WarmedUp(generation, it) for it in idle if it != member)
+    stage.report(device.node, WarmedUp(generation, member, why_not, 100), *kept)
+
+
+def is_pausing(stage):
+    return stage.controller.phase is Phase.QUIESCING
+
+
+@pytest.mark.parametrize("rules", [{}, WITH_GUESTS], ids=["no guests", "guests"])
+def test_the_replica_is_dropped_and_returns_warm_without_repeating_a_step(successors, rules):
+    stage = training(successors, **rules)
+    lost = kill(stage)
+    assert (len(stage.ranks), stage.plan.is_in_place) == (6, True)
+    assert "loses about 180 s, and training on while they warm up 108 s" in stage.plan.reason
+    train(stage)
+    assert not is_pausing(stage)
+    stage.replace(lost)
+    stage.wait()
+    assert not is_pausing(stage)
+    warm_up(stage)
+    committed = stage.plan.resume_step + 3
+    answer(stage)
+    assert (len(stage.ranks), stage.plan.resume_step) == (8, committed + 1)
+    assert stage.plan.megatron.is_warm and not stage.plan.redone
+
+
+def test_the_successor_warms_up_while_the_others_still_recover(successors):
+    stage = training(successors)
+    stage.replace(kill(stage))
+    stage.wait()
+    assert stage.controller.phase is Phase.REBUILDING
+    assert stage.ready[GPU] in stage.sent(WarmSpares)[-1].members
+
+
+def test_a_successor_that_is_ready_before_the_plan_is_still_cold(successors):
+    stage = training(successors)
+    stage.replace(stage.kill(GPU, starting=True))
+    answer(stage)
+    assert stage.plan.megatron.awaited == (GPU,)
+
+
+@pytest.mark.parametrize(
+    "options", [{"may_train_on": False}, {"fewest_replicas": 4}, {"start": 40}], ids=str
+)
+def test_a_job_that_is_deterministic_cannot_shrink_or_starts_quickly_waits(successors, options):
+    stage = training(successors, **options)
+    lost = kill(stage)
+    assert stage.plan.generation == 1
+    stage.replace(lost)
+    assert len(stage.ranks) == 8 and not stage.plan.megatron.awaited
+
+
+def test_a_warm_spare_needs_no_forecast(successors):
+    stage = training(successors, spares=1)
+    stage.wait()
+    stage.processes = dict.fromkeys(stage.sent(WarmSpares)[-1].members, (Origin.WARM_SPARE,))
+    kill(stage)
+    assert len(stage.ranks) == 8 and "training on" not in stage.plan.reason
+
+
+def test_a_guest_forms_once_it_is_clear_that_no_successor_comes(successors):
+    stage = training(successors, **WITH_GUESTS)
+    kill(stage)
+    train(stage)
+    stage.report(3, WarmedUp(2, stage.ready[PARTNER]))
+    assert not is_pausing(stage)
+    stage.record(3, starting=False)
+    stage.wait()
+    stage.report(3, WarmedUp(2, stage.ready[PARTNER]))
+    stage.wait()
+    answer(stage)
+    assert stage.plan.guest_members == {stage.ready[PARTNER]}
+
+
+def test_a_second_kill_during_the_warm_up_waits_for_neither_successor(successors):
+    stage = training(successors)
+    stage.replace(kill(stage))
+    train(stage)
+    kill(stage, OTHER)
+    assert stage.plan.megatron.is_warm and stage.plan.megatron.awaited == (OTHER, GPU)
+
+
+def rejoined(successors, pause=20, why_not=""):
+    stage = training(successors)
+    stage.replace(kill(stage))
+    train(stage, pause)
+    warm_up(stage, why_not=why_not)
+    stage.successors = False
+    answer(stage)
+    stage.successors = successors
+    assert len(stage.ranks) == 8
+    train(stage, pause)
+    stage.now += 2 * LIMITS.flap_window_seconds
+    return stage
+
+
+@pytest.mark.parametrize(("pause", "trains_on"), [(20, True), (70, False)])
+def test_the_measured_pauses_decide_the_next_time(successors, pause, trains_on):
+    stage = rejoined(successors, pause)
+    stage.replace(kill(stage))
+    assert len(stage.ranks) == (6 if trains_on else 8)
+    assert ("so the job trains on" if trains_on else "the job waits") in stage.plan.reason
+
+
+def test_a_successor_joins_cold_if_its_warm_up_fails_and_the_job_waits_next_time(successors):
+    stage = rejoined(successors, why_not="the model cannot be built")
+    stage.replace(kill(stage))
+    assert len(stage.ranks) == 8 and "the job waits" in stage.plan.reason
+
+
+def test_a_successor_whose_warm_up_never_ends_joins_cold(successors):
+    stage = training(successors)
+    stage.replace(kill(stage))
+    train(stage)
+    stage.wait(4 * 180)
+    stage.wait()
+    answer(stage)
+    assert len(stage.ranks) == 8
