@@ -95,7 +95,7 @@ def scenario_of(
         "snapshots": not config.megatron.without_snapshots,
         "in_place": config.megatron.may_stay,
         "snapshot_limit": config.megatron.max_snapshot_overhead,
-        "warm_spares": config.megatron.warm_up == "script",
+        "warm_up": config.megatron.warm_up,
     }
     scenario = Scenario(shape, **(own | fields))
     step = scenario.all_costs.step

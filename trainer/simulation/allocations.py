@@ -1,4 +1,4 @@
-"""The Slurm allocations of a simulated job, which no repaired node can join. Pure."""
+"""The Slurm allocations of a simulated job, and the nodes that wait outside them. Pure."""
 
 from __future__ import annotations
 
@@ -13,13 +13,19 @@ from everstep.trainer.simulation.scenario import Scenario
 class Allocations:
     """The end of the present allocation, and the repaired GPUs that are idle outside it.
 
-    Without a time limit, there is no scheduler, and the job gets every GPU back at once.
+    Without a time limit, there is no scheduler, and the job gets every GPU back at once. A job that
+    `replaces_nodes` asks for single ones, but not for those that it still holds with a broken GPU.
     """
 
-    def __init__(self, scenario: Scenario, start_seconds: float, *, is_job_array: bool) -> None:
+    def __init__(
+        self, scenario: Scenario, start_seconds: float, *, is_job_array: bool, replaces_nodes: bool
+    ) -> None:
         self._scenario = scenario
         self.is_closed = scenario.time_limit is not None and not is_job_array
-        """Whether a node can join only with a requeue."""
+        """Whether the job is one Slurm job, which needs a requeue to start again."""
+        self._replaces_nodes = replaces_nodes
+        self._broken: dict[int, int] = {}
+        """By block, a bit for each GPU that only a requeue brings back."""
         self._start_seconds = start_seconds
         self._record = requeues.RequeueRecord()
         self._began_at = 0.0
@@ -43,6 +49,7 @@ class Allocations:
         """End the allocation, and return the repairs that have waited for that."""
         returns = self.returns
         self.returns = {}
+        self._broken.clear()
         return returns.values()
 
     def seen_by_job(self, changes: Iterable[Change]) -> Iterator[Change]:
@@ -53,14 +60,20 @@ class Allocations:
                 continue
             waiting = self.returns.pop(change.block, None)
             was_idle = idle = waiting.mask if waiting else 0
+            broken = self._broken.pop(change.block, 0)
             if change.failure is None:
-                idle |= change.mask
+                idle |= change.mask & broken if self._replaces_nodes else change.mask
+                broken &= ~change.mask
             elif change.failure.seconds:
                 idle &= ~change.mask
+                if change.failure.drains or change.failure.gpus < self._scenario.node:
+                    broken |= change.mask
+            if broken:
+                self._broken[change.block] = broken
             held = change.after - idle.bit_count()
             if idle:
                 self.returns[change.block] = change._replace(before=held, failure=None, mask=idle)
-            if change.failure and change.mask & ~was_idle:
+            if change.mask & ~(was_idle | idle):
                 yield change._replace(before=change.before - was_idle.bit_count(), after=held)
 
     def should_grow(

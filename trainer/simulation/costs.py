@@ -12,6 +12,7 @@ small, so a large one may take longer, and its large mixtures of experts are Mix
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
@@ -25,8 +26,6 @@ LOW_OVERHEAD = 0.003
 """The lowest overhead that ByteRobust measured for a snapshot of every step (Table 8)."""
 HOST_SECONDS = 0.0055
 """What everstep adds to a step however rare its snapshots are (docs/benchmarks.md)."""
-COMPILING = 44 / 150
-"""The first step's share of `Costs.cold_rank`. The rest is mainly CUDA's (TrainMover, 4.1)."""
 
 # The parts of a restart, in seconds. `SOURCES` says where they come from.
 _IMPORTS = 20
@@ -39,7 +38,7 @@ _WARM_SWAP = 20
 _DENSE_STAGE = 2
 _EXPERT_STAGE = 25
 _HIDDEN_LOAD = 0.5
-RESTART_GROUPS = 7
+_RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
 # The measured inputs. docs/simulate.md#the-cost-of-a-start derives everstep's costs from them.
@@ -49,6 +48,14 @@ CONTEXT_SECONDS = 1.4
 """The time for a bare CUDA context, of which a node creates one at a time."""
 _GPUS_PER_NODE = 8
 _QUICK_TESTS = 1.0
+
+# The shares of `Costs.cold_rank`. The emulator charges the same, but may not import them.
+COMPILING = 44 / 150
+"""That of the first step (TrainMover, 4.1)."""
+CONTEXT = _GPUS_PER_NODE * CONTEXT_SECONDS / _SET_UP
+"""That of the bare CUDA context."""
+DATA_LOADER = (1 - COMPILING - CONTEXT) / 4
+"""That of the data loader, which no warm-up saves. It is assumed, as no figure is published."""
 
 
 class Costs(NamedTuple):
@@ -89,6 +96,7 @@ class Costs(NamedTuple):
     imports: float = 0.0
     later_stages: float = 0.0
     read_ahead: float = 0.0
+    job_wide: float = 0.0
 
     def detection(self, timeout: float) -> float:
         """Return the mean time to detect a failure, if a hang takes this timeout."""
@@ -108,10 +116,10 @@ SOURCES = {
     "MLPerf 5.0 logs, and growing above 16K GPUs as in FT-HSDP (second-hand)",
     "local_restart": "the same from a node-local checkpoint, which is assumed to load in 5 s",
     "rank_restart": "the same from a snapshot, without the imports",
-    "in_place": "a recovery in which a warm rank joins the running ones; script_rerun, and a "
-    "communicator for each of its groups, growing with the job as in FT-HSDP",
-    "cold_rank": f"what a rank adds to that if it must start CUDA ({1 - COMPILING:.0%}) and "
-    "compile; TrainMover, 2.3 and 4.1",
+    "in_place": "a recovery at full size among ranks that have trained; script_rerun, job_wide, "
+    "and a communicator for each group of a rank",
+    "cold_rank": "what a cold process adds to that; TrainMover, 2.3 and 4.1. After a warm-up, "
+    f"the data loader is left, which is assumed to take {DATA_LOADER:.0%}",
     "fallback": "the share of those attempts that end in a restart of all ranks; assumed",
     "failed_attempt": "the time that such an attempt wastes; assumed to equal a restart, between "
     "the deadlines for an abort and for a start",
@@ -139,13 +147,15 @@ SOURCES = {
     f"{RESUME_RATIO:g} times as long, as measured on CPUs",
     "burn_in": "what the test of the GPUs adds to that; mainly a CUDA context for each GPU of a "
     "node, as in rapidsai/dask-cuda, issue 198",
-    "imports": "what a killed rank's replacement adds besides burn_in, since its standby has died "
-    "too; MLPerf 5.0 logs",
+    "imports": "what a new node needs besides launch and burn_in before it can warm up; MLPerf "
+    "5.0 logs",
     "later_stages": "the part of every restart in which pipeline stages compile in turn; "
     f"{_DENSE_STAGE} s for each after the first, or {_EXPERT_STAGE} s with experts, from "
     "Megatron-LM's golden values",
     "read_ahead": "what everstep saves of a restart by reading its files while the ranks "
     f"start; assumed to be {_HIDDEN_LOAD:.0%} of what shared storage adds to a load",
+    "job_wide": "what a communicator takes longer if it spans all ranks; FT-HSDP. A shrunken job "
+    "connects it only for a save",
 }
 UNITLESS = "fallback", "megatron_ratio", "eager_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
@@ -176,11 +186,9 @@ def costs_at(
     rank_restart = overrides.get("rank_restart", scale * (start + _LOAD_LOCAL))
     rank_scale = rank_restart / (start + _LOAD_LOCAL)
     rerun = overrides.get("script_rerun", rank_scale * _WARM_SWAP)
-    communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / RESTART_GROUPS)
-    # In FT-HSDP, connecting all ranks takes 17 s on 16K GPUs, and 200 s on 98K.
-    usual = _COMMUNICATORS / RESTART_GROUPS
-    job_wide = float(np.interp(gpus, (1024, 16_384, 98_304), (usual, 17, 200)))
-    in_place = rerun + groups * communicator + rank_scale * (job_wide - usual)
+    communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / _RESTART_GROUPS)
+    job_wide = overrides.get("job_wide", rank_scale * slower_among(gpus))
+    in_place = rerun + groups * communicator + job_wide
     parts_scale = overrides.get("in_place", in_place) / in_place if in_place else 0.0
     peer_timeout = overrides.get("peer_timeout", 60.0)
     return Costs(
@@ -216,4 +224,13 @@ def costs_at(
         imports=rank_scale * _IMPORTS,
         later_stages=rank_scale * later_stages,
         read_ahead=scale * _HIDDEN_LOAD * (_LOAD_SHARED * growth - _LOAD_LOCAL),
+        job_wide=parts_scale * job_wide,
     )._replace(**overrides)
+
+
+@cache
+def slower_among(ranks: int) -> float:
+    """Return how many seconds longer than usual a communicator of so many ranks takes."""
+    usual = _COMMUNICATORS / _RESTART_GROUPS
+    # In FT-HSDP, connecting all ranks takes 17 s on 16K GPUs, and 200 s on 98K.
+    return float(np.interp(ranks, (1024, 16_384, 98_304), (usual, 17, 200))) - usual

@@ -81,10 +81,12 @@ class _Stretch:
     """A period of training that ends with a rollback, or with the save for a requeue.
 
     `seconds` is its length, and `work` is the time that the same steps would take at full speed.
+    `connecting` is the mean time in which saves have connected the ranks of a shrunken job.
     """
 
     seconds: float = 0.0
     work: float = 0.0
+    connecting: float = 0.0
     is_rolled_back: bool = False
 
 
@@ -109,10 +111,17 @@ class _Run:
         self._stall_cause = ""
         self._stall_end = 0.0
         self._unrecovered: set[Failure] = set()  # the failures since the job last trained
-        self._most_replicas = scenario.shape.replicas
-        self._replica_back_at = inf
+        self._ready_at = inf  # when the processes that start beside the job can join it
+        self._unconnected = 0.0  # the time within which a save connects all ranks, if one must
+        self._connecting_share = 0.0
+        self._warm_at = 0.0  # when the node that was repaired last has warmed up
         start_seconds = job.shared_restart + job.own_start
-        self._allocations = Allocations(scenario, start_seconds, is_job_array=job.is_job_array)
+        self._allocations = Allocations(
+            scenario,
+            start_seconds,
+            is_job_array=job.is_job_array,
+            replaces_nodes=job.replaces_nodes,
+        )
         # For a job that cannot train: when it could start again, and the work that it must repeat.
         self._earliest_start = 0.0
         self._to_repeat = 0.0
@@ -142,11 +151,13 @@ class _Run:
         """
         at_work = self._layout.gpus + self._gpus_out
         hits = []
-        for _, block, before, after, failure, _ in simultaneous:
+        for at, block, before, after, failure, _ in simultaneous:
             if before != after:
                 self._job.note(block, before, after)
                 self._gpus_out += before - after
-            if failure is not None and failure.gpu < at_work:
+            if failure is None:
+                self._warm_at = at + self._job.warm_up
+            elif failure.gpu < at_work:
                 hits.append(failure)
         return hits
 
@@ -173,11 +184,20 @@ class _Run:
             self._interrupt(())
             if job.requeues_after_loss:
                 after = self._possible()
-        elif not hits:
-            if after == before or not job.grows(before, after):
-                return
-            self._stall_for("rejoin", job.pause_to_grow(before, after))
+        elif not hits and not self._grow(before, after):
+            return
         self._adopt(after)
+
+    def _grow(self, before: Layout, after: Layout) -> bool:
+        """Stall for a better layout if it pays and its new nodes are warm, and return whether."""
+        if after == before or not self._job.grows(before, after):
+            return False
+        if self._now < self._warm_at:
+            if self._ready_at == inf:
+                self._ready_at = self._warm_at
+            return False
+        self._stall_for("rejoin", self._job.pause_to_grow(before, after))
+        return True
 
     def _interrupt(self, hits: Sequence[Failure]) -> None:
         """Stall for a recovery. A failure during a stall restarts the recovery."""
@@ -204,9 +224,8 @@ class _Run:
             return
         self._to_repeat = costs.redo + job.repeated
         self._stall_for("recovery", job.detect + self._to_repeat + job.recovery_from(hits, layout))
-        if job.replica_restart and self._replica_back_at == inf:
-            self._most_replicas = sum(count for _, count in layout.degrees) - 1
-            self._replica_back_at = self._now + job.detect + job.replica_restart
+        if seconds := job.leave_out(layout):
+            self._ready_at = self._now + job.detect + seconds
 
     def _follow_scheduler(self) -> None:
         """Get a new allocation if the job cannot train, is at its time limit, or gains by it."""
@@ -229,7 +248,7 @@ class _Run:
         returns = self._allocations.returns.values() if with_idle_nodes else ()
         for change in returns:
             self._job.note(change.block, change.before, change.after)
-        throughput = self._job.layout(self._scenario.shape.replicas).throughput
+        throughput = self._job.layout().throughput
         for change in returns:
             self._job.note(change.block, change.after, change.before)
         return throughput
@@ -241,8 +260,8 @@ class _Run:
         self._earliest_start = self._now + costs.save + costs.write + costs.requeue
         self._to_repeat = 0.0
         self._start(cause, self._earliest_start, self._job.shared_restart)
-        self._most_replicas = self._scenario.shape.replicas
-        self._replica_back_at = inf
+        self._job.take_back()
+        self._ready_at = inf
         self._job.adopt(Layout())  # No process stays warm.
         self._adopt(self._possible() if self._allocations.can_begin(self._gpus_out) else Layout())
 
@@ -261,23 +280,27 @@ class _Run:
         """Simulate the time up to `until`. Changes during a stall take effect at its end."""
         while self._now < until:
             if self._now < self._stall_end:
-                end = min(until, self._replica_back_at, self._stall_end)
+                end = min(until, self._ready_at, self._stall_end)
                 self._seconds[self._stall_cause] += end - self._now
             elif self._layout.throughput:
-                end = min(until, self._replica_back_at, self._allocations.ends_at)
+                end = min(until, self._ready_at, self._allocations.ends_at)
                 self._unrecovered.clear()
                 stretch = self._stretches[-1]
                 stretch.seconds += end - self._now
                 stretch.work += (end - self._now) * self._layout.throughput
+                if self._unconnected:
+                    seconds = min(self._unconnected, end - self._now)
+                    self._unconnected -= seconds
+                    stretch.connecting += seconds * self._connecting_share
             else:
-                end = min(until, self._replica_back_at)
+                end = min(until, self._ready_at)
                 self._seconds["waiting"] += end - self._now
             self._now = end
             if self._replan_after_stall and end >= self._stall_end:
                 self._catch_up()
-            if end == self._replica_back_at:
-                self._most_replicas = self._scenario.shape.replicas
-                self._replica_back_at = inf
+            if end == self._ready_at:
+                self._job.take_back()
+                self._ready_at = inf
                 self._replan_after_stall = end < self._stall_end
                 self._decide(())
             if self._scenario.time_limit and end in (self._stall_end, self._allocations.ends_at):
@@ -289,17 +312,14 @@ class _Run:
         before = self._layout
         after = self._possible()
         self._replan_after_stall = False
-        if self._last_was_repair and after.throughput:
-            if self._job.grows(before, after):
-                self._stall_for("rejoin", self._job.pause_to_grow(before, after))
-            elif after.throughput > before.throughput:
-                return
-        self._adopt(after)
+        may_grow = self._last_was_repair and after.throughput
+        if not may_grow or self._grow(before, after) or after.throughput <= before.throughput:
+            self._adopt(after)
 
     def _possible(self) -> Layout:
         if not (self._layout.throughput or self._allocations.can_begin(self._gpus_out)):
             return Layout()
-        layout = self._job.layout(self._most_replicas)
+        layout = self._job.layout()
         return Layout() if self._pauses and layout.throughput < 1 - 1e-9 else layout
 
     def _adopt(self, layout: Layout) -> None:
@@ -307,6 +327,12 @@ class _Run:
             self._timeline.append((self._now, layout))
         self._job.adopt(layout)
         self._layout = layout
+        self._unconnected = 0.0
+        if self._stall_cause in ("recovery", "rejoin") and (
+            seconds := self._job.at_first_save(layout)
+        ):
+            self._unconnected = seconds + (self._scenario.interval or self._scenario.job_interval)
+            self._connecting_share = seconds / self._unconnected
         if not layout.throughput:
             self._stall_end = self._now
 
@@ -331,6 +357,7 @@ class _Run:
             cycles, tail = divmod(stretch.seconds - unwritten, cycle) if cycle else (0.0, 0.0)
             redone = tail + unwritten if stretch.is_rolled_back else 0.0
             saves = cycles * save + shared * (stretch.seconds - cycles * save - redone)
+            saves += stretch.connecting / stretch.seconds * (stretch.seconds - saves - redone)
             kept = stretch.seconds - saves - redone
             speed = stretch.work / stretch.seconds
             seconds["saves"] += saves

@@ -1,6 +1,7 @@
-"""How many NCCL communicators a rank of a Megatron job connects, one after another. Pure.
+"""How many NCCL communicators a rank connects, one after another, in a recovery in place. Pure.
 
-Megatron creates dozens of process groups, but only those that a step uses are connected.
+Megatron creates dozens of process groups, but only those that a step uses are connected, and groups
+of the same ranks share a communicator. A shrunken job trains without the one over all ranks.
 tests/megatron/operations/test_simulated_pauses.py compares these numbers with real jobs.
 """
 
@@ -11,23 +12,22 @@ from everstep.elastic.planning.shape.job_shape import JobShape
 
 def across_replicas(shape: JobShape, replicas: int) -> int:
     """Return the groups that change with the number of full replicas."""
-    rules = shape.megatron
-    world = replicas * shape.tensor * shape.stages > 1
-    gradient_norm = world and (rules.model is None or rules.model.optimizer_instances > 0)
     data = replicas > 1
+    # If the job has a single replica, or each has a single rank, another group spans all ranks.
+    job_wide = data and replicas == shape.replicas and shape.tensor * shape.stages > 1
     # Experts, and the loss under context parallelism, have a data-parallel group of their own.
-    other_data = 1 < rules.replicas_together < replicas
-    return world + gradient_norm + data + other_data
+    other_data = 1 < shape.megatron.replicas_together < replicas
+    return job_wide + data + other_data
 
 
 def inside_replica(shape: JobShape, tensor: int, stages: int) -> int:
     """Return the groups that a replica of this size can keep while it has all its ranks."""
     rules = shape.megatron
-    model = tensor * stages > 1
-    pipeline = 2 if stages > 1 else 0
+    # The pipeline has its own, and so have the embeddings unless theirs spans the whole model.
+    pipeline = 0 if stages == 1 else 2 if (tensor, stages) == (1, 2) else 3
     context = rules.context > 1
     experts = 3 if rules.replicas_together > rules.context else 0
-    return (tensor > 1) + model + pipeline + context + experts
+    return (tensor > 1) + pipeline + context + experts
 
 
 def of_job(shape: JobShape) -> int:

@@ -13,6 +13,9 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from everstep.elastic.planning.choice import choose_replicas
+from everstep.elastic.planning.costs.memory import whole_memory_problem
+from everstep.elastic.planning.costs.step import plan_step
+from everstep.elastic.planning.placing.full_replicas import fewest_replicas
 from everstep.elastic.planning.shape.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.elastic.protocol.plan import NoPlan
@@ -62,6 +65,15 @@ class Layout(NamedTuple):
             gpus += count * size.gpus
         degrees = sorted((+replicas).items(), reverse=True)
         return cls(tuple(degrees), min(1.0, throughput), gpus, tuple(counted))
+
+
+def without_replicas(shape: JobShape, layout: Layout, groups: int) -> Layout:
+    """Return `layout` without so many groups of full replicas, whose GPUs form no new guests."""
+    whole = len(layout.full_tp_replicas) - groups * shape.megatron.replicas_together
+    guests = [*Counter(dict(layout.guests)).elements()]
+    if whole < fewest_replicas(shape) or whole_memory_problem(shape, whole, len(guests)):
+        return Layout()
+    return Layout.of(shape, whole, guests, plan_step(shape, whole, guests).throughput)
 
 
 class Cluster:

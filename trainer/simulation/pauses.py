@@ -1,14 +1,11 @@
 """How long everstep pauses a job to get from one layout to the next. Pure.
 
 All ranks wait for the slowest. One that joins a replica connects all its groups in turn, so the
-communicators that the others keep save time only if the job just shrinks. If it is also cold, which
-means that it must start CUDA and compile, the pause is about as long as a restart of all ranks.
-Cold GPUs are assumed to join one pipeline stage, whereas the stages of a restarted job, or of a
-guest at a new TP degree, compile in turn.
-
-A rank has five communicators at TP2 x DP2 with the distributed optimizer, and seven with pipeline
-stages as in the 70B job. A guest that only has fewer stages compiles nothing, but its link spans
-all ranks.
+communicators that the others keep save time only if the job just shrinks. It also builds its data
+loader, and if it is cold, the pause is nearly as long as a restart of all ranks. New GPUs are
+assumed to join one pipeline stage, whereas the stages of a restarted job, or of a guest at a new TP
+degree, compile in turn. A guest that only has fewer stages compiles nothing, but its link spans all
+ranks.
 """
 
 from __future__ import annotations
@@ -17,8 +14,9 @@ from collections.abc import Collection
 from functools import cache
 
 from everstep.elastic.planning.shape.model_sizes import GuestSize
+from everstep.elastic.planning.waiting import Timings
 from everstep.trainer.simulation import groups
-from everstep.trainer.simulation.costs import COMPILING, HANGS, RESTART_GROUPS
+from everstep.trainer.simulation.costs import COMPILING, CONTEXT, DATA_LOADER, HANGS, slower_among
 from everstep.trainer.simulation.failures import Failure
 from everstep.trainer.simulation.layouts import Layout
 from everstep.trainer.simulation.scenario import Scenario
@@ -32,105 +30,140 @@ class Pauses:
 
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
-        self._shape = scenario.shape
-        self._costs = scenario.all_costs
+        self._shape = shape = scenario.shape
+        self._costs = costs = scenario.all_costs
         self._tried = _share_tried_in_place(scenario)
-        self._groups = groups.of_job(self._shape)
-        rules = self._shape.megatron
-        group = self._shape.tensor * (rules.replicas_together // rules.context)
+        rules = shape.megatron
+        group = shape.tensor * (rules.replicas_together // rules.context)
         self._neighbors = group if rules.neighbors else 0
         """The size of a DeepEP or Userbuffers group, whose survivors need new processes too."""
+        context = CONTEXT * costs.cold_rank
+        self._head_start = context if scenario.standby_has_context else 0.0
+        self._successor = costs.cold_rank - self._head_start
+        """What a standby adds to a pause."""
+        self._gpu_test = max(0.0, costs.burn_in - context)
+        """After a kill, the standby tests the GPU with the context in which it will train."""
+        self._warmed = DATA_LOADER * costs.cold_rank
+        self._spare = self._warmed if scenario.warms_up else costs.cold_rank
+        has_own = shape.workers > shape.replicas
+        self._put_off = self._tried * (costs.communicator + costs.job_wide) if has_own else 0.0
+        self._has_restarted = False
         self._pause = cache(self._mean_pause)
-        self._warm = 0
+        self._trained = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
 
     def adopt(self, layout: Layout) -> None:
         """Record that the job now runs in this layout."""
-        self._warm = max(self._warm, layout.gpus) if layout.gpus else 0
+        self._trained = max(self._trained, layout.gpus) if layout.gpus else 0
 
-    def after_failures(self, hits: Collection[Failure], before: Layout, after: Layout) -> float:
-        """Record the loss of the processes that `hits` end, and return the pause."""
-        # A rank that crashes takes its worker and standby along, and the new worker tests its GPU.
-        new_worker = self._costs.burn_in + self._costs.imports
+    def after_failures(
+        self, hits: Collection[Failure], before: Layout, after: Layout, *, trains_on: bool = False
+    ) -> float:
+        """Record the loss of the processes that `hits` end, and return the pause.
+
+        With `trains_on`, the layout `after` does without the successors of killed ranks.
+        """
+        self._has_restarted = False
         lost = 0
-        loses_neighbors = awaits_worker = False
+        loses_neighbors = awaits_successor = False
         for _, _, gpus, seconds, _ in set(hits):
             if not gpus:
-                self._warm = 0
-                return new_worker + self._restart(after)
+                self._trained = 0
+                self._has_restarted = True
+                return self._gpu_test + self._restart(after)
             lost += gpus
             loses_neighbors |= gpus < self._neighbors
-            awaits_worker |= not (seconds or self._scenario.spares)
-        self._warm -= lost
-        is_cold = loses_neighbors or awaits_worker or self._takes_cold_gpus(after)
-        only_shrinks = not is_cold and after.gpus <= before.gpus - lost
-        pause = self._pause(before, after, is_cold, only_shrinks, HANGS * self._costs.stuck_rank)
-        return new_worker + pause if awaits_worker else pause
+            awaits_successor |= not (seconds or self._scenario.spares or trains_on)
+        self._trained -= lost
+        if awaits_successor:
+            return self._gpu_test + self._pause(before, after, self._successor, False, True)
+        newcomer = max(self._successor if loses_neighbors else 0.0, self._newcomer(after))
+        only_shrinks = not newcomer and after.gpus <= before.gpus - lost
+        return self._pause(before, after, newcomer, only_shrinks, True)
 
     def to_grow(self, before: Layout, after: Layout) -> float:
-        """Return the pause for taking repaired GPUs back."""
-        return self._pause(before, after, self._takes_cold_gpus(after), False, 0.0)
+        """Return the pause for taking GPUs back."""
+        self._has_restarted = False
+        return self._pause(before, after, self._newcomer(after), False, False)
 
     def to_drain(self, gpus: int, before: Layout, after: Layout) -> float:
         """Record that this many GPUs leave for their node's repair, and return the pause."""
-        self._warm = max(self._warm, before.gpus) - gpus
+        self._trained = max(self._trained, before.gpus) - gpus
         return self.to_grow(before, after)
 
-    def _takes_cold_gpus(self, layout: Layout) -> bool:
-        return layout.gpus > self._warm and not self._scenario.warm_spares
+    def timings(self, whole: Layout, smaller: Layout) -> Timings:
+        """Return what the job would measure if it trained on in `smaller` after a kill."""
+        drop = self._pause(whole, smaller, 0.0, True, True)
+        rejoin = self._pause(smaller, whole, self._warmed, False, False)
+        warm_up = self._gpu_test + self._successor - self._warmed + self._costs.step
+        return Timings(self._gpu_test + self._restart(whole), (drop + rejoin) / 2, warm_up)
+
+    def at_first_save(self, layout: Layout) -> float:
+        """Return the time to connect all ranks, which a shrunken job puts off until it saves."""
+        is_shrunken = layout.gpus < self._shape.workers
+        return self._put_off if is_shrunken and not self._has_restarted else 0.0
+
+    def _newcomer(self, layout: Layout) -> float:
+        return self._spare if layout.gpus > self._trained else 0.0
 
     def _mean_pause(
-        self, before: Layout, after: Layout, is_cold: bool, only_shrinks: bool, stuck: float
+        self, before: Layout, after: Layout, newcomer: float, only_shrinks: bool, may_hang: bool
     ) -> float:
-        in_place = self._in_place(before, after, is_cold=is_cold) + stuck
+        costs = self._costs
+        in_place = self._in_place(before, after, newcomer)
+        if may_hang:
+            in_place += HANGS * costs.stuck_rank
         if only_shrinks:
             # No communicator survives a hang.
-            in_place -= (1 - HANGS) * self._kept_groups(before, after) * self._costs.communicator
-        return self._with_fallbacks(max(0.0, in_place), after)
+            in_place -= (1 - HANGS) * self._kept_groups(before, after) * costs.communicator
+        in_place = max(0.0, in_place)
+        restart = self._restart(after)
+        attempt = in_place + costs.fallback * (costs.failed_attempt + restart - in_place)
+        return self._tried * attempt + (1 - self._tried) * restart
 
-    def _in_place(self, before: Layout, after: Layout, *, is_cold: bool) -> float:
+    def _in_place(self, before: Layout, after: Layout, newcomer: float) -> float:
         """Return the time of a successful attempt in which some rank connects all its groups."""
         costs = self._costs
-        seconds = self._costs.in_place
         has_new_degree = any(it.degree < self._shape.tensor for it in _new_guests(before, after))
-        if is_cold:
-            seconds += costs.cold_rank
-        elif has_new_degree:
-            seconds += COMPILING * costs.cold_rank
+        if has_new_degree:
+            newcomer = max(newcomer, min(newcomer, self._warmed) + COMPILING * costs.cold_rank)
+        among_trained = costs.in_place - self._spared(len(after.full_tp_replicas))
         # A new process runs the script for the first time while the others run it again.
-        seconds = max(costs.in_place, min(seconds, costs.rank_restart - costs.later_stages))
+        most = costs.rank_restart - self._head_start - costs.later_stages
+        seconds = max(among_trained, min(among_trained + newcomer, most))
         return self._link(after) + seconds + (costs.later_stages if has_new_degree else 0.0)
 
+    def _spared(self, replicas: int) -> float:
+        """Return how much sooner so many full replicas connect than all of them."""
+        shape = self._shape
+        costs = self._costs
+        if replicas == shape.replicas:
+            return 0.0
+        usual = groups.across_replicas(shape, shape.replicas)
+        fewer = usual - groups.across_replicas(shape, replicas)
+        # The data-parallel group is then the largest.
+        remains = slower_among(replicas) / (slower_among(shape.workers) or 1)
+        return fewer * costs.communicator + (1 - remains) * costs.job_wide
+
     def _kept_groups(self, before: Layout, after: Layout) -> int:
-        """Return how many fewer groups than usual the slowest rank connects, if no GPU joins."""
+        """Return how many fewer groups the slowest rank connects if no GPU joins."""
+        shape = self._shape
         if not 0 < (full := len(after.full_tp_replicas)) < len(before.full_tp_replicas):
             return 0  # The GPUs of a guest may have filled the gap.
-        connected = groups.across_replicas(self._shape, full)
+        connected = across = groups.across_replicas(shape, full)
         for guest in _new_guests(before, after):
-            world = guest.gpus > 1
-            inside = groups.inside_replica(self._shape, guest.degree, guest.stages)
-            connected = max(connected, world + inside)
-        return self._groups - connected
+            connected = max(connected, groups.inside_replica(shape, guest.degree, guest.stages))
+        return across + groups.inside_replica(shape, shape.tensor, shape.stages) - connected
 
     def _link(self, layout: Layout) -> float:
         """Return the time to connect the full replicas with the guests."""
-        costs = self._costs
-        if all(guest.stages == self._shape.stages for guest, _ in layout.guests):
-            return costs.communicator if layout.guests else 0.0
-        # With fewer stages, the link spans all ranks, and takes as long as the slowest group.
-        others = costs.script_rerun + (self._groups - 1) * costs.communicator
-        return max(costs.communicator, costs.in_place - others)
+        if not layout.guests:
+            return 0.0
+        spans_all = any(guest.stages < self._shape.stages for guest, _ in layout.guests)
+        return self._costs.communicator + (self._costs.job_wide if spans_all else 0.0)
 
     def _restart(self, layout: Layout) -> float:
-        """Return the time of a restart of all ranks, which includes some number of groups."""
-        unused = max(0, RESTART_GROUPS - self._groups) * self._costs.communicator
-        return self._costs.rank_restart + max(0.0, self._link(layout) - unused)
-
-    def _with_fallbacks(self, in_place: float, layout: Layout) -> float:
-        costs = self._costs
-        restart = self._restart(layout)
-        attempt = in_place + costs.fallback * (costs.failed_attempt + restart - in_place)
-        return self._tried * attempt + (1 - self._tried) * restart
+        return max(0.0, self._costs.rank_restart - self._head_start) + self._link(layout)
 
 
 def _new_guests(before: Layout, after: Layout) -> list[GuestSize]:

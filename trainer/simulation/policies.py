@@ -15,12 +15,13 @@ from everstep.elastic.planning.costs.step import plan_step
 from everstep.elastic.planning.payoff import RECENT_PAUSES, pays
 from everstep.elastic.planning.planner import is_better
 from everstep.elastic.planning.shape.job_shape import JobShape
+from everstep.elastic.planning.waiting import time_lost
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.simulation.costs import FREE
+from everstep.trainer.simulation.costs import CONTEXT, DATA_LOADER, FREE
 from everstep.trainer.simulation.damage import changes
 from everstep.trainer.simulation.estimates import EstimatedLayouts
 from everstep.trainer.simulation.failures import Failure
-from everstep.trainer.simulation.layouts import Layout, PlannedLayouts, cluster_of
+from everstep.trainer.simulation.layouts import Layout, PlannedLayouts, cluster_of, without_replicas
 from everstep.trainer.simulation.pauses import Pauses
 from everstep.trainer.simulation.scenario import OURS, Batch, Policy, Scenario
 
@@ -48,8 +49,8 @@ class Strategy(ABC):
     """The time for which training pauses after a failure is detected."""
     rejoin: float
     """The time for which training pauses to take repaired GPUs back."""
-    replica_restart = 0.0
-    """The time for which a failed replica is missing, even if there is a spare."""
+    warm_up = 0.0
+    """The time for which the job trains on without a repaired node, while that warms up."""
     has_snapshots = False
     """Whether the state is in host memory, from where it is written before a requeue."""
     repeated = 0.0
@@ -58,6 +59,8 @@ class Strategy(ABC):
     """Whether a loss of hardware ends the job's allocation, even if it has a spare."""
     is_job_array = False
     """Whether each node is a Slurm job of its own, and so can join the others as they run."""
+    replaces_nodes = False
+    """Whether the job asks Slurm for a single node in the place of a lost one."""
     step_ratio = 1.0
     """The step time relative to stock Megatron."""
 
@@ -72,16 +75,24 @@ class Strategy(ABC):
     def adopt(self, layout: Layout) -> None:  # noqa: B027
         """Record that the job now runs in `layout`."""
 
+    def at_first_save(self, layout: Layout) -> float:
+        """Return what the first save takes longer after a recovery into `layout`."""
+        return 0.0
+
+    def leave_out(self, present: Layout) -> float:
+        """Return for how long the job trains without what has just failed and now starts again."""
+        return 0.0
+
+    def take_back(self) -> None:  # noqa: B027
+        """Record that what was left out is ready."""
+
     @abstractmethod
     def note(self, block: int, before: int, after: int) -> None:
         """Record a change in the number of healthy GPUs in a block."""
 
     @abstractmethod
-    def layout(self, replicas: int) -> Layout:
-        """Return the best layout for the GPUs that are currently healthy.
-
-        While a failed replica restarts (`replica_restart`), at most `replicas` replicas run.
-        """
+    def layout(self) -> Layout:
+        """Return the best layout for the GPUs that are healthy and not left out."""
 
     @abstractmethod
     def grows(self, present: Layout, possible: Layout) -> bool:
@@ -110,6 +121,8 @@ class Everstep(Strategy):
         )
         self.block = source.block
         self.is_job_array = scenario.job_array
+        # A single node would not be in the rack that lacks one.
+        self.replaces_nodes = scenario.replace_nodes and scenario.hosts == 1
         self._source = source
         self._healthy: dict[int, int] = {}
         self.detect = costs.detection(costs.hang)
@@ -120,6 +133,13 @@ class Everstep(Strategy):
         self.has_snapshots = scenario.snapshots
         self.interval = scenario.job_interval
         self._pauses = Pauses(scenario)
+        if scenario.warms_up:
+            cold = (1 - CONTEXT - DATA_LOADER) * costs.cold_rank
+            self.warm_up = costs.launch + costs.imports + costs.burn_in + cold + costs.step
+        self._may_train_on = shape.megatron.may_train_on and scenario.warms_up
+        self._left_out = 0
+        """The groups of replicas that are dropped while a killed rank's successor warms up."""
+        self._successor_seconds = 0.0
         self.rejoin = costs.save + self.restart
         self._recent = deque[float](maxlen=RECENT_PAUSES)
         every = scenario.snapshot_interval
@@ -140,7 +160,11 @@ class Everstep(Strategy):
 
     def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         """Return the pause, and a second one if ranks stay on a node until it is drained."""
-        after = self._source.layout()
+        after = self.layout()
+        if self._trains_on(hits, after):
+            pause = self._pauses.after_failures(hits, present, self.layout(), trains_on=True)
+            self._recent.append(pause)
+            return pause + self._first_snapshots
         if after.gpus < self._workers:
             failed, drained = _without_drains(hits, self._scenario.gpus, self.block)
             staying = self._layout_with(drained)
@@ -152,11 +176,38 @@ class Everstep(Strategy):
         self._recent.append(pause := self._pauses.after_failures(hits, present, after))
         return pause + self._first_snapshots
 
+    def _trains_on(self, hits: Collection[Failure], whole: Layout) -> bool:
+        """Drop the replica of a killed rank for a while, if the planner would, and say whether."""
+        for hit in hits:
+            if hit.seconds or not hit.gpus:
+                return False
+        if not (hits and self._may_train_on) or self._scenario.spares:
+            return False
+        if not (smaller := without_replicas(self._shape, whole, 1)).throughput:
+            return False
+        timings = self._pauses.timings(whole, smaller)
+        speed = smaller.throughput / whole.throughput
+        if not time_lost(timings, speed, inf, self._scenario.between_failures).trains_on:
+            return False
+        self._left_out += 1
+        self._successor_seconds = timings.warm_up
+        return True
+
+    def leave_out(self, present: Layout) -> float:
+        seconds, self._successor_seconds = self._successor_seconds, 0.0
+        return seconds
+
+    def take_back(self) -> None:
+        self._left_out = 0
+
+    def at_first_save(self, layout: Layout) -> float:
+        return self._pauses.at_first_save(layout)
+
     def _layout_with(self, drained: Mapping[int, int]) -> Layout:
         """Return the layout that the job could have with so many more GPUs in each block."""
         for block, gpus in drained.items():
             self._source.note(block, self._healthy[block], self._healthy[block] + gpus)
-        layout = self._source.layout()
+        layout = self.layout()
         for block, gpus in drained.items():
             self._source.note(block, self._healthy[block] + gpus, self._healthy[block])
         return layout
@@ -170,8 +221,9 @@ class Everstep(Strategy):
     def adopt(self, layout: Layout) -> None:
         self._pauses.adopt(layout)
 
-    def layout(self, replicas: int) -> Layout:
-        return self._source.layout()
+    def layout(self) -> Layout:
+        layout = self._source.layout()
+        return without_replicas(self._shape, layout, self._left_out) if self._left_out else layout
 
     def grows(self, present: Layout, possible: Layout) -> bool:
         """Return whether a better layout gains enough to pause all ranks.
@@ -218,6 +270,7 @@ class WholeReplicas(Strategy):
         self._batch = scenario.batch
         self.shared_restart = scenario.all_costs.restart
         self._replica = self._shape.tensor * self._shape.stages
+        self._most_replicas = self._shape.replicas
         self._together = self._shape.megatron.replicas_together
         self._layout = cache(self._layout_with)
         self._between_failures = scenario.between_failures
@@ -244,8 +297,8 @@ class WholeReplicas(Strategy):
         self._healthy[domain] = has = had + size * ((after == size) - (before == size))
         self._groups += has // self._linked - had // self._linked
 
-    def layout(self, replicas: int) -> Layout:
-        replicas = min(replicas, self._groups * self._linked // self._replica)
+    def layout(self) -> Layout:
+        replicas = min(self._most_replicas, self._groups * self._linked // self._replica)
         return self._layout(replicas - replicas % self._together)
 
     def _layout_with(self, replicas: int) -> Layout:
@@ -312,14 +365,24 @@ class Dropping(WholeReplicas):
         if policy is Policy.IDEAL_DROP:
             self.detect = costs.detection(costs.ideal_timeout)
             self._save_locally(scenario)
-            self.replica_restart = of_replica.local_restart
+            self._replica_restart = of_replica.local_restart
         else:
             self.detect = max(costs.detect, costs.peer_timeout)
             self.recovery = max(self.recovery, costs.drop_stall - self.detect - costs.redo)
             self.rejoin = max(self.rejoin, costs.drop_rejoin)
             self.restart = costs.restart
             self.write = costs.write
-            self.replica_restart = of_replica.restart
+            self._replica_restart = of_replica.restart
+
+    def leave_out(self, present: Layout) -> float:
+        """The failed replica is missing while it restarts, even if there is a spare."""
+        if not self._replica_restart or self._most_replicas < self._shape.replicas:
+            return 0.0
+        self._most_replicas = len(present.full_tp_replicas) - 1
+        return self._replica_restart
+
+    def take_back(self) -> None:
+        self._most_replicas = self._shape.replicas
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
         if any(not failure.gpus for failure in failures):
@@ -367,4 +430,4 @@ def layout_after(scenario: Scenario, policy: Policy, lost: Iterable[int]) -> Lay
     failures = [Failure(0, gpu, 1, inf) for gpu in lost]
     for _, block, before, after, *_ in changes(scenario, failures, job.block):
         job.note(block, before, after)
-    return job.layout(scenario.shape.replicas)
+    return job.layout()

@@ -10,6 +10,7 @@ from math import ceil, gcd, inf, lcm
 
 from numpy.random import default_rng
 
+from everstep.elastic.planning.costs.memory import whole_peak
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.snapshots.pace import Limit, snapshot_interval
 from everstep.trainer.simulation import groups
@@ -23,6 +24,8 @@ MAX_FAILURES = 2_000_000
 PLANNED_GPUS = 2048
 PLANNED_FAILURES = 100
 
+FREE_FOR_CONTEXT = 0.1
+"""The share of a GPU that its rank must leave free, for the standby to take a CUDA context."""
 TOLERANCE = 0.02
 """The train.batch_tolerance of the policy megatron-tolerant."""
 
@@ -81,9 +84,10 @@ class Scenario:
     in_place: bool = True  # whether its healthy ranks keep their processes
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
     snapshot_limit: Limit = "auto"  # megatron.max_snapshot_overhead
-    warm_spares: bool = False  # whether spares and starts warm up: megatron.warm_up=script
+    warm_up: str = "model"  # megatron.warm_up
     time_limit: float | None = None  # of a Slurm allocation; None: nodes can join the running job
     requeue_to_grow: bool = False  # slurm.requeue_to_grow
+    replace_nodes: bool = False  # slurm.replace_nodes
     job_array: bool = False  # whether everstep runs as a Slurm job array, as NVRx does
     fixed_nodes: bool = False  # whether an allocation waits for the full size: --nodes is no range
 
@@ -209,6 +213,19 @@ class Scenario:
         return self.resized(self.shape.megatron.replicas_together).all_costs
 
     @property
+    def warms_up(self) -> bool:
+        """Whether a new process warms up beside the job before it joins."""
+        return self.warm_up != "imports" and self.in_place and self.snapshots
+
+    @cached_property
+    def standby_has_context(self) -> bool:
+        """Whether the ranks are known to leave enough memory for their standbys to start CUDA."""
+        memory = self.shape.megatron.memory
+        if memory is None or not self.in_place:
+            return False
+        return whole_peak(self.shape, self.shape.replicas) <= (1 - FREE_FOR_CONTEXT) * memory.total
+
+    @property
     def warm_up_gain(self) -> float:
         """The seconds that everstep's start saves if all stages warm up side by side.
 
@@ -217,7 +234,7 @@ class Scenario:
         """
         costs = self.all_costs
         gain = costs.later_stages - 2 * (costs.script_rerun + costs.step)
-        return max(0.0, gain) if self.warm_spares and self.in_place else 0.0
+        return max(0.0, gain) if self.warm_up == "script" and self.in_place else 0.0
 
     @property
     def snapshot_cost(self) -> float:

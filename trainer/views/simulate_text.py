@@ -203,7 +203,7 @@ def _settings(scenario: Scenario) -> Iterator[str]:
     else:
         yield "The job takes no snapshots."
     if scenario.snapshots and scenario.in_place:
-        when = "before" if scenario.warm_spares else "only when"
+        when = "before" if scenario.warms_up else "only when"
         yield f"Spares start CUDA and compile {when} they join (megatron.warm_up)."
     else:
         yield "Every recovery needs new processes."

@@ -24,7 +24,7 @@ from tests.megatron.support.spares import chaos, treat_job_as_long, wait_for_war
 JOB = f"{FLAGS} --num-layers 1 --eval-iters 0 --global-batch-size 4 --use-distributed-optimizer"
 TP2 = "--tensor-model-parallel-size 2"
 PP2 = "--pipeline-model-parallel-size 2 --num-layers 2 --untie-embeddings-and-output-weights"
-SCRIPT, RESTART = "megatron.warm_up=script", "megatron.recovery=restart"
+COLD, RESTART = "megatron.warm_up=imports", "megatron.recovery=restart"
 UNCHARGED = dict.fromkeys(
     ("step", "detect", "hang", "stuck_rank", "script_rerun", "fallback", "imports"), 0
 )
@@ -62,6 +62,7 @@ def run(tmp_path, monkeypatch):
 def charged(job):
     """The seconds of each pause, from a plan's last step until the next plan's second one."""
     lines = [line.split() for line in (job.folder / "ledger").read_text().splitlines()]
+    lines = [line for line in lines if not line[1].startswith("warm-")]
     steps = [
         [index for index, line in enumerate(lines) if line[1] == f"plan-{plan['generation']}"]
         for plan in job.entries("plan")
@@ -90,7 +91,7 @@ def check_pauses(job, *pauses):
 
 @pytest.mark.parametrize(
     "settings",
-    [pytest.param([], id="defaults"), chaos("warm", [SCRIPT]), chaos("restart", [RESTART])],
+    [pytest.param([], id="defaults"), chaos("cold", [COLD]), chaos("restart", [RESTART])],
 )
 def test_killed_rank_then_guest_then_rejoin(run, settings):
     job = run(
@@ -108,9 +109,9 @@ def test_killed_rank_then_guest_then_rejoin(run, settings):
 @pytest.mark.parametrize(
     ("flags", "ranks", "settings"),
     [
-        chaos("cold", TP2, 4, []),
-        chaos("pipeline", f"{TP2} {PP2}", 8, [SCRIPT]),
-        chaos("experts", f"{EXPERTS} --expert-model-parallel-size 2", 4, [SCRIPT]),
+        chaos("cold", TP2, 4, [COLD]),
+        chaos("pipeline", f"{TP2} {PP2}", 8, []),
+        chaos("experts", f"{EXPERTS} --expert-model-parallel-size 2", 4, []),
     ],
 )
 def test_swap_for_a_spare(run, flags, ranks, settings):

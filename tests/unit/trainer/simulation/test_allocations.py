@@ -58,17 +58,17 @@ def test_reading_ahead_saves_no_more_than_the_restart():
 
 
 @pytest.mark.parametrize(
-    ("policy", "warms_up", "later_stages", "gain"),
+    ("policy", "warm_up", "later_stages", "gain"),
     [
-        (Policy.MEGATRON, True, 100, 50),
-        (Policy.MEGATRON, True, 14, 0),
-        (Policy.MEGATRON, False, 100, 0),
-        (Policy.NVRX, True, 100, 0),
+        (Policy.MEGATRON, "script", 100, 50),
+        (Policy.MEGATRON, "script", 14, 0),
+        (Policy.MEGATRON, "model", 100, 0),
+        (Policy.NVRX, "script", 100, 0),
     ],
 )
-def test_stages_warm_up_side_by_side_if_asked_and_if_it_pays(policy, warms_up, later_stages, gain):
+def test_stages_warm_up_side_by_side_if_asked_and_if_it_pays(policy, warm_up, later_stages, gain):
     costs = COSTS | {"later_stages": later_stages, "script_rerun": 20, "step": 5}
-    assert play(policy=policy, costs=costs, warm_spares=warms_up).seconds["limit"] == 450 - gain
+    assert play(policy=policy, costs=costs, warm_up=warm_up).seconds["limit"] == 450 - gain
 
 
 def test_requeue_to_grow_costs_a_launch_but_the_recovery_before_it_does_not():
@@ -108,6 +108,22 @@ def test_repair_just_after_the_limit_does_not_shorten_the_requeue():
 def test_job_array_takes_a_node_without_a_requeue_but_has_the_time_limit():
     seconds = play(REPLACED, job_array=True, costs=COSTS | {"in_place": 70}).seconds
     assert (seconds["rejoin"], seconds["limit"]) == (70, 450)
+
+
+@pytest.mark.parametrize("planner", [True, False])
+@pytest.mark.parametrize(
+    ("failure", "fields", "seconds"),
+    [
+        pytest.param(REPLACED, {}, 70, id="a lost node"),
+        pytest.param(REPLACED._replace(drains=True), {}, 450, id="a broken GPU"),
+        pytest.param(REPLACED, {"domain": 32, "hosts": 4}, 450, id="a rack"),
+        pytest.param(REPLACED, {"policy": Policy.RESTART}, 450, id="another launcher"),
+    ],
+)
+def test_single_node_saves_the_requeue_only_for_a_lost_one(failure, fields, seconds, planner):
+    costs = COSTS | {"in_place": 70}
+    lost = play(failure, replace_nodes=True, costs=costs, planner=planner, **fields).seconds
+    assert (lost["rejoin"], lost["limit"]) == (seconds, 450)
 
 
 def test_job_does_not_requeue_to_grow_shortly_before_its_limit():

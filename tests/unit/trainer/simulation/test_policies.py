@@ -6,7 +6,9 @@ import pytest
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.planning.shape.job_shape import GuestRules
-from everstep.trainer.simulation.costs import FREE, HOST_SECONDS
+from everstep.elastic.protocol.gpu_memory import MemoryProfile
+from everstep.trainer.emulator import start_costs
+from everstep.trainer.simulation.costs import COMPILING, CONTEXT, DATA_LOADER, FREE, HOST_SECONDS
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, Failure
 from everstep.trainer.simulation.policies import layout_after
@@ -77,6 +79,8 @@ def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause,
 
 
 PAUSES = FREE | {"in_place": 70, "communicator": 10, "cold_rank": 150, "rank_restart": 300}
+LOADER = 150 * DATA_LOADER
+COLD = {"warm_up": "imports"}
 
 
 def pauses(*failures, costs=PAUSES, **fields):
@@ -87,9 +91,11 @@ def pauses(*failures, costs=PAUSES, **fields):
 @pytest.mark.parametrize(
     ("failure", "fields", "seconds"),
     [
-        pytest.param(NODE_OUT, {"spares": 8, "warm_spares": True}, 70, id="a warm spare"),
-        pytest.param(NODE_OUT, {"spares": 8}, 70 + 150, id="a spare that has only imported"),
-        pytest.param(NODE_OUT, {}, 70 - 0.9 * 20, id="replicas keep two groups unless they hung"),
+        pytest.param(NODE_OUT, {"spares": 8}, 70 + LOADER, id="a warm spare"),
+        pytest.param(
+            NODE_OUT, {"spares": 8, **COLD}, 70 + 150, id="a spare that has only imported"
+        ),
+        pytest.param(NODE_OUT, {}, 70 - 10 - 0.9 * 10, id="replicas skip a group, and keep one"),
         pytest.param(ONE_KILLED, {}, 70 + 150, id="a killed rank gets a cold process"),
         pytest.param(ALL_KILLED, {"spares": 8}, 300, id="every rank dies"),
     ],
@@ -99,9 +105,62 @@ def test_pause_of_a_recovery_in_place(failure, fields, seconds):
 
 
 @pytest.mark.parametrize(("failure", "seconds"), [(ONE_KILLED, 220), (ALL_KILLED, 300)])
-def test_killed_ranks_wait_for_one_gpu_test_and_their_imports(failure, seconds):
-    costs = PAUSES | {"burn_in": 12, "imports": 20}
-    assert pauses(failure, costs=costs)["recovery"] == 12 + 20 + seconds
+@pytest.mark.parametrize(("free", "has_context"), [(0.5, True), (0.01, False)])
+def test_standby_has_its_imports_and_a_context_if_that_fits(failure, seconds, free, has_context):
+    """It tests the GPU with the same context, so only the rest of `burn_in` is added."""
+    memory = MemoryProfile(total=100e9, usable=97e9, outside=(1 - free) * 100e9)
+    costs = PAUSES | {"burn_in": 150 * CONTEXT + 1, "imports": 20}
+    lost = pauses(failure, costs=costs, shape=JOB.shape.with_megatron(memory=memory))
+    assert lost["recovery"] == pytest.approx(1 + seconds - has_context * 150 * CONTEXT)
+
+
+def test_parts_of_a_cold_start_are_those_that_the_emulator_charges():
+    costs = Scenario(job(8)).all_costs
+    parts = [share * costs.cold_rank for share in (CONTEXT, DATA_LOADER, COMPILING)]
+    assert [costs.communicator, *parts] == pytest.approx(
+        [
+            start_costs.COMMUNICATOR_SECONDS,
+            start_costs.BARE_CONTEXT_SECONDS,
+            start_costs.DATA_LOADER_SECONDS,
+            start_costs.FIRST_STEP_SECONDS,
+        ]
+    )
+
+
+TRAINS_ON = job(32).with_megatron(may_train_on=True)
+QUICK = FREE | {"in_place": 30, "cold_rank": 150, "rank_restart": 300}
+
+
+def test_job_trains_without_a_killed_ranks_replica_until_its_successor_is_warm():
+    scenario = replace(JOB, shape=TRAINS_ON, costs=QUICK)
+    result = simulate(scenario, [ONE_KILLED], [Policy.MEGATRON], timeline=True)[Policy.MEGATRON]
+    times, layouts = zip(*result.timeline[1:], strict=True)
+    assert times == pytest.approx((1000, 1000 + 150 - LOADER))
+    assert [(layout.gpus, layout.guests) for layout in layouts] == [(24, ()), (32, ())]
+    assert (result.seconds["recovery"], result.seconds["rejoin"]) == pytest.approx(
+        (30, 30 + LOADER)
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "cold_rank"),
+    [
+        pytest.param({"shape": job(32)}, 150, id="deterministic"),
+        pytest.param({"shape": TRAINS_ON.with_megatron(fewest_replicas=4)}, 150, id="fixed size"),
+        pytest.param({"shape": TRAINS_ON, **COLD}, 150, id="no warm-up"),
+        pytest.param({"shape": TRAINS_ON}, 50, id="too little gain"),
+    ],
+)
+def test_job_waits_for_a_killed_ranks_successor(fields, cold_rank):
+    lost = pauses(ONE_KILLED, costs=QUICK | {"cold_rank": cold_rank}, **fields)
+    assert (lost["recovery"], lost["rejoin"], lost["degraded"]) == (30 + cold_rank, 0, 0)
+
+
+def test_shrunken_job_connects_all_ranks_only_at_its_first_save():
+    costs = FREE | {"in_place": 100, "job_wide": 80}
+    lost = pauses(NODE_OUT, costs=costs)
+    assert (lost["recovery"], lost["saves"], lost["rejoin"]) == pytest.approx((20, 80, 100))
+    assert pauses(NODE_OUT, costs=costs, spares=8)["saves"] == 0
 
 
 @pytest.mark.parametrize("in_place", [True, False])
@@ -133,7 +192,7 @@ def test_given_restart_includes_the_stages_and_scales_the_read_ahead():
     [
         pytest.param(ONE_KILLED, {}, 300 - 100, id="one cold rank compiles alone"),
         pytest.param(ALL_KILLED, {}, 300, id="all ranks compile in turn"),
-        pytest.param(ALL_KILLED, {"warm_spares": True}, 300, id="only a start warms them up"),
+        pytest.param(ALL_KILLED, {"warm_up": "script"}, 300, id="only a start warms them up"),
     ],
 )
 def test_pause_with_stages_that_compile_slowly(failure, fields, seconds):
@@ -180,9 +239,15 @@ def test_attempts_that_fall_back_lengthen_the_mean_pause():
     assert pauses(NODE_OUT, spares=8, costs=costs)["recovery"] == pytest.approx(46.4, abs=0.2)
 
 
-@pytest.mark.parametrize(("warm_spares", "seconds"), [(False, 220), (True, 70)])
-def test_repaired_node_is_as_warm_as_a_spare(warm_spares, seconds):
-    assert pauses(NODE_OUT, warm_spares=warm_spares)["rejoin"] == seconds
+@pytest.mark.parametrize(
+    ("warm_up", "later", "seconds"),
+    [("imports", 0, 220), ("model", 150 * (1 - CONTEXT) - LOADER, 70 + LOADER)],
+)
+def test_repaired_node_warms_up_before_it_joins(warm_up, later, seconds):
+    scenario = replace(JOB, costs=PAUSES, warm_up=warm_up)
+    result = simulate(scenario, [NODE_OUT], [Policy.MEGATRON], timeline=True)[Policy.MEGATRON]
+    assert result.timeline[-1][0] == pytest.approx(6000 + later)
+    assert result.seconds["rejoin"] == pytest.approx(seconds)
 
 
 def test_idle_node_of_a_dropped_replica_stays_warm_until_all_ranks_restart():
@@ -193,7 +258,7 @@ def test_idle_node_of_a_dropped_replica_stays_warm_until_all_ranks_restart():
         both = pauses(*earlier, second, shape=shape)["recovery"]
         return both - pauses(*earlier, shape=shape)["recovery"]
 
-    assert (pause_after(first), pause_after(first, bug)) == (70, 220)
+    assert (pause_after(first), pause_after(first, bug)) == pytest.approx((60, 60 + LOADER))
 
 
 @pytest.mark.parametrize(("limit", "every"), [(None, 1), ("auto", 10), (0.001, 20)])
