@@ -3,6 +3,10 @@
 This module runs in one event loop. `elastic.agent.machine` makes all decisions except those of
 `health.liveness`. Each worker has its own Unix process group. The whole group is killed before the
 worker's exit is delivered as an event, so a worker that is reported as failed has no process left.
+
+The exception is a worker that reports `RankFailed`. It has ended all processes that have run the
+script, and is a *survivor*. If nothing points to the GPU, and the machine asks for a new worker as
+it handles the failure, the survivor becomes that worker. Otherwise its group is killed too.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ import msgspec
 
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Event
+from everstep.elastic.agent.fork_server import send_output
 from everstep.elastic.agent.spawn import Child, Spawner, reap_orphans
 from everstep.elastic.agent.storage_probe import StorageProbe
 from everstep.elastic.config.health import HealthConfig
@@ -45,6 +50,7 @@ from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.redaction import redacted, with_redacted_errors
 from everstep.elastic.store.job_clock import JobClock
 from everstep.health.classify import ProcessExited
+from everstep.health.error_causes import OF_DEVICE, ErrorCause, cause_of_crash
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
 from everstep.health.policy import look_seconds, storage_look_seconds
@@ -91,6 +97,12 @@ class WorkerSpec:
     """Where the worker can read back the end of its output."""
     skips_burn_in: bool = False
     """Whether the job does without the burn-in, because every GPU has failed it."""
+
+
+class RankFailed(msgspec.Struct, frozen=True, tag="RankFailed", array_like=True):
+    """A worker's last message, in place of an exit with `status`."""
+
+    status: int
 
 
 WorkerMain: TypeAlias = Callable[[Connection, WorkerSpec], None]
@@ -156,6 +168,7 @@ class _Process:
     spool: PipedSpool
     readable: select.poll
     child: Child | None = None
+    survivor: Child | None = None
     early: list[bytes] = field(default_factory=list)
     is_unwanted: bool = False
     reading: asyncio.Task[str] | None = None
@@ -173,6 +186,11 @@ class _Process:
         writable = select.poll()
         writable.register(self.connection, select.POLLOUT)
         return bool(writable.poll(0))
+
+
+def _points_to_gpu(exited: ProcessExited) -> bool:
+    text = "\n".join((exited.raised, *exited.log))
+    return bool(OF_DEVICE.search(text)) or cause_of_crash(text) is ErrorCause.HARDWARE
 
 
 def _reap_late(child: Child) -> None:
@@ -205,9 +223,10 @@ class NodeProcesses:
         self._processes: dict[Member, _Process] = {}
         # Process groups of ended workers, until nothing is left of them.
         self._left: set[int] = set()
+        self._survivors: dict[DeviceId, Child] = {}
         self._liveness = Liveness(spec.health, time.monotonic())
         self._probe: Probe = ProcessProbe(self._liveness, self._process_ids)
-        self._decoder = msgspec.msgpack.Decoder(list[WorkerMessage])
+        self._decoder = msgspec.msgpack.Decoder(list[WorkerMessage | RankFailed])
 
     async def watch(self) -> None:
         """Check for hung workers, hung storage and a stall of the whole node, until canceled."""
@@ -255,7 +274,8 @@ class NodeProcesses:
         device = member.device
         spec = self._spec
         log = spec.logs / member.log_name
-        connection = self._spawner.fork(device)
+        survivor = None if thorough else self._survivors.pop(device, None)
+        connection = survivor.connection if survivor else self._spawner.fork(device)
         spool = open_worker_log(log)
         worker = WorkerSpec(
             member=member,
@@ -278,8 +298,16 @@ class NodeProcesses:
         readable = select.poll()
         readable.register(connection.fileno(), select.POLLIN)
         process = self._processes[member] = _Process(member, connection, log, spool, readable)
-        loop = asyncio.get_running_loop()
-        loop.add_reader(connection.fileno(), self._call, self._begin, process, worker)
+        if survivor is None:
+            loop = asyncio.get_running_loop()
+            loop.add_reader(connection.fileno(), self._call, self._begin, process, worker)
+            return
+        # If the process has died, its sentinel reveals that.
+        with suppress(OSError):
+            connection.send_bytes(b"")
+            send_output(connection, spool.pipe)
+            connection.send(worker)
+        self._follow(process, survivor)
 
     def send(self, message: AgentMessage, members: Collection[Member]) -> None:
         """Send `message` to these workers."""
@@ -333,6 +361,8 @@ class NodeProcesses:
     def kill_all(self) -> None:
         """Kill all workers without delivering any events."""
         loop = asyncio.get_running_loop()
+        for process in self._processes.values():
+            process.child = process.child or process.survivor
         children = [known.child for known in self._processes.values() if known.child is not None]
         for process in self._processes.values():
             loop.remove_reader(process.connection.fileno())
@@ -366,7 +396,7 @@ class NodeProcesses:
         loop = asyncio.get_running_loop()
         loop.remove_reader(connection.fileno())
         try:
-            process.child = self._spawner.begin(
+            child = self._spawner.begin(
                 connection, self._spec.worker_main, process.spool.pipe, worker
             )
         except (EOFError, OSError):
@@ -375,13 +405,18 @@ class NodeProcesses:
             del self._processes[member]
             self._deliver(events.NotForked(member))
             return
-        loop.add_reader(connection.fileno(), self._call, self._read, process)
-        loop.add_reader(process.child.sentinel, self._call, self._ended, process)
+        self._follow(process, child)
         for message in process.early:
             with suppress(OSError):
                 connection.send_bytes(message)
         if process.is_unwanted:
-            process.child.kill()
+            child.kill()
+
+    def _follow(self, process: _Process, child: Child) -> None:
+        process.child = child
+        loop = asyncio.get_running_loop()
+        loop.add_reader(process.connection.fileno(), self._call, self._read, process)
+        loop.add_reader(child.sentinel, self._call, self._ended, process)
 
     def _read(self, process: _Process) -> None:
         """Deliver the messages that are waiting on a worker's connection."""
@@ -391,6 +426,9 @@ class NodeProcesses:
                     if isinstance(message, WorkerHeartbeat):
                         self._liveness.observe(message.heartbeat, time.monotonic())
                         continue
+                    if isinstance(message, RankFailed):
+                        self._survived(process, message.status)
+                        return
                     if isinstance(message, ProfileProgress):
                         self._liveness.excuse(*process.member, message.pause, time.monotonic())
                     shown = with_redacted_errors(message, self._spec.secrets)
@@ -398,18 +436,42 @@ class NodeProcesses:
         except (EOFError, OSError):
             asyncio.get_running_loop().remove_reader(process.connection.fileno())
 
+    def _survived(self, process: _Process, status: int) -> None:
+        """Deliver the exit of a worker whose process lives on."""
+        assert process.child is not None
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(process.child.sentinel)
+        loop.remove_reader(process.connection.fileno())
+        process.survivor = process.child
+        self._report_end(process, status)
+
+    def _dismiss(self, survivor: Child) -> None:
+        def reap() -> None:
+            _reap_late(survivor)
+            self._left.add(survivor.pid)
+
+        survivor.kill()
+        survivor.connection.close()
+        asyncio.get_running_loop().add_reader(survivor.sentinel, reap)
+
     def _ended(self, process: _Process) -> None:
         """Kill the rest of a dead worker's process group, and deliver the worker's exit."""
-        member = process.member
         child = process.child
-        assert child is not None, f"{member} was not forked"
+        assert child is not None, f"{process.member} was not forked"
         loop = asyncio.get_running_loop()
         loop.remove_reader(child.sentinel)
         child.kill()
         self._read(process)
+        if process.survivor is not None:
+            # Its last message has begun the report.
+            return
         loop.remove_reader(process.connection.fileno())
         status = child.join()
         self._left.add(child.pid)
+        self._report_end(process, status)
+
+    def _report_end(self, process: _Process, status: int) -> None:
+        member = process.member
         process.child = None
         step = self._liveness.last_step(*member)
         self._liveness.ended(member.device, member.incarnation)
@@ -422,12 +484,21 @@ class NodeProcesses:
         def deliver(reading: asyncio.Task[str]) -> None:
             if reading.cancelled() or self._processes.pop(member, None) is None:
                 return
-            process.close()
             found = replace(exited, raised=reading.result() or exited.raised)
             shown = ProcessExited(**redacted(asdict(found), self._spec.secrets))
+            if (survivor := process.survivor) is None:
+                process.close()
+            else:
+                process.spool.close()
+                if process.is_unwanted or _points_to_gpu(found) or wait([survivor.sentinel], 0):
+                    self._dismiss(survivor)
+                else:
+                    self._survivors[member.device] = survivor
             self._deliver(events.WorkerEnded(member, shown, ended_at, step))
+            if survivor := self._survivors.pop(member.device, None):
+                self._dismiss(survivor)
 
-        process.reading = loop.create_task(self._recorded_error(process.log))
+        process.reading = asyncio.create_task(self._recorded_error(process.log))
         process.reading.add_done_callback(partial(self._call, deliver))
 
     async def _recorded_error(self, log: Path) -> str:

@@ -12,6 +12,8 @@ from everstep.elastic.protocol.recovery_checks import RecoveryKind
 NAMED_GPUS: Final = 8
 REPORT_BUG: Final = "report that bug to everstep's developers"
 """The end of the remedy for whatever a job has lost through everstep's own fault."""
+STANDBY_CONTEXTS: Final = "CUDA contexts in standby processes"
+"""The feature that a job does without once a rank has run out of memory beside one."""
 _OLD_REMEDY_OF_TRIAL: Final = (
     "other suspects still train, so if the errors stop, have these GPUs checked"
 )

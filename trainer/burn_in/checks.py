@@ -48,12 +48,15 @@ def check_device(
     """Check the matmuls and the memory of one device."""
     precision = torch.get_float32_matmul_precision()
     # TF32 and other fast substitutes for float32 round by more than the checks tolerate.
-    torch.set_float32_matmul_precision("highest")
+    # Setting even the same value would leave a trace in a standby, which later runs the script.
+    if precision != "highest":
+        torch.set_float32_matmul_precision("highest")
     try:
         for dtype in dtypes:
             yield _check_matmuls(device, dtype, level.products, multiply)
     finally:
-        torch.set_float32_matmul_precision(precision)
+        if precision != "highest":
+            torch.set_float32_matmul_precision(precision)
     began = time.perf_counter()
     wrong = wrong_word(level.memory, device, level.walks)
     passes = 3 + 2 * level.walks

@@ -9,7 +9,11 @@ from everstep.trainer.config.run import RunConfig
 
 
 def worker_main(connection: Connection, spec: WorkerSpec) -> None:
-    """Run a worker until the job is over."""
+    """Run a worker, and those that follow it in this process, until the job is over."""
     from everstep.trainer.megatron_loop.worker.supervisor import Supervisor
 
-    Supervisor(connection, spec, RunConfig.model_validate_json(spec.payload)).run()
+    worker: Supervisor | None = Supervisor(
+        connection, spec, RunConfig.model_validate_json(spec.payload)
+    )
+    while worker is not None:
+        worker = worker.run()

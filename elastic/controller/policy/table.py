@@ -30,7 +30,7 @@ from everstep.elastic.controller.policy.plain_command import reason_to_halt
 from everstep.elastic.controller.policy.restrictions import banned_gpus
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, Error, ErrorKind, Response
-from everstep.elastic.protocol.bans import REPORT_BUG, Ban, Source, Subject
+from everstep.elastic.protocol.bans import REPORT_BUG, STANDBY_CONTEXTS, Ban, Source, Subject
 from everstep.health.error_causes import OF_CONNECTING, OF_PEER_MEMORY, peer_in
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
@@ -238,7 +238,7 @@ def _avoid_bug(case: Case) -> Decision | None:
     banned = {ban.feature for ban in case.bans.active}
     feature = next((it for it in _ways_around_bug(case) if it and it not in banned), "")
     is_again = job.bug_after is not None and latest.committed <= job.bug_after + MEMORY_STEPS
-    if not (is_again or job.is_at_start_of_run):
+    if not (is_again or job.is_at_start_of_run or feature == STANDBY_CONTEXTS):
         # A rare race is not worth a feature.
         return Decision()
     if not feature and latest.error.why_hooks:

@@ -112,17 +112,15 @@ def kill_removed_gpus(folder, gpus_per_node):
     def gpu_of(member):
         return member.device.node * gpus_per_node + member.device.index
 
-    def ended(self, process, plain=NodeProcesses._ended):
-        # What is left of the worker must not report the GPU's death as its own error.
-        process.child.kill()
+    def report_end(self, process, status, plain=NodeProcesses._report_end):
         host.kill_gpu(gpu_of(process.member))
-        plain(self, process)
+        plain(self, process, status)
 
     def spawn(self, member, *args, plain=NodeProcesses.spawn, **kwargs):
         host.repair(gpu_of(member))
         plain(self, member, *args, **kwargs)
 
-    NodeProcesses._ended = ended
+    NodeProcesses._report_end = report_end
     NodeProcesses.spawn = spawn
 
 

@@ -39,7 +39,7 @@ def run_burn_in(spec: WorkerSpec, config: RunConfig, device: torch.device) -> Bu
 
 def await_burn_in(child: Child, spec: WorkerSpec, config: RunConfig) -> BurnInResult:
     """Wait for a child's result. One that hangs is killed, and the caller must join it later."""
-    seconds = _time_limit(spec, config)
+    seconds = time_limit(spec, config)
     if not child.connection.poll(seconds):
         dump_stacks(child.pid, "a burn-in that hangs")
         child.kill()
@@ -53,7 +53,7 @@ def await_burn_in(child: Child, spec: WorkerSpec, config: RunConfig) -> BurnInRe
     return result
 
 
-def _time_limit(spec: WorkerSpec, config: RunConfig) -> float:
+def time_limit(spec: WorkerSpec, config: RunConfig) -> float:
     """Return a limit that leaves the job time to start without the burn-in."""
     seconds = spec.health.spawn_timeout_seconds
     if spec.member.incarnation == 1:

@@ -31,12 +31,13 @@ from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.linux.system_calls import end_with, memfd_create
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import STDOUT, copies_of, say, survive_lost_output
-from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
+from everstep.trainer.megatron_loop.adapter import cuda_variables, own_gpu, preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
 from everstep.trainer.megatron_loop.base.children import receive, run_and_exit
 from everstep.trainer.megatron_loop.rank.rank import Rank
 from everstep.trainer.megatron_loop.worker.launch_script import run_until_exec
+from everstep.trainer.megatron_loop.worker.standby_context import Orders, Start
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import code_archive, code_changes
 from everstep.trainer.script.execs import Exec
@@ -55,7 +56,7 @@ class Standby:
     """The later changes to that code."""
     wrapper: tuple[str, ...]
     may_preload: bool
-    start: tuple[Gpu, RankContext | WarmUp] | None = None
+    start: Start | None = None
     """The rank that the process was given before it restarted its interpreter."""
     execs: int = 0
     """How many of the script's own execs are behind the process."""
@@ -70,10 +71,14 @@ class Standby:
                 self._start_wrapper(worker)
             if is_forked:
                 self._use_code(worker)
-            # A large plan does not fit into the socket, and the worker must not wait for it.
-            coming = ThreadPoolExecutor(1).submit(lambda: self.start or receive(worker))
+            coming = self.start or Orders(worker)
             is_fit = self._preload()
-            self._become_rank(worker, coming.result(), is_fit=is_fit)
+            if isinstance(coming, Orders):
+                coming = coming.await_start(self._imports if is_fit else ())
+        # The worker is another one if its last rank has failed.
+        spec = coming[1].spec
+        with recording_errors(spec):
+            replace(self, spec=spec)._become_rank(worker, coming, is_fit=is_fit)
 
     def _run_early(self, worker: Connection, *, is_forked: bool) -> NoReturn:
         setproctitle("everstep early standby")
@@ -96,9 +101,7 @@ class Standby:
             setproctitle(f"everstep {job} {spec.member} standby")
             replace(self, job=job, spec=spec)._become_rank(worker, coming.result(), is_fit=is_fit)
 
-    def _become_rank(
-        self, worker: Connection, start: tuple[Gpu, RankContext | WarmUp], *, is_fit: bool
-    ) -> NoReturn:
+    def _become_rank(self, worker: Connection, start: Start, *, is_fit: bool) -> NoReturn:
         if not is_fit:
             replace(self, may_preload=False, start=start)._restart_interpreter(worker)
         gpu, order = start
@@ -106,6 +109,9 @@ class Standby:
         files = (order if isinstance(order, WarmUp) else order.megatron).changed_files
         if files != self.files:
             replace(self, files=files, start=start).run(worker)
+        if self._imports:
+            preloading.set_cuda_variables(self._imports)
+            cuda_variables.remember()
         own_gpu.install(index=gpu.index)
         rank = Rank(worker, gpu, self._imports)
         if isinstance(order, WarmUp):

@@ -6,9 +6,9 @@ ready, which becomes the next rank unless the last one has stayed. Other childre
 (`worlds`), read a checkpoint ahead, check an update of the job's command, and test the network.
 
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
-heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
-same code or signal, so that the agent sees the original failure. Neither holds for a process that
-leaves the script, rests or warms up, nor for one that a network error crashes.
+heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker fails with the
+same code or signal, though its process and standby may live on (`succession`). Neither holds for a
+process that leaves the script, rests or warms up, nor for one that a network error crashes.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.linux.threads import Threads
+from everstep.elastic.protocol.bans import STANDBY_CONTEXTS
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
@@ -52,6 +53,8 @@ from everstep.elastic.protocol.messages import (
     Ready,
     RecoveryPhase,
     SaveRequested,
+    ScriptRaised,
+    StepDone,
     Stop,
     StorageHolds,
     WarmSpares,
@@ -63,6 +66,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate, Update
 from everstep.elastic.run_files.debug_log import debug_log
+from everstep.elastic.run_files.output import say
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit
@@ -91,10 +95,13 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
     status_behind_shell,
 )
 from everstep.trainer.megatron_loop.worker.command_probe import stopped_processes
-from everstep.trainer.megatron_loop.worker.gpu_check import check_gpu
+from everstep.trainer.megatron_loop.worker.context_policy import ContextPolicy
+from everstep.trainer.megatron_loop.worker.gpu_check import CheckedGpu, check_gpu
 from everstep.trainer.megatron_loop.worker.pair_tester import PairTester
 from everstep.trainer.megatron_loop.worker.stand_in import StandIn
 from everstep.trainer.megatron_loop.worker.standby import Standby
+from everstep.trainer.megatron_loop.worker.standby_context import TakeContext
+from everstep.trainer.megatron_loop.worker.succession import KEPT_CONTEXT, Legacy, outlive
 from everstep.trainer.megatron_loop.worker.update_checker import UpdateChecker
 from everstep.trainer.script import code_archive
 
@@ -106,15 +113,21 @@ spare has taken its rank, the imports would only compete with that recovery."""
 class Supervisor:
     """A worker process, which starts, keeps and kills the ranks on one GPU.
 
-    `agent` is its connection to the node's agent.
+    `agent` is its connection to the node's agent. `legacy` is from the last worker in this process.
     """
 
-    def __init__(self, agent: Connection, spec: WorkerSpec, config: RunConfig) -> None:
+    def __init__(
+        self, agent: Connection, spec: WorkerSpec, config: RunConfig, legacy: Legacy | None = None
+    ) -> None:
         self._agent = agent
         self._spec = spec
         self._config = config
         grace_seconds = min(GRACE_SECONDS, spec.health.quiesce_timeout_seconds / 2)
         self._has_hooks = self._may_preload = not config.megatron.why_no_hooks
+        self._legacy = legacy
+        self._contexts = legacy.contexts if legacy else ContextPolicy(spec.member.device)
+        self._failure: int | None = None
+        """The exit status of the rank whose death has ended this worker."""
         self._restarts = restarts.Restarts(
             spec.member,
             spec.health,
@@ -148,12 +161,12 @@ class Supervisor:
             spec.health.heartbeat_seconds, spec.health.heartbeat_timeout_seconds
         )
         self._log = ActivityLog(*spec.member, time.monotonic())
-        self._gpu = self._output_begins = 0
+        self._gpu = self._output_begins = self._step = 0
         self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
         self._from_rank = msgspec.msgpack.Decoder(list[RankMessage])
 
-    def run(self) -> None:
-        """Handle messages and process exits until the job is over, or the node's agent is gone."""
+    def run(self) -> Supervisor | None:
+        """Work until the job is over or the agent is gone, or return the worker that follows."""
         spec = self._spec
         adopt_orphans()
         debug_log.join(spec.debug_log, f"{spec.member} worker")
@@ -161,7 +174,8 @@ class Supervisor:
         if first is not None:
             first.introduce(self._config.job, spec)
             self._standby = first.child
-        gpu = check_gpu(spec, self._config, self._connections)
+        tested = self._inherit(self._legacy) if self._legacy else None
+        gpu = tested or check_gpu(spec, self._config, self._connections)
         if gpu.dying is not None:
             self._dying.append(gpu.dying)
         self._gpu = gpu.index_on_host
@@ -183,6 +197,7 @@ class Supervisor:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
                 self._check_store()
+                self._check_standby()
                 self._reap_dying()
                 self._watch_command(now)
                 if now >= standby_at and self._rank is None:
@@ -193,6 +208,31 @@ class Supervisor:
                     cpu_seconds = self._cpu_seconds(self._rank)
                     if (heartbeat := self._stand_in.heartbeat(now, cpu_seconds)) is not None:
                         self._send(WorkerHeartbeat(heartbeat))
+        return None if self._failure is None else self._hand_over(self._failure, gpu)
+
+    def _inherit(self, legacy: Legacy) -> CheckedGpu | None:
+        """Take over the last worker's standby, and return the GPU if that has tested it."""
+        self._standby = legacy.standby
+        tests_gpu = self._contexts.can_start_cuda
+        legacy.introduce(self._spec, self._config, tests_gpu=tests_gpu)
+        gpu = legacy.await_test(self._spec, self._config) if tests_gpu else None
+        if gpu is not None:
+            if self._contexts.is_held:
+                say(KEPT_CONTEXT)
+            self._contexts.is_held = True
+        elif tests_gpu or self._contexts.is_held:
+            self._end_standby()
+        return gpu
+
+    def _hand_over(self, status: int, gpu: CheckedGpu) -> Supervisor:
+        """Fail as the rank has, but keep this process for the sake of a standby with imports."""
+        standby = self._standby
+        has_imports = self._may_preload and not self._config.script.wrapper
+        if standby is None or standby.has_ended or not has_imports:
+            exit_like_child(status)
+        others = [child for child in self._children if child is not standby]
+        spec = outlive(self._agent, status, standby, others)
+        return Supervisor(self._agent, spec, self._config, Legacy(standby, gpu, self._contexts))
 
     @property
     def _is_running(self) -> bool:
@@ -222,6 +262,8 @@ class Supervisor:
             self._read_rank(rank)
             if rank.sentinel in readable:
                 self._rank_ended(rank)
+        if self._failure is not None:
+            return False
         return self._agent.fileno() not in readable or self._read_agent()
 
     def _read_agent(self) -> bool:
@@ -240,6 +282,9 @@ class Supervisor:
                 self._plans.add(message)
                 plan = self._plans.newest()
                 assert plan is not None, "a plan was just added"
+                has_rank = self._rank is not None and not self._rank.is_killed
+                if self._contexts.must_give_way(plan, has_rank=has_rank):
+                    self._end_standby()
                 self._decide(Adopt(plan))
                 return True
             case CheckUpdate():
@@ -287,16 +332,42 @@ class Supervisor:
             if isinstance(last, Left):
                 # The script's next run would start its daemons a second time.
                 self._end_orphans()
-            self._decide(*messages)
+            self._decide(*map(self._note_memory, messages))
+
+    def _note_memory(self, message: RankMessage) -> RankMessage:
+        """Give the standby a context if a step has left room, and keep that from the planner."""
+        if not isinstance(message, StepDone):
+            return message
+        self._step = message.step + 1
+        if message.memory is None:
+            return message
+        reading = self._contexts.for_planner(message.memory)
+        # Like a rank that stays, the standby keeps its context whichever rank it becomes.
+        may_stay = self._config.megatron.may_stay
+        if may_stay and self._contexts.observe(self._assignment.plan, reading):
+            with suppress(OSError):
+                self._fork_standby().connection.send(TakeContext(self._gpu))
+        return msgspec.structs.replace(message, memory=reading)
+
+    def _check_standby(self) -> None:
+        """Replace a standby that has given up its context by one that only imports."""
+        if self._contexts.is_held and self._standby is not None and self._standby.has_ended:
+            self._contexts.gave_way(time.monotonic())
+            self._end_standby()
+            self._fork_standby()
+
+    def _end_standby(self) -> None:
+        if self._standby is not None:
+            self._discard(self._standby)
+        self._standby = None
+        self._contexts.is_held = False
 
     def _rank_ended(self, rank: Child) -> None:
         code = rank.join()
         self._rank = None
         if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
             self._may_preload = False
-            if self._standby is not None:
-                self._discard(self._standby)
-                self._standby = None
+            self._end_standby()
             if self._is_running:
                 self._end_orphans()
                 self._assign()
@@ -306,8 +377,9 @@ class Supervisor:
         has_crashed = status > 0 or -status in CRASH_SIGNALS
         if has_crashed and (error := self._network_error(status)):
             ended = restarts.RankEnded(error, by_network=True)
-        if self._restarts.is_failure(ended):
-            exit_like_child(status)
+        if self._restarts.is_failure(ended) and not (has_crashed and self._excuse()):
+            self._failure = status
+            return
         taking = Threads().submit(_take_error, self._spec.error_file)
         with suppress(TimeoutError):
             raised = taking.result(WAIT_SECONDS)
@@ -315,6 +387,21 @@ class Supervisor:
                 ended = restarts.RankEnded(raised, by_sigkill=ended.by_sigkill)
         self._end_orphans()
         self._decide(ended)
+
+    def _excuse(self) -> bool:
+        """Take the blame if the rank has run out of memory beside the standby's context."""
+        spec = self._spec
+        # Unlike the error file, the spool is not on storage that may hang.
+        output = output_since(spec.spool, self._output_begins)
+        if not self._contexts.takes_blame(output, time.monotonic()):
+            return False
+        self._end_standby()
+        why = "the rank ran out of GPU memory while its standby process held a CUDA context"
+        sender = self._assignment.plan.generation, spec.member
+        self._send(ScriptRaised(*sender, self._step, why, "", bug_in=STANDBY_CONTEXTS))
+        # Nor does the loss of this process say anything about recoveries in place.
+        self._decide(Left(why, is_by_choice=True))
+        return True
 
     def _network_error(self, status: int) -> str:
         """Return the network error behind a crash, or "". That may read torch's source."""
@@ -351,10 +438,7 @@ class Supervisor:
                 case restarts.RestAsSpare():
                     self._tell_rank(msgspec.msgpack.encode(Assigned(None)))
                 case restarts.KillRank(may_hang):
-                    assert self._rank is not None
-                    if may_hang:
-                        dump_stacks(self._rank.pid, "a rank that is killed and may hang")
-                    self._rank.kill()
+                    self._kill_rank(may_hang=may_hang)
                 case _:
                     reports.append(effect)
         if was_running and not self._is_running:
@@ -365,6 +449,13 @@ class Supervisor:
             self._end_reader()
         if reports:
             self._send(*reports)
+
+    def _kill_rank(self, *, may_hang: bool) -> None:
+        if self._rank is None:
+            return
+        if may_hang:
+            dump_stacks(self._rank.pid, "a rank that is killed and may hang")
+        self._rank.kill()
 
     def _handle(self, event: restarts.Event, now: float) -> list[restarts.Effect]:
         return debug_log.decide(self._restarts.handle, event, now)
@@ -435,6 +526,7 @@ class Supervisor:
             self._standby = None
         self._rank = self._fork_standby()
         self._standby = None
+        self._contexts.is_held = False
         self._tell_rank(start)
 
     def _fork_standby(self) -> Child:

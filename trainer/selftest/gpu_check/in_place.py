@@ -17,6 +17,7 @@ from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryCheckedEntry
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.megatron_loop.worker.succession import KEPT_CONTEXT
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.records import Records
 from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
@@ -38,6 +39,7 @@ class _Job(NamedTuple):
     recoveries: list[RanksKeptEntry]
     checks: list[RecoveryCheckedEntry]
     saved_iterations: set[int]
+    kept_contexts: int
 
 
 def repeated_aborts(session: Session) -> Iterator[Row]:
@@ -50,6 +52,11 @@ def repeated_aborts(session: Session) -> Iterator[Row]:
     faults.append({"phase": "backward", "kind": "sigstop", "heal_at_step": 0})
     job = _train(session, "aborts", gpus, faults, "parallel.min_replicas=2")
     yield from _survival(job, [gpus - 1] * len(faults))
+    yield promise(
+        "a killed rank's standby takes over with its CUDA context",
+        job.kept_contexts > 0,
+        f"{job.kept_contexts} times",
+    )
     if gpus > 2:
         yield _kept_communicators("communicators work after others were aborted", job)
     else:
@@ -168,4 +175,5 @@ def _train(
         [it for it in journal if isinstance(it, RanksKeptEntry)],
         [it for it in checks if it.kind == RecoveryKind.IN_PLACE],
         {it.step + 1 for it in journal if isinstance(it, CheckpointEntry)},
+        sum(KEPT_CONTEXT in log.read_text() for log in (folder / "run/logs").glob("node*.log")),
     )
