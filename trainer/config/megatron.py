@@ -215,12 +215,13 @@ class MegatronConfig(Settings):
     """What happens to healthy ranks in a recovery (docs/in-place.md). With `auto`, they keep their
     processes, compiled kernels and intact communicators where they can, and spares warm up. With
     `restart`, every rank gets a new process."""
-    warm_up: Literal["imports", "script"] = "imports"
-    """How far a spare warms up (docs/in-place.md). With `imports`, it loads the script's libraries,
-    and runs none of your code. With `script`, it runs your script for one step, which also starts
-    CUDA and compiles kernels. The ranks then do so too when a job starts, so that pipeline stages
-    compile side by side. That is for scripts that write and send nothing through native code while
-    EVERSTEP_WARM_UP is 1."""
+    warm_up: Literal["model", "imports", "script"] = "model"
+    """How a process warms up before it joins the job (docs/in-place.md). With `model`, it builds
+    the job's model from Megatron's flags and runs one iteration, without any of your code. With
+    `imports`, it only loads the script's libraries. With `script`, it runs your script for one
+    iteration, and so do the ranks when a job starts, so that pipeline stages compile side by side.
+    That is for scripts that write and send nothing through native code while EVERSTEP_WARM_UP is
+    1."""
     snapshots: bool = True
     """Copy the training state to host memory between steps. Without these snapshots, a recovery
     loads Megatron's newest checkpoint, and a planned restart saves a checkpoint first.

@@ -100,9 +100,10 @@ def test_stages_warm_up_only_with_data_indexes_and_while_it_pays(tmp_path):
 
 
 @pytest.mark.chaos
-def test_by_default_a_spare_warms_up_without_the_script(stock, tmp_path, monkeypatch):
+def test_a_spare_may_only_make_its_imports(stock, tmp_path, monkeypatch):
     monkeypatch.setenv("WARM_UP_TROUBLE", "crash")
-    job = run_job(tmp_path, FLAGS, **losing(2) | {"settings": []}, **OPTIONS)
+    options = losing(2) | {"settings": ["megatron.warm_up=imports"]}
+    job = run_job(tmp_path, FLAGS, **options, **OPTIONS)
     check_warm_spare_joined(job)
     assert job.entries("ranks_kept")[-1]["kept_ranks"] == 1
     check_same_bits(job, stock(FLAGS, ranks=2, **OPTIONS))

@@ -46,6 +46,7 @@ from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.steps import feature as steps
 from everstep.trainer.megatron_loop.adapter.steps import order
+from everstep.trainer.megatron_loop.adapter.warm_up.recipe import BRIDGE_RECORDING, RECORDING
 
 REMEDY: Final = "All nodes need the same Megatron"
 _IN_LEVELS: Final = {
@@ -67,11 +68,11 @@ def in_order() -> tuple[Feature, ...]:
         same_inputs = inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS
     elif isinstance(library.current(), Bridge):
         layouts = [bridge.BRIDGE_FEWER_REPLICAS, bridge.BRIDGE_GUESTS]
-        loop = [bridge.BRIDGE, bridge.BRIDGE_EXPORT]
+        loop = [bridge.BRIDGE, bridge.BRIDGE_EXPORT, BRIDGE_RECORDING]
         same_inputs = inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS
     else:
         layouts = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, MEGATRON_LM_GUESTS]
-        loop = [steps.MEGATRON_LM]
+        loop = [steps.MEGATRON_LM, RECORDING]
         same_inputs = inputs.SAME_INPUTS, inputs.LOADING_FLAGS
     return (
         *steps.WORKAROUNDS,

@@ -17,7 +17,7 @@ IN_CHECKPOINTING = ("ensure_directory_exists", "maybe_save_dataloader_state", "s
 """The functions that both libraries call from their module `checkpointing`."""
 
 
-def _view_of(args: Namespace, received: Any = None) -> Namespace:
+def view_of(args: Namespace, received: Any = None) -> Namespace:
     """Return `args` behind the container that `pretrain` has `received`, or else the global one.
 
     Up to 0.20, Megatron has no global container, and trains by `args`.
@@ -33,7 +33,7 @@ def parsed_flags(pretrain: Call | None = None) -> Namespace | None:
     """Return the view of the flags if Megatron-LM has validated them, without importing it."""
     args = getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
     received = pretrain.arguments.get("cfg_container") if pretrain else None
-    return None if args is None else _view_of(args, received)
+    return None if args is None else view_of(args, received)
 
 
 class Library:
@@ -63,7 +63,7 @@ class Library:
 
     def arguments(self) -> Namespace:
         """Return the job's settings by the names of their flags, wherever Megatron keeps them."""
-        return _view_of(self.parsed_arguments())
+        return view_of(self.parsed_arguments())
 
     def parsed_arguments(self) -> Namespace:
         """Return Megatron's `args` itself, in which a script or a fork may keep its own values."""

@@ -56,7 +56,8 @@ from everstep.trainer.megatron_loop.base.assignment import Assignments, Gpu, Ran
 from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 from everstep.trainer.megatron_loop.rank.inbox import Inbox
 from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
-from everstep.trainer.megatron_loop.warm_up.run import warm_up
+from everstep.trainer.megatron_loop.warm_up.record import Record
+from everstep.trainer.megatron_loop.warm_up.run import warm_up, warm_up_model
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import on_exec
 
@@ -66,6 +67,8 @@ if TYPE_CHECKING:
 
 PRELOAD_UNFIT: Final = 213
 """The exit code with which a rank asks its worker to start it again, with nothing preloaded."""
+Hooked = Callable[[], object]
+"""What a process does once Megatron's loop is imported and hooked."""
 
 
 class Rank:
@@ -130,14 +133,24 @@ class Rank:
     def warm_up(self, order: WarmUp) -> NoReturn:
         """Warm up, and then be the rank of any plans that need one."""
         _set_up_process()
-        if order.config.megatron.warm_up == "imports":
+        megatron = order.config.megatron
+        gpu = self._gpu.index
+        if megatron.warm_up == "script":
+            run_script = partial(self._run_alone, partial(self._run_script_alone, order))
+            why_not = warm_up(order.config, gpu, run_script, order.stage)
+        elif not self._preloaded or "torch" not in sys.modules:
+            why_not = "the script's imports cannot be made in advance"
+        elif megatron.warm_up == "imports":
             # CUDA must not start yet, because the script may still set its variables.
-            if not self._preloaded or "torch" not in sys.modules:
-                self._give_up(Left("the script's imports cannot be made in advance"))
             self._listen()
-            self._follow_plans("")
-        run_alone = partial(self._run_alone, order)
-        why_not = warm_up(order.config, self._gpu.index, run_alone, order.stage)
+            why_not = ""
+        elif megatron.modules:
+            why_not = "only the script can build a MIMO model; try megatron.warm_up=script"
+        elif _loop_of(order) not in sys.modules:
+            why_not = "Megatron cannot be imported before the script; try megatron.warm_up=script"
+        else:
+            run_model = partial(self._run_alone, partial(self._run_without_script, order))
+            why_not = warm_up_model(order, gpu, run_model)
         self._runs.accept_patches()
         self._follow_plans(why_not)
 
@@ -300,14 +313,10 @@ class Rank:
         if why := self._runs.cleanup_in_objects():
             self._give_up(Left(why, is_by_choice=True))
 
-    def _run_alone(self, order: WarmUp, join: Callable[[], object]) -> None:
-        def check_exit(error: BaseException) -> None:
-            if why := cleanup.on_stack(error):
-                self._give_up(Left(why))
-
+    def _run_alone(self, run: Callable[[Hooked], None], hooked: Hooked) -> None:
+        """Call `run` until its first iteration is over, and undo it."""
         try:
-            with unwinding.checked_by(check_exit):
-                self._run_with_hooks(order, join)
+            run(hooked)
         except BaseException as error:
             from everstep.trainer.megatron_loop.base.errors import Interrupted
 
@@ -339,10 +348,10 @@ class Rank:
             keeper.begin(assignment, _own_gpu, give_up)
         self._on_interruption(assignment, stop)
 
-    def _run_with_hooks(self, order: RankContext | WarmUp, join: Callable[[], object]) -> None:
+    def _run_with_hooks(self, order: RankContext | WarmUp, join: Hooked) -> None:
         """Run the script, and call `join` as soon as Megatron's loop is imported and hooked."""
         megatron = order.config.megatron
-        loop = BRIDGE_LOOP if megatron.bridge else MEGATRON_LOOP
+        loop = _loop_of(order)
         preloaded = self._preloaded
         self._preloaded = ()
         # The hooks import more of a preloaded Megatron, before the script can point to it.
@@ -358,6 +367,26 @@ class Rank:
             _run_script(order)
         if not self._has_hooks:
             raise RuntimeError(f"The script ended without importing {loop}.")
+
+    def _run_script_alone(self, order: WarmUp, join: Hooked) -> None:
+        def check_exit(error: BaseException) -> None:
+            if why := cleanup.on_stack(error):
+                self._give_up(Left(why))
+
+        with unwinding.checked_by(check_exit):
+            self._run_with_hooks(order, join)
+
+    def _run_without_script(self, order: WarmUp, train: Hooked) -> None:
+        """Call `train` under the conditions in which the script has imported Megatron."""
+        script = order.config.script.called
+        assert script is not None
+        conditions = partial(preloading.conditions_of, self._preloaded[-1])
+        with conditions():
+            self._install(order)
+        preloading.set_cuda_variables(self._preloaded)
+        self._runs.begin(script.module)
+        with conditions():
+            train()
 
     def _install(self, order: RankContext | WarmUp) -> None:
         """Create whatever the process needs only once, and does not have yet."""
@@ -387,6 +416,17 @@ class Rank:
             hooks.attach(self._data)
             full = order.config.parallel.tensor
             self._runs.use_degree(order.degree if isinstance(order, RankContext) else full)
+            if isinstance(order, RankContext):
+                self._prepare_warm_ups(order)
+
+    def _prepare_warm_ups(self, assignment: RankContext) -> None:
+        from everstep.trainer.megatron_loop.adapter import hooks
+        from everstep.trainer.megatron_loop.adapter.warm_up.recipe import Recorder
+
+        if assignment.rank == 0 and assignment.config.megatron.warm_up == "model":
+            # On fewer replicas, everstep may have changed the flags, as to recompute more.
+            keep = partial(Record.of(assignment).write_soon, replaces=assignment.has_all_replicas)
+            hooks.attach(Recorder(keep, self._runs.obstacle))
 
     def _look_for_handler(self, order: RankContext | WarmUp) -> None:
         """Ask for time to handle SIGTERM, in the ranks that torchrun would have too."""
@@ -446,6 +486,10 @@ class Rank:
                 act(message)
 
         self._inbox.deliver_to(receive)
+
+
+def _loop_of(order: RankContext | WarmUp) -> str:
+    return BRIDGE_LOOP if order.config.megatron.bridge else MEGATRON_LOOP
 
 
 def _ends_plan(message: Received, assignment: RankContext) -> TypeGuard[Quiesce]:

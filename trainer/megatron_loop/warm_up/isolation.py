@@ -69,9 +69,11 @@ class Isolation:
     """Isolates this process and its forks, from its creation until `end`.
 
     `refusal` says what the script was first kept from doing, even if another thread tried it.
+    It names the script as `actor`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, actor: str = "the script") -> None:
+        self._actor = actor
         self.refusal = ""
         self.is_active = True
         self._thread = _Thread()
@@ -107,7 +109,7 @@ class Isolation:
 
     def refuse(self, deed: str) -> NoReturn:
         """End the script, which does `deed`."""
-        self.refusal = self.refusal or f"the script {deed}"
+        self.refusal = self.refusal or f"{self._actor} {deed}"
         unwinding.leave(Refused(self.refusal))
 
     def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:

@@ -1,9 +1,10 @@
-"""Runs the script's start-up and first step alone, once for each kind of pipeline stage.
+"""Runs a job's start-up and first step alone, once for each kind of pipeline stage.
 
 That leaves the process with its CUDA context, its libraries' kernels and its compiled functions, so
-the other ranks need not wait for those when it takes a rank. A spare does so for any rank, and a
-new rank for its own stage (`payoff`). This module does not import torch, because the script may
-have to import it first.
+the other ranks need not wait for those when it takes a rank. By default, Megatron runs with the
+settings that rank 0 has recorded. With megatron.warm_up=script, the script itself runs, also in a
+job's first ranks (`payoff`). This module does not import torch, because the script may have to
+import it first.
 
 Kernels that only an evaluation, another TP rank or an unusual middle stage needs are still compiled
 after the process has joined.
@@ -24,15 +25,19 @@ from everstep.health.formatting import gist
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.base import variables
+from everstep.trainer.megatron_loop.base.assignment import WarmUp
 from everstep.trainer.megatron_loop.base.moved import MOVED
 from everstep.trainer.megatron_loop.warm_up import payoff
 from everstep.trainer.megatron_loop.warm_up.isolation import Isolation
+from everstep.trainer.megatron_loop.warm_up.record import Record
 
 VARIABLE: Final = "EVERSTEP_WARM_UP"
 """The environment variable that tells a script that it only pretends to be its rank."""
 
 RunScript = Callable[[Callable[[], None]], None]
 """Runs the script until `Interrupted` and frees it. Its argument attaches hooks to Megatron."""
+RunAlone = Callable[[Callable[[], None]], None]
+"""Does the same with its argument in the place of the script."""
 
 
 def warm_up(config: RunConfig, gpu: int, run_script: RunScript, stage: int | None = None) -> str:
@@ -54,7 +59,41 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript, stage: int | Non
         _forget_peak_memory()
         isolation.end()
     except BaseException as error:
-        return isolation.refusal or _describe(error)
+        return isolation.refusal or _describe(error, "the script")
+    return ""
+
+
+def warm_up_model(order: WarmUp, gpu: int, run_alone: RunAlone) -> str:
+    """Do as `warm_up`, but without the script. Megatron must be imported."""
+    from everstep.trainer.megatron_loop.adapter.warm_up import made_up, recipe
+
+    record = Record.of(order)
+    if not (content := record.await_content()):
+        return f"{record.path} lacks this start's flags; keep the run directory on shared storage"
+    isolation = Isolation("Megatron")
+
+    def pretrain() -> None:
+        _attach_hooks(isolation, [], is_spare=True)
+        # Megatron changes its settings, so each stage needs its own.
+        made_up.pretrain(recipe.unpickled(content))
+
+    try:
+        if isinstance(found := recipe.unpickled(content), str):
+            return found
+        # A job may have had fewer replicas since its start.
+        parallel = order.config.parallel
+        replicas = found.world_size // (parallel.tensor * parallel.pipeline)
+        parallel = parallel.model_copy(update={"replicas": replicas})
+        config = order.config.model_copy(update={"parallel": parallel})
+        ranks = ranks_to_play(config, order.stage)
+        _isolate_torch(isolation)
+        for rank in ranks if order.stage is None else ranks[-1:]:
+            with _playing(rank, config, gpu):
+                run_alone(pretrain)
+        _forget_peak_memory()
+        isolation.end()
+    except BaseException as error:
+        return isolation.refusal or _describe(error, "an iteration without the script")
     return ""
 
 
@@ -62,8 +101,8 @@ def ranks_to_play(config: RunConfig, own_stage: int | None = None) -> list[int]:
     """Return a rank of the first, a middle and the last pipeline stage of each of a job's models.
 
     A process that knows its `own_stage` needs only the first and that one.
-    Rank 0 comes first, because the others need its broadcasts. All have TP rank 0, and so get their
-    batches from the data set and not from a peer.
+    Rank 0 comes first, because a script's other ranks need its broadcasts. All have TP rank 0, and
+    so get their batches from the data set and not from a peer.
     """
     parallel = config.parallel
     megatron = config.megatron
@@ -139,7 +178,7 @@ def _forget_peak_memory() -> None:
         cuda.reset_peak_memory_stats()
 
 
-def _describe(error: BaseException) -> str:
+def _describe(error: BaseException, what: str) -> str:
     from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
     from everstep.trainer.script.tracebacks import users_frames
 
@@ -147,4 +186,4 @@ def _describe(error: BaseException) -> str:
         return str(error)
     frames = users_frames(error)[-1:]
     where = "".join(f" in line {it.lineno} of {Path(it.filename).name}" for it in frames)
-    return f"the script failed{where} as rank {os.environ.get('RANK')}: {gist(describe(error))}"
+    return f"{what} failed{where} as rank {os.environ.get('RANK')}: {gist(describe(error))}"

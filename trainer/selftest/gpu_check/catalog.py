@@ -38,6 +38,7 @@ def _checks() -> dict[str, Check]:
         "in place, selective aborts": in_place.repeated_aborts,
         "in place, other rank numbers": in_place.other_rank_numbers,
         "in place, warm spare": in_place.warm_spare,
+        "in place, spare with script": in_place.spare_warmed_by_script,
         "asynchronous saves": in_place.asynchronous_saves,
         "hangs, endless kernel": hangs.hung_kernel,
         "hangs, NCCL error": hangs.nccl_error,

@@ -78,18 +78,23 @@ def other_rank_numbers(session: Session) -> Iterator[Row]:
     yield _kept_communicators("a used communicator serves a group of other ranks", job)
 
 
-def warm_spare(session: Session) -> Iterator[Row]:
-    """Replace one of two ranks by a spare that has run a step alone."""
+def warm_spare(session: Session, warm_up: str = "model") -> Iterator[Row]:
+    """Replace one of two ranks by a spare that has run a step alone, as `warm_up` says."""
     if lacking := lacks(session, 3):
         yield lacking
         return
     # The ranks wait for the warm-up, which must not count as a hang.
     patient = f"health.progress_floor_seconds={session.limit_seconds}"
-    job = _train(
-        session, "spare", 2, [{"phase": "optimizer"}], patient, "megatron.warm_up=script", spares=1
-    )
+    settings = patient, f"megatron.warm_up={warm_up}"
+    name = "spare" if warm_up == "model" else f"spare-{warm_up}"
+    job = _train(session, name, 2, [{"phase": "optimizer"}], *settings, spares=1)
     yield from _survival(job, [1])
     yield promise("the spare joins warm", any(it.warm_spares for it in job.recoveries))
+
+
+def spare_warmed_by_script(session: Session) -> Iterator[Row]:
+    """Do the same with a spare that has run the script."""
+    return warm_spare(session, "script")
 
 
 def asynchronous_saves(session: Session) -> Iterator[Row]:

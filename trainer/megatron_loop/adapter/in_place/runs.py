@@ -90,6 +90,10 @@ class ScriptRuns:
             torch.compiler.reset()
         self._degree = degree
 
+    def obstacle(self) -> str:
+        """Return a clause that says why no process can run the script again, or "" so far."""
+        return self._modules.obstacle
+
     def accept_patches(self) -> None:
         """Take note of the functions that everstep has patched or restored since the last run."""
         self._modules.accept_patches()

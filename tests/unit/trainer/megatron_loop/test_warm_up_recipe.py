@@ -1,0 +1,78 @@
+"""What rank 0 leaves for the processes that warm up without the script."""
+
+import signal
+from argparse import Namespace
+from collections import defaultdict
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from everstep.trainer.megatron_loop.adapter.warm_up.recipe import pickled, unpickled
+from everstep.trainer.megatron_loop.warm_up import record
+from everstep.trainer.megatron_loop.warm_up.record import Record
+
+
+@dataclass
+class OwnSettings:
+    def __reduce__(self):
+        raise AssertionError("The user's code has run.")
+
+
+def own_function():
+    pass
+
+
+def test_megatrons_kinds_of_settings_come_back_equal():
+    flags = Namespace(
+        sizes=[1, (2.5, None)],
+        dtype=torch.bfloat16,
+        activation=torch.nn.functional.gelu,
+        layer=torch.nn.Linear,
+        exit_signal=signal.SIGTERM,
+        folder=Path("data"),
+        aliases=defaultdict(set, a={"b"}),
+        moe_token_dispatcher_type="alltoall",
+    )
+    assert unpickled(pickled(flags)) == flags
+    init = unpickled(pickled(partial(torch.nn.init.normal_, std=0.5)))
+    assert (init.func, init.keywords) == (torch.nn.init.normal_, {"std": 0.5})
+
+
+@pytest.mark.parametrize(
+    "value",
+    [OwnSettings(), OwnSettings, own_function, partial(own_function), lambda: 0, torch.ones(1)],
+)
+def test_anything_else_is_left_out(value):
+    flags = Namespace(own=value, hooks=[value, torch.relu])
+    assert unpickled(pickled(flags)) == Namespace(own=None, hooks=[torch.relu])
+
+
+def test_secrets_are_left_out_wherever_they_stand(monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "hidden-one")
+    flags = Namespace(
+        model="org/model?hidden-one",
+        logger=Namespace(wandb_api_key="hidden-two", project="llama"),
+        data=["s3://user:hidden-three@bucket"],
+    )
+    assert b"hidden" not in pickled(flags)
+    assert unpickled(pickled(flags)).logger == Namespace(wandb_api_key=None, project="llama")
+
+
+def test_only_the_same_start_and_command_accept_a_record(tmp_path, monkeypatch):
+    monkeypatch.setattr(record, "WAIT_SECONDS", 0)
+    own, other = (Record(tmp_path / record.FILE, key) for key in (b"own", b"other"))
+    assert own.await_content() == b""
+    own.write_soon(b"flags", replaces=True).result()
+    assert (own.await_content(), other.await_content()) == (b"flags", b"")
+    own.path.write_bytes(own.path.read_bytes() + b"!")
+    assert own.read() == b""
+
+
+def test_a_smaller_job_writes_its_record_only_if_there_is_none(tmp_path):
+    own = Record(tmp_path / record.FILE, b"own")
+    for content, replaces, kept in (b"1", False, b"1"), (b"2", True, b"2"), (b"3", False, b"2"):
+        own.write_soon(content, replaces=replaces).result()
+        assert own.read() == kept

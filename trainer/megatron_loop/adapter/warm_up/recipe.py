@@ -1,0 +1,193 @@
+"""Records what a process needs to build the job's model without the script.
+
+That is what Megatron has been given by the time it builds the model: its flags, or a config
+container. The copy leaves out secrets, and all objects and functions that are not plain settings
+of Megatron's, so loading it runs none of the user's code.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import pickle
+import re
+from argparse import Namespace
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, is_dataclass
+from enum import Enum
+from functools import partial
+from pathlib import PurePath
+from types import BuiltinFunctionType, FunctionType, SimpleNamespace
+from typing import Any, Final
+
+import torch
+
+from everstep.elastic.run_files import redaction
+from everstep.trainer.megatron_loop.adapter import library, preloading
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
+from everstep.trainer.megatron_loop.adapter.layer_patterns import model_classes
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+
+_PLAIN: Final = {type(None), bool, int, float, str, bytes, tuple, list, set, frozenset}
+_MAPPINGS: Final = {dict, OrderedDict, defaultdict}
+_SETTINGS: Final = (Namespace, SimpleNamespace, Enum, PurePath, partial, torch.dtype)
+_OF_KERNELS: Final = re.compile(
+    r"(?!.*(VISIBLE|CACHE|_DIR$|_HOME$))(CUDA|CUBLAS|CUDNN|NVTE|PYTORCH|TORCH[A-Z]*|TRITON)_"
+)
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """What the script has given to Megatron."""
+
+    args: Any
+    """Megatron-LM's flags, or None with Bridge."""
+    container: Any
+    """The config container, or None up to Megatron-LM 0.17."""
+    has_provider: bool
+    """Whether a function of the script builds the model."""
+    world_size: int
+    variables: dict[str, str]
+    """Those that the script has set after its imports, and that CUDA or a kernel may read."""
+    is_deterministic: bool
+
+
+class Recorder:
+    """The hooks with which rank 0 passes a pickled `Recipe`, or why none would do, to `keep`.
+
+    That happens after the first iteration, when `obstacle` knows whether a process in which
+    Megatron has run can still run the script.
+    """
+
+    def __init__(self, keep: Callable[[bytes], object], obstacle: Callable[[], str]) -> None:
+        self._keep = keep
+        self._obstacle = obstacle
+        self._variables = dict(os.environ)
+        self._given: Mapping[str, Any] = {}
+        self._pickled = b""
+        self._is_kept = False
+
+    def pretrain(self, call: Call) -> Any:
+        self._given = call.arguments
+        return call()
+
+    def set_up(self, call: Call) -> Any:
+        self._pickle(library.current().parsed_arguments(), self._given.get("cfg_container"))
+        return call()
+
+    def set_up_bridge(self, call: Call) -> Any:
+        self._pickle(None, call.arguments["cfg"])
+        return call()
+
+    def train_step(self, call: Call) -> Any:
+        result = call()
+        if not self._is_kept:
+            self._is_kept = True
+            why_not = self._obstacle() or self._unknown_part(call.arguments["model"])
+            self._keep(pickle.dumps(why_not) if why_not else self._pickled)
+        return result
+
+    def _pickle(self, args: Namespace | None, container: object) -> None:
+        changes = preloading.changes_since(self._variables)
+        recipe = Recipe(
+            args,
+            container,
+            has_provider=self._given.get("model_provider") is not None,
+            world_size=torch.distributed.get_world_size(),
+            variables={
+                name: value
+                for name, value in changes.items()
+                if value and _OF_KERNELS.match(name) and redaction.is_harmless(name, value)
+            },
+            is_deterministic=torch.are_deterministic_algorithms_enabled(),
+        )
+        try:
+            self._pickled = pickled(recipe)
+        # The job does not depend on this, whatever a fork keeps in its settings.
+        except Exception as error:
+            self._pickled = pickle.dumps(
+                f"copying Megatron's settings raised {type(error).__name__}"
+            )
+
+    def _unknown_part(self, model: list[Any]) -> str:
+        from megatron.core.utils import unwrap_model
+
+        if not self._pickled:
+            return "the script builds its model without Megatron's set-up"
+        # Only a GPTModel can be built from the flags alone.
+        known = model_classes()[:1] if self._given.get("model_provider") else model_classes()
+        for chunk in unwrap_model(list(model)):
+            own = [layer for layer in chunk.modules() if is_users(type(layer).__module__)]
+            if own or not isinstance(chunk, known):
+                name = type([*own, chunk][0]).__name__
+                return f"only the script can build its {name}; try megatron.warm_up=script"
+        return ""
+
+
+def pickled(settings: object) -> bytes:
+    """Pickle `settings` with None for each secret, and for each value that is not a setting."""
+    file = io.BytesIO()
+    _Pickler(file).dump(settings)
+    return file.getvalue()
+
+
+def unpickled(data: bytes) -> Any:
+    """Return the settings that were `pickled`."""
+    return _Unpickler(io.BytesIO(data)).load()
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self._secrets = redaction.secrets_of_environment()
+
+    def persistent_id(self, value: Any) -> tuple[object] | None:
+        """Return a tuple with the replacement of `value`, or None to keep it."""
+        if type(value) in _MAPPINGS:
+            # An object's attributes come as a dict, before their values.
+            texts = {name: it for name, it in value.items() if type(it) in (str, list, tuple)}
+            self._secrets |= redaction.secrets_of_config(texts)
+        if type(value) is str and redaction.without_secrets(value, self._secrets) != value:
+            return (None,)
+        if type(value) is list and not all(map(_is_setting, value)):
+            # Megatron would call a None among a model's hooks.
+            return ([*filter(_is_setting, value)],)
+        return None if _is_setting(value) else (None,)
+
+
+class _Unpickler(pickle.Unpickler):
+    def persistent_load(self, replacement: Any) -> Any:
+        return replacement[0]
+
+
+def _is_setting(value: Any) -> bool:
+    if type(value) in _PLAIN or type(value) in _MAPPINGS:
+        return True
+    if isinstance(value, type | FunctionType | BuiltinFunctionType):
+        return "<" not in value.__qualname__ and not is_users(value.__module__)
+    if type(value) is partial:
+        return _is_setting(value.func)
+    return _is_setting(type(value)) and (is_dataclass(value) or isinstance(value, _SETTINGS))
+
+
+_NAME = "recording the model for warm-ups"
+_WITHOUT = "Spares stay cold."
+
+RECORDING: Final = Feature(
+    _NAME,
+    _WITHOUT,
+    hooks={Recorder: {"train_step(model)": Recorder.train_step}},
+    # A script's wrappers may still change the settings.
+    inner_hooks={
+        Recorder: {"pretrain": Recorder.pretrain, "setup_model_and_optimizer": Recorder.set_up}
+    },
+)
+
+BRIDGE_RECORDING: Final = Feature(
+    _NAME,
+    _WITHOUT,
+    hooks={Recorder: {"train_step(model)": Recorder.train_step}},
+    inner_hooks={Recorder: {"setup_model_and_optimizer(cfg)": Recorder.set_up_bridge}},
+)
