@@ -33,6 +33,8 @@ class Allocation:
     """Whether `node` is settled, rather than the number that this node claims if it is free."""
     is_array_task: bool = False
     """Whether this node is a task of a Slurm job array, with a time limit of its own."""
+    is_single: bool = False
+    """Whether this node is a Slurm job of its own, which the job under `name` has submitted."""
 
     def is_requeue_of(self, name: str) -> bool:
         """Return whether `name` is an earlier start of this Slurm job, which Slurm has ended."""

@@ -4,8 +4,8 @@ Every node runs an agent. The first few nodes, called servers, also run a contro
 the job's private etcd.
 
 Slurm signals all nodes of a job, so under Slurm a signal saves a checkpoint and ends the job.
-Elsewhere, a signal may be meant for one node, so that node drains. Controllers ignore signals. etcd
-cannot ignore them, so it is restarted immediately.
+Elsewhere, and in the job of a single node, a signal may be meant for one node, so that node drains.
+Controllers ignore signals. etcd cannot ignore them, so it is restarted immediately.
 
 A node that joins late runs no etcd, because an etcd member that has forgotten its Raft votes must
 not vote again. So a launch ends when its etcd loses the quorum, or would lose it to a drain. Every
@@ -33,6 +33,7 @@ from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
 from everstep.elastic.allocation.removals import ANSWER_SECONDS, QUESTION_SECONDS, QUESTIONS
+from everstep.elastic.allocation.replacing import Replacing
 from everstep.elastic.allocation.slurm import follow_drains, report_broken
 from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.allocation.slurm_stops import SlurmStops
@@ -53,13 +54,14 @@ from everstep.elastic.launch.stored_job import (
     claimed,
     is_stopped_by_user,
     latest_stop_request,
+    read_agents,
     read_job,
     request_stop,
 )
 from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.linux.threads import Threads, in_thread
-from everstep.elastic.protocol.keys import encode, key_of, start_key
-from everstep.elastic.protocol.messages import Stop, StopRequested, StoreMessage
+from everstep.elastic.protocol.keys import agent_key, decode, encode, key_of, start_key
+from everstep.elastic.protocol.messages import AgentRecord, Stop, StopRequested, StoreMessage
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.store.port import AlreadyExists, Store, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdFailed, PrivateEtcd
@@ -206,6 +208,8 @@ class _Node:
         self._watch.has_store = True
         over = self._start(wait_until_over(store, self._job))
         self._start_watching(store)
+        if work.slurm_job is not None:
+            self._start_side_job("Watching for a successor", partial(self._leave_if_taken, store))
         if keeper is not None:
             self._admit_controller(keeper, store)
         node = work.allocation.node
@@ -300,6 +304,21 @@ class _Node:
             # An answer that comes later still counts.
             await asyncio.wait([self._start(ask(self._work.slurm_job))], timeout=ANSWER_SECONDS)
 
+    async def _leave_if_taken(self, store: Store) -> None:
+        """Leave if another host has this number, as when a node returns after its replacement."""
+        allocation = self._work.allocation
+        host = self._work.kube_node or allocation.node_name
+        key = agent_key(self._job, allocation.node)
+        while True:
+            await asyncio.sleep(LOOK_SECONDS)
+            if self._agent is not None and self._agent.has_lease:
+                continue
+            holder = decode(self._job, key, value) if (value := await store.get(key)) else None
+            if isinstance(holder, AgentRecord) and holder.host != host:
+                self._notify(f"{host} leaves, because {holder.host} is now node{holder.node}.")
+                self._give_up()
+                return
+
     async def _ask_if_member_leaves(self, store: Store) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(END_SECONDS):
@@ -352,8 +371,11 @@ class _Node:
             self._start_side_job("Watching Slurm's drains", follow)
             stops = SlurmStops(work.slurm_job, work.run, work.slurm, store, name, self._notify)
             self._start_side_job("Watching the time limit", stops.at_time_limit)
-            on_sigterm = partial(stops.on_sigterm, self._is_terminated)
-            self._start_side_job("Watching the batch script", on_sigterm)
+            replacing = Replacing(work.slurm_job, work.run, work.slurm, store, name, self._notify)
+            self._start_side_job("Replacing lost nodes", replacing.follow)
+            if not work.allocation.is_single:
+                on_sigterm = partial(stops.on_sigterm, self._is_terminated)
+                self._start_side_job("Watching the batch script", on_sigterm)
             if work.forecast is not None:
                 grow = partial(stops.to_grow, work.has_trained, work.forecast)
                 self._start_side_job("Watching the nodes", grow)
@@ -363,6 +385,10 @@ class _Node:
     @property
     def _is_under_slurm(self) -> bool:
         return self._work.allocation.is_slurm or self._work.allocation.is_array_task
+
+    @property
+    def _is_signaled_with_all(self) -> bool:
+        return self._work.allocation.is_slurm and not self._work.allocation.is_single
 
     def _signalled(self, number: int) -> None:
         work = self._work
@@ -390,7 +416,7 @@ class _Node:
         while not (await asyncio.wait([leaving], timeout=END_SECONDS))[0]:
             if await self._watch.is_store_lost(leaving):
                 self._lose_store()
-            if not leaving.done() and not self._work.allocation.is_slurm:
+            if not leaving.done() and not self._is_signaled_with_all:
                 self._end(None)
         if name != "SIGTERM" and leaving.result():
             # A warning may be followed by the real end before the checkpoint is complete.
@@ -402,14 +428,29 @@ class _Node:
         work = self._work
         store = await asyncio.shield(self._joined)
         assert self._agent is not None
+        if work.allocation.is_single and await self._is_indispensable(store):
+            # A drain would end the job, which after a loss waits for the next single node.
+            self._give_up()
+            return False
         # The first time limit in an array ends all its tasks, so that the next ones start together.
         is_time_limit = work.allocation.is_array_task and signal_name == "SIGUSR1"
-        ends_job = work.allocation.is_slurm or is_time_limit
+        ends_job = self._is_signaled_with_all or is_time_limit
         if ends_job or not await self._may_leave(store) or await self._are_all_terminated(store):
+            if work.allocation.is_single:
+                # The main job may have been preempted too, and then launches nothing again.
+                ends_job = await latest_stop_request(store, self._job) is not None
             await self._ask_to_stop(signal_name, meets_again=work.may_meet_again and not ends_job)
             return True
         self._agent.drain()
         return False
+
+    async def _is_indispensable(self, store: Store) -> bool:
+        """Return whether the job trains on, and cannot do so without this node."""
+        forecast = self._work.forecast
+        if forecast is None or await latest_stop_request(store, self._job) is not None:
+            return False
+        others = len(await read_agents(store, self._job)) - 1
+        return not await in_thread(forecast, others)
 
     async def _ask_to_stop(self, signal_name: str, *, meets_again: bool = False) -> None:
         work = self._work

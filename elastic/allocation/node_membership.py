@@ -56,6 +56,8 @@ class NodeInfo(msgspec.Struct, frozen=True):
     """The step of the latest checkpoint, or -1 if there is none."""
     is_unread: bool = False
     """Whether `settings` are not those of a successful read of the script."""
+    is_single: bool = False
+    """Whether the node is a Slurm job of its own, for which no batch script of the job waits."""
 
 
 class End(msgspec.Struct, frozen=True):

@@ -1,6 +1,6 @@
 """When a Slurm job asks for a new allocation, and on which nodes. This module is pure.
 
-Slurm adds no node to a running job, so only a requeue replaces a lost one.
+Slurm adds no node to a running job, so a requeue replaces those that `single_nodes` cannot.
 
 Slurm's hold of two minutes is kept if the job has saved nothing and asks for no other nodes, since
 an outage of the storage may pass meanwhile. It also remains if Slurm refuses the update, as 22.05

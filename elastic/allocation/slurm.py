@@ -29,7 +29,7 @@ from everstep.elastic.allocation.requeues import Partition
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.controller.takeover import read_snapshot
 from everstep.elastic.launch.kube_nodes import drain_requests
-from everstep.elastic.launch.stored_job import is_leader
+from everstep.elastic.launch.stored_job import is_leader, read_agents
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
 from everstep.elastic.protocol.messages import DrainRequested, DrainSource
@@ -45,6 +45,9 @@ Despite --no-kill, srun kills the step when its connection to one node is reset,
 SLURM_PTY_PORT is set (step_launch.c, Slurm 22.05 to 26.05). Without --pty, the port is not used.
 SLURM_OOM_KILL_STEP overrides TaskPluginParam=OOMKillStep. Unlike --oom-kill-step=0, it is also
 accepted by Slurm before 24.11."""
+SINGLE_NODE = "EVERSTEP_SINGLE_NODE"
+"""The environment variable that marks the job of a single node, and has the main job's variables.
+Only a batch script that names it is submitted again, since it must end after its srun there."""
 REPORTED = "everstep: "
 """The prefix of the drain reason that a job sets in Slurm. The job keeps using the node's other
 GPUs."""
@@ -55,6 +58,13 @@ BUSY = ("allocated", "mixed", "completing", "planned")
 """The states of a healthy node that is not idle."""
 
 _log = logging.getLogger(__name__)
+
+
+def job_id(environment: Mapping[str, str]) -> str:
+    """Return the job's ID for Slurm's commands. That of an array's last task names all tasks."""
+    if "SLURM_ARRAY_TASK_ID" in environment:
+        return f"{environment['SLURM_ARRAY_JOB_ID']}_{environment['SLURM_ARRAY_TASK_ID']}"
+    return environment["SLURM_JOB_ID"]
 
 
 def slurm_allocation(environment: Mapping[str, str]) -> Allocation | None:
@@ -78,6 +88,7 @@ def slurm_allocation(environment: Mapping[str, str]) -> Allocation | None:
         devices=int(environment.get("SLURM_GPUS_ON_NODE", 0)) or None,
         peer=environment["SLURM_LAUNCH_NODE_IPADDR"],
         is_slurm=True,
+        is_single=bool(environment.get(SINGLE_NODE)),
     )
 
 
@@ -100,7 +111,7 @@ def step_nodes(environment: Mapping[str, str]) -> list[NodeState]:
 
 def node_states() -> dict[str, SlurmNode] | None:
     """Return the state of every Slurm node by name, or None if sinfo fails."""
-    if (listed := _ask("sinfo", "--all", "--Node", "--noheader", "--format=%N|%T|%E")) is None:
+    if (listed := ask("sinfo", "--all", "--Node", "--noheader", "--format=%N|%T|%E")) is None:
         return None
     states = {}
     for name, state, why in re.findall(r"^([^|\n]+)\|([^|\n]+)\|(.*)", listed, re.M):
@@ -144,13 +155,13 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
         # The other options are about surviving the loss of a node.
         return
     job = environment["SLURM_JOB_ID"]
-    script = _ask("scontrol", "write", "batch_script", job, "-")
+    script = batch_script(job)
     if script and not re.search(r"^#SBATCH.*\s(--no-kill|-k)(\s|$)", script, re.M):
         yield (
             "The batch script lacks #SBATCH --no-kill. Unless you passed that option to sbatch, a "
             "lost node ends the job."
         )
-    step = _ask("scontrol", "show", "step", f"{job}.{environment['SLURM_STEP_ID']}") or ""
+    step = ask("scontrol", "show", "step", f"{job}.{environment['SLURM_STEP_ID']}") or ""
     for pid in re.findall(r"SrunHost:Pid=\S+:(\d+)", step):
         with suppress(psutil.Error):
             srun = psutil.Process(int(pid))
@@ -164,6 +175,11 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
                     "A reset of one of srun's connections will end the job. Put SLURM_PTY_PORT=0 "
                     "before srun."
                 )
+
+
+def batch_script(job: str) -> str:
+    """Return a job's batch script, or "" if it has none or Slurm does not answer."""
+    return ask("scontrol", "write", "batch_script", job, "-") or ""
 
 
 def _shell_above(task: str) -> str:
@@ -187,7 +203,7 @@ def end_time(job: str) -> float | None:
     to 90 s once somebody has set the job's EndTime.
     """
     options = "--noheader", "--format=%e", f"--jobs={job}"
-    answer = (_ask("squeue", *options) or "").strip()
+    answer = (ask("squeue", *options) or "").strip()
     if answer.isdecimal():
         return float(answer)
     return math.inf if answer == "NONE" else None
@@ -198,9 +214,9 @@ def read_partition(job: str, own: Collection[str]) -> Partition | None:
 
     `own` are the nodes that the job was given. Only nodes like them count.
     """
-    fields = _fields(_ask("scontrol", "show", "job", job))
+    fields = _fields(ask("scontrol", "show", "job", job))
     options = "--all", "--Node", "--noheader", "--format=%N|%T|%G|%f|%R"
-    rows = [line.split("|") for line in (_ask("sinfo", *options) or "").splitlines()]
+    rows = [line.split("|") for line in (ask("sinfo", *options) or "").splitlines()]
     rows = [row for row in rows if row[4:] == [fields.get("Partition")]]
     if not rows:
         return None
@@ -215,7 +231,7 @@ def read_partition(job: str, own: Collection[str]) -> Partition | None:
     states = {name: state.rstrip("~+") for name, state, *_ in rows if kinds[name] in own_kinds}
     free = "idle"
     if "Reservation" in fields:
-        shown = _fields(_ask("scontrol", "show", "reservation", fields["Reservation"]))
+        shown = _fields(ask("scontrol", "show", "reservation", fields["Reservation"]))
         states = {name: states[name] for name in hosts_in(shown.get("Nodes", "")) if name in states}
         free = "reserved"
     return Partition(
@@ -229,47 +245,59 @@ def read_partition(job: str, own: Collection[str]) -> Partition | None:
 
 def forbids_requeue(job: str) -> bool:
     """Return whether Slurm says that it would not requeue a job."""
-    fields = _fields(_ask("scontrol", "show", "job", job))
+    fields = _fields(ask("scontrol", "show", "job", job))
     return "0" in (fields.get("Requeue"), fields.get("BatchFlag"))
 
 
 def is_running(job: str) -> bool:
     """Return whether Slurm says that a job runs, and so was neither cancelled nor requeued."""
-    return _fields(_ask("scontrol", "show", "job", job)).get("JobState") == "RUNNING"
+    return _fields(ask("scontrol", "show", "job", job)).get("JobState") == "RUNNING"
 
 
 def requeue(job: str, changes: Sequence[str] = ()) -> bool:
     """Requeue a job, which sends SIGTERM to its processes. Return whether Slurm agreed."""
-    has_agreed = _ask("scontrol", "requeue", job) is not None
+    has_agreed = ask("scontrol", "requeue", job) is not None
     # One at a time, so that a change that the site refuses costs no other.
     for change in changes if has_agreed else ():
-        _ask("scontrol", "update", f"JobId={job}", change)
+        ask("scontrol", "update", f"JobId={job}", change)
     return has_agreed
+
+
+def config() -> str:
+    """Return the cluster's configuration, or "" if Slurm does not answer."""
+    return ask("scontrol", "show", "config") or ""
 
 
 def node_timeout() -> float:
     """Return the seconds after which Slurm gives up on a silent node."""
-    found = re.search(r"SlurmdTimeout\s*= (\d+)", _ask("scontrol", "show", "config") or "")
+    found = re.search(r"SlurmdTimeout\s*= (\d+)", config())
     return float(found[1]) if found else 300.0
 
 
 def hosts_in(hostlist: str) -> list[str]:
     """Return the names in a list such as ``gpu[01-03]``, or none if scontrol fails."""
-    return (_ask("scontrol", "show", "hostnames", hostlist) or "").split() if hostlist else []
+    return (ask("scontrol", "show", "hostnames", hostlist) or "").split() if hostlist else []
 
 
 def _fields(shown: str | None) -> dict[str, str]:
-    pairs = re.findall(r"(\S+?)=(\S*)", shown or "")
-    return {name: value for name, value in pairs if value != "(null)"}
+    # The user's own words take the rest of their line.
+    pattern = r"(JobName|Comment|Command|SubmitLine|WorkDir|Std\w+)=(.*)|(\S+?)=(\S*)"
+    pairs = (found[:2] if found[0] else found[2:] for found in re.findall(pattern, shown or ""))
+    return {name: value.strip() for name, value in pairs if value != "(null)"}
+
+
+def job_fields(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return what scontrol shows of this process's job, which is nothing if it fails."""
+    job = environment["SLURM_JOB_ID"]
+    # The ID of an array or a heterogeneous job also shows its other parts.
+    records = map(_fields, (ask("scontrol", "show", "job", job) or "").split("\n\n"))
+    return next((record for record in records if record.get("JobId") == job), {})
 
 
 def job_status(environment: Mapping[str, str]) -> JobStatus | None:
     """Return the status of this process's job, or None if Slurm does not answer."""
-    job = environment["SLURM_JOB_ID"]
-    # The ID of an array or a heterogeneous job also shows its other parts.
-    records = map(_fields, (_ask("scontrol", "show", "job", job) or "").split("\n\n"))
-    fields = next((record for record in records if record.get("JobId") == job), None)
-    if fields is None:
+    fields = job_fields(environment)
+    if not fields:
         return None
     # A step may span several parts of a heterogeneous job.
     nodes = "" if "HetJobId" in fields else fields.get("NodeList", "")
@@ -291,7 +319,7 @@ def end_if_script_is_lost(
     With --no-kill, Slurm keeps a job allocated until its time limit even after the node with the
     batch script is lost. Only a pending job can be changed, so the caller must ignore SIGTERM.
     """
-    job = environment["SLURM_JOB_ID"]
+    job = job_id(environment)
     has_srun = _reaches_srun(environment)
     status = job_status(environment)
     if status is None or not status.script_node:
@@ -300,7 +328,7 @@ def end_if_script_is_lost(
         requeue(job, [status.without_script_node])
     is_orphaned = status.is_running and not (has_srun and status.has_script_node)
     if is_orphaned and not (again and requeue(job, changes)):
-        _ask("scancel", job)
+        ask("scancel", job)
 
 
 def _reaches_srun(environment: Mapping[str, str]) -> bool:
@@ -332,6 +360,8 @@ async def follow_drains(
             continue
         if (states := await in_thread(node_states)) is None:
             continue
+        # A single node may have taken the number of a host that is now drained for repair.
+        names = {**names, **{agent.node: agent.host for agent in await read_agents(store, job)}}
         found = await store.get_prefix(f"{job_prefix(job)}requests/drain/")
         requests = (decode(job, key, value) for key, value in found.values.items())
         asked = {
@@ -392,10 +422,11 @@ async def report_broken(agent: Agent, name: str, seconds: float) -> None:
             if stats.devices[device] is DeviceState.FAILED and not stats.fault_has_fired
         ]
     update = f"NodeName={name}", "State=DRAIN", f"Reason={REPORTED}{', '.join(broken)}"
-    await in_thread(_ask, "scontrol", "update", *update)
+    await in_thread(ask, "scontrol", "update", *update)
 
 
-def _ask(*command: str) -> str | None:
+def ask(*command: str, environment: Mapping[str, str] = os.environ) -> str | None:
+    """Return a command's output, or None if it fails. A host's shell has its own `environment`."""
     shell = host_shell()
     if shell is None and shutil.which(command[0]) is None:
         return None
@@ -408,7 +439,7 @@ def _ask(*command: str) -> str | None:
             errors="replace",
             check=True,
             timeout=COMMAND_SECONDS,
-            env=os.environ | {"SLURM_TIME_FORMAT": "%s"},
+            env={**environment, "SLURM_TIME_FORMAT": "%s"},
         ).stdout
     except (OSError, subprocess.SubprocessError) as error:
         problem = getattr(error, "stderr", None) or error

@@ -6,6 +6,7 @@ runs, since a preemption may leave no time for that, and the node that reports t
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import math
 import tempfile
@@ -22,6 +23,8 @@ from msgspec.structs import replace
 from everstep.elastic.allocation import requeues, slurm
 from everstep.elastic.allocation.removals import KILL_RETRY_SECONDS
 from everstep.elastic.allocation.requeues import Partition, Requeue, RequeueRecord, Training
+from everstep.elastic.allocation.single_jobs import SingleJobs
+from everstep.elastic.allocation.single_nodes import SingleNodes
 from everstep.elastic.allocation.time_limit import UNKNOWN, TimeLimit
 from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.config.slurm import SlurmConfig
@@ -30,7 +33,7 @@ from everstep.elastic.linux.file_systems import check_answers, outage_in
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.run_files.bad_nodes import find_file, read_bad_nodes
-from everstep.elastic.run_files.cached_stats import CachedStats
+from everstep.elastic.run_files.cached_stats import CachedStats, read_stats
 from everstep.elastic.run_files.job_stats import Condition, JobStats
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.store.job_clock import HostClocks, JobClock
@@ -101,8 +104,11 @@ class SlurmJob:
 
     def __init__(self, environment: Mapping[str, str], run_dir: Path, clocks: HostClocks) -> None:
         self.limit = TimeLimit(environment, clocks)
+        self.singles = SingleJobs(environment, run_dir)
+        self.single_nodes: SingleNodes | None = None
+        """What this node knows about those jobs, if it has a controller and may submit them."""
         self._environment = environment
-        self._id = environment["SLURM_JOB_ID"]
+        self._id = slurm.job_id(environment)
         self._nodes = int(environment["SLURM_STEP_NUM_NODES"])
         self._restarts = int(environment.get("SLURM_RESTART_COUNT", 0))
         self._run_dir = run_dir
@@ -118,6 +124,23 @@ class SlurmJob:
     def can_requeue(self) -> bool:
         """Whether the batch script requeues the job on request, as far as this node can tell."""
         return END_FILE in self._environment and not slurm.forbids_requeue(self._id)
+
+    def replaces_nodes(self, settings: SlurmConfig) -> bool:
+        """Return whether the job asks Slurm for single nodes in place of those that it lacks."""
+        return bool(settings.replace_nodes and settings.sinfo_seconds) and self.singles.are_possible
+
+    def close_singles(self) -> None:
+        """Cancel the pending jobs of single nodes, because the allocation is ending."""
+        if self.singles.are_possible:
+            self.singles.close()
+
+    def is_scaled(self) -> bool:
+        """Return whether `everstep scale` is in effect."""
+        return read_stats(self._run_dir, self._clock.now()).asked is not None
+
+    def bad_hosts(self, run: RunSpec) -> set[str]:
+        """Return the hosts that this run or the site knows to be broken."""
+        return set(self._with_site_file(self.record(), run).bad_hosts)
 
     @property
     def _hosts(self) -> frozenset[str]:
@@ -138,6 +161,8 @@ class SlurmJob:
 
     def why_removed(self) -> str | None:
         """Return a sentence if Slurm has removed this node, or None if Slurm does not answer."""
+        if self._environment.get(slurm.SINGLE_NODE):
+            return ""
         name = self._environment["SLURMD_NODENAME"]
         status = slurm.job_status(self._environment)
         if status is None:
@@ -153,7 +178,8 @@ class SlurmJob:
         record = RequeueRecord()
         with suppress(OSError, msgspec.DecodeError):
             record = msgspec.json.decode(self._path.read_bytes(), type=RequeueRecord)
-        return record.in_allocation(self._id, self._nodes, self._clock.now())
+        job = self._environment["SLURM_JOB_ID"]
+        return record.in_allocation(job, self._nodes, self._clock.now())
 
     def _store(self, record: RequeueRecord, *, excuses_outage: bool = False) -> bool:
         stamped = replace(record, restarts=self._restarts)
@@ -199,6 +225,10 @@ class SlurmJob:
     def look(self, run: RunSpec, settings: SlurmConfig, forecast: Callable[[int], float]) -> str:
         """Check on a job that has trained. Return why it should requeue now, or ""."""
         stats, health = self._note_health(self._reader, run.cluster.devices_per_node)
+        if self._waits_in_vain(run, stats):
+            return "too few GPUs are left to train, and no single node is coming"
+        if self.single_nodes is not None and self.single_nodes.spares_a_requeue:
+            return ""
         may_grow = settings.requeue_to_grow and self.can_requeue and stats.asked is None
         is_short = stats.condition is Condition.DEGRADED and _is_training(stats)
         if not (may_grow and is_short and settings.sinfo_seconds and stats.plan):
@@ -211,6 +241,10 @@ class SlurmJob:
         # The answer behind `can_requeue` may have been lost, or may have changed.
         if partition is None or slurm.forbids_requeue(self._id):
             return ""
+        if self.single_nodes is not None:
+            # Their jobs end with this allocation, and so free their nodes for the next.
+            held = partition.held | self.single_nodes.hosts
+            partition = dataclasses.replace(partition, held=held)
         for host in health.silent.keys() & partition.held & partition.up:
             if self._clock.now() < health.silent[host] + 2 * self._node_timeout():
                 # Slurm may not have noticed yet that it is dead, and a requeue would wait for it.
@@ -230,6 +264,16 @@ class SlurmJob:
         attempt = replace(record, attempts=record.attempts + 1, throughput=job.throughput)
         # An attempt that is not counted would be repeated without a back-off.
         return reason if self._store(attempt) else ""
+
+    def _waits_in_vain(self, run: RunSpec, stats: JobStats) -> bool:
+        """Return whether the controller waits for GPUs only because single nodes could come."""
+        nodes = self.single_nodes
+        if nodes is None or nodes.may_bring_gpus or not (stats.waits_until and self.can_requeue):
+            return False
+        # A node that was cut off for a moment may register again.
+        since = stats.waits_until - run.health.spawn_timeout_seconds
+        has_waited = self._clock.now() > since + run.health.lease_seconds
+        return has_waited and run.shape.return_seconds is None
 
     def expects_kill(self, partition: Partition) -> bool:
         """Return whether Slurm may yet kill the job on a removed node that has just returned."""

@@ -68,11 +68,14 @@ class SlurmStops:
     async def on_sigterm(self, is_terminated: asyncio.Event) -> None:
         """Requeue a job that has failed with its first node. The save may outlast KillWait."""
         await is_terminated.wait()
+        # Slurm may kill this node before the job's end, and give the pending ones its host.
+        closing = in_thread(self.slurm_job.close_singles)
         with suppress(TimeoutError, StoreUnavailable):
             async with asyncio.timeout(STORE_SECONDS):
                 if await is_stopped_by_user(self.store, self.run.job):
                     return
         await in_thread(self.slurm_job.requeue_if_script_was_killed)
+        await closing
 
     async def to_grow(
         self, has_trained: Callable[[], bool], forecast: Callable[[int], float]

@@ -25,7 +25,7 @@ class TimeLimit:
     """The time that remains of an allocation. Only the constructor reads the wall clock."""
 
     def __init__(self, environment: Mapping[str, str], clocks: HostClocks) -> None:
-        self._job = environment["SLURM_JOB_ID"]
+        self._job = slurm.job_id(environment)
         self._now = clocks.monotonic
         self._began_at = self._now()
         self._wall_offset = clocks.wall() - self._began_at

@@ -54,8 +54,8 @@ class ClusterConfig(Settings):
     return_timeout_seconds: Seconds | None = None
     """Seconds that a job which cannot continue waits for nodes to return. The job then resumes from
     its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes. With
-    null, a job that needs a draining node saves a checkpoint and exits to be restarted. Slurm
-    returns no node to a running job, so there null means health.lease_seconds and then a requeue.
+    null, a job that needs a draining node saves a checkpoint and exits to be restarted. If no
+    single node is coming under Slurm, null means health.lease_seconds and then a requeue.
 
     A job that can neither shrink nor find a spare writes its snapshot to `--save` and waits this
     long for GPUs. It resumes if they arrive, and otherwise exits with its state saved."""

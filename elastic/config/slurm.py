@@ -10,10 +10,14 @@ class SlurmConfig(Settings):
     """Seconds between calls of `sinfo` and `squeue`, with which one node watches for drained nodes,
     idle nodes and a changed time limit. The job leaves a node that Slurm drains if spares can take
     over, or if the node is faulty. If null, Slurm is asked only at the start and the end."""
+    replace_nodes: bool = True
+    """For each node that the job lacks, submit its batch script again for a single node, which
+    joins while the others train (docs/slurm.md). This needs `sinfo_seconds`."""
     requeue_to_grow: bool = False
-    """Save and requeue a job that lacks nodes, once healthy ones are idle and the gain exceeds the
-    pause. That can cost the job its place in the queue. A new run may then start in a smaller
-    allocation too, and a job that cannot train in one asks for its full size (docs/slurm.md)."""
+    """Save and requeue a job that lacks GPUs which single nodes do not bring, once healthy nodes
+    are idle and the gain exceeds the pause. That can cost the job its place in the queue. A new run
+    may then start in a smaller allocation too, and a job that cannot train in one asks for its full
+    size (docs/slurm.md)."""
     fault_words: tuple[Text, ...] = (
         *("NHC", "health check", "healthcheck", "unhealthy", "Xid", "SXid", "ECC"),
         *("bad", "broken", "error", "errors", "failed", "failing", "failure", "fault", "faulty"),

@@ -127,6 +127,7 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
     """
     if not (slurm or torchrun or TORCHRUN in os.environ):
         return None
+    from everstep.elastic.allocation.single_jobs import join_main_job
     from everstep.elastic.allocation.slurm import forget_pty_port, slurm_allocation
     from everstep.elastic.allocation.torchrun import torchrun_allocation
     from everstep.trainer.launch.gpu_count import count_accelerators
@@ -134,6 +135,7 @@ def own_allocation(*, slurm: bool, torchrun: bool = False) -> Allocation | None:
     if slurm and (torchrun or TORCHRUN in os.environ):
         refuse("--slurm cannot be combined with torchrun. Use only one of them.")
     with refusing(ValueError):
+        join_main_job(os.environ)
         found = slurm_allocation(os.environ) if slurm else torchrun_allocation(count_accelerators())
     if found is None:
         raise typer.Exit

@@ -151,7 +151,7 @@ def break_link(course, rng):
 
 
 def repair_node(course, rng):
-    """So close to the run's end, a node is not worth a requeue, so the allocation ends too."""
+    """The allocation ends just as the job of a single node starts on the repaired one."""
     cluster = course.cluster
     node = cluster.in_repair.pop()
     cluster.hardware(node).repair()

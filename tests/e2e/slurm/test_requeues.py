@@ -107,7 +107,8 @@ def test_job_saves_before_its_time_limit_without_slurms_commands(slurm, job):
 @pytest.mark.chaos
 def test_job_that_cannot_shrink_requeues_and_then_waits_in_the_queue_for_its_size(slurm, job):
     slurm("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=repair")
-    number = submit(slurm, job, "--nodes=1-2", settings=["parallel.min_replicas=2"])
+    settings = "parallel.min_replicas=2", "slurm.replace_nodes=false"
+    number = submit(slurm, job, "--nodes=1-2", settings=settings)
     wait_for_steps(job)
     slurm.lose(1)
     assert start_next(slurm, job, number) == "n0"

@@ -32,8 +32,10 @@ cd {folder} || exit 2
 run_dir={run_dir}
 # The job writes its exit code to this file, because srun reports only that of its worst task.
 export EVERSTEP_END_FILE=$run_dir/allocations/end-$SLURM_JOB_ID-${{SLURM_RESTART_COUNT:-0}}
+# The ID of an array's last task would name all its tasks.
+job=${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}${{SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}}
 # The job saves a checkpoint shortly before this time, which older versions of Slurm do not pass.
-export SLURM_JOB_END_TIME=$(SLURM_TIME_FORMAT=%s squeue -h -o %e -j "$SLURM_JOB_ID" ||
+export SLURM_JOB_END_TIME=$(SLURM_TIME_FORMAT=%s squeue -h -o %e -j "$job" ||
   echo "$SLURM_JOB_END_TIME")
 
 # After scancel or a preemption, this shell must keep running until the job has saved.
@@ -44,6 +46,8 @@ trap : TERM USR1 USR2
   srun {srun} --ntasks-per-node=1 --cpu-bind=none --label \\
   {command} --run-dir "$run_dir"
 code=$? again= changes=
+# To replace a lost node, the job submits this script again for a single node, where it ends here.
+[ -z "${{EVERSTEP_SINGLE_NODE:-}}" ] || exit "$code"
 if [ -s "$EVERSTEP_END_FILE" ]; then
   {{ read -r code again; read -r changes; }} < "$EVERSTEP_END_FILE"
 elif [ "$code" = {requeue} ]; then
@@ -61,11 +65,11 @@ elif [ "$code" != 0 ] && [ "$code" != {refused} ]; then
 fi
 
 # A job that was cancelled, or that Slurm requeues by itself, is no longer RUNNING.
-if [ "$again" ] && [ "$(squeue --noheader --format=%T --jobs "$SLURM_JOB_ID")" = RUNNING ]; then
+if [ "$again" ] && [ "$(squeue --noheader --format=%T --jobs "$job")" = RUNNING ]; then
   # The requeue signals this shell, which has yet to exclude broken nodes and set the start time.
   trap '' TERM
-  scontrol requeue "$SLURM_JOB_ID" &&
-    for change in $changes; do scontrol update "JobId=$SLURM_JOB_ID" "$change"; done
+  scontrol requeue "$job" &&
+    for change in $changes; do scontrol update "JobId=$job" "$change"; done
 fi
 exit "$code"
 """

@@ -284,7 +284,7 @@ class Rendezvous:
             callers = survivors[:SERVERS]
             self._check(is_server=allocation.node in callers)
             why_not = partial(self._why_not_again, before, end, survivors)
-            # Slurm returns no node, and nobody expects one back that was told to leave.
+            # Slurm returns no node unasked, and nobody expects one back that was told to leave.
             may_return = self._slurm is None and end.exit_code == NODES_LOST
             waits = may_return or config.cluster.return_timeout_seconds is not None
             overdue_at = time.monotonic() + config.health.spawn_timeout_seconds / 4
@@ -376,6 +376,8 @@ class Rendezvous:
         is_stray = 2 * len(infos) <= allocation.nodes and infos[0].node > 0
         is_refused = membership.end is not None and membership.end.is_final
         tells = is_caller and not (is_stray and is_refused)
+        if membership.end and any(it.is_single for it in infos if it.node == membership.caller):
+            tells = not allocation.is_single and folder.claim_report()
         return Meeting(folder, membership, self._info, self._job, tells, reason)
 
     def _already_done(self) -> End | None:
@@ -401,7 +403,8 @@ class Rendezvous:
         """Check the job on this node, and prepare it unless the node has a problem."""
         allocation = self._allocation
         node = allocation.node
-        info = NodeInfo(node, allocation.node_name, f"{everstep.__version__} (protocol {PROTOCOL})")
+        version = f"{everstep.__version__} (protocol {PROTOCOL})"
+        info = NodeInfo(node, allocation.node_name, version, is_single=allocation.is_single)
         self._has_read_run = is_server
         try:
             if allocation.problem:

@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -29,8 +30,10 @@ from everstep.elastic.allocation.node import JobOver, NodeWork, serve_node
 from everstep.elastic.allocation.node_membership import (
     NODES_LOST,
     End,
+    NodeMembership,
 )
 from everstep.elastic.allocation.node_numbers import NodeNumbers
+from everstep.elastic.allocation.node_rendezvous import StartFolder, current_start
 from everstep.elastic.allocation.removals import ANSWER_SECONDS
 from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port
@@ -83,6 +86,8 @@ from everstep.trainer.views.job_output import notifier, shown_job, shown_node
 
 FINAL = (ExitCode.COMPLETED, ExitCode.FAILED_ON_RESULT_VALIDATION)
 """The exit codes after which a job is never requeued."""
+MAIN_JOB_SECONDS = 15.0
+"""The time between two questions of a single node to Slurm, whether its main job still runs."""
 
 
 class _NodeLeft(End, frozen=True):
@@ -127,6 +132,16 @@ def _exit_as_replaced(allocation: Allocation) -> None:
     """Exit as if killed, since a drain or a save would act in the name of the successor."""
     with suppress(OSError):
         say(f"{allocation.node_name} was silent, and has been replaced as node{allocation.node}.")
+    flush_logs(0.3)
+    os._exit(ExitCode.UNDRAINED)
+
+
+def _exit_with_main_job(slurm: SlurmJob) -> None:
+    """Give back a single node, also if its main job was killed without a last word."""
+    while (queue := slurm.singles.queue()) is None or not queue.is_over:
+        time.sleep(MAIN_JOB_SECONDS)
+    with suppress(OSError):
+        say("The allocation that has asked for this node is over.")
     flush_logs(0.3)
     os._exit(ExitCode.UNDRAINED)
 
@@ -179,12 +194,14 @@ class _Participant:
         """Get a number and a log, or the end of a job that needed no spare. Raises OSError."""
         allocation = self._allocation
         watch = self._watch
+        if allocation.is_single:
+            threading.Thread(target=_exit_with_main_job, args=[self._slurm], daemon=True).start()
         with watch.watching():
             with suppress(OSError):
                 watch.seconds = retry_seconds(read_given())
             trust_store(watch.read(read_given))
             # srun merges the output of all nodes.
-            is_heard = not (allocation.is_slurm and allocation.node)
+            is_heard = allocation.is_single or not (allocation.is_slurm and allocation.node)
             if allocation.nodes > 1 and is_heard and (warning := overlay_warning(self._run_dir)):
                 watch.say(warning)
             if not allocation.is_numbered:
@@ -211,8 +228,13 @@ class _Participant:
     def report(self, end: End, *, tells: bool) -> int:
         """Tell the user and Slurm how the job has ended, and return the exit code."""
         allocation = self._allocation
-        ends_job = tells and not isinstance(end, _NodeLeft)
+        # The main job's batch script would not wait for a single node's word.
+        ends_job = tells and not isinstance(end, _NodeLeft) and not allocation.is_single
         self._ignore_signals()
+        # The leader's node may have been submitting a job when another node decided on the end.
+        has_controller = self._slurm is not None and self._slurm.single_nodes is not None
+        if self._slurm and (ends_job or (has_controller and self._is_over())):
+            self._slurm.close_singles()
         end, requeue = self._with_requeue(end) if ends_job else (end, Requeue())
         flush_logs()  # The outcome is the last line, even if stdout is another pipe.
         # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
@@ -225,6 +247,9 @@ class _Participant:
         if ends_job and allocation.node and allocation.is_slurm:
             end_if_script_is_lost(os.environ, again=end.again, changes=requeue.changes)
         return code
+
+    def _is_over(self) -> bool:
+        return self._meetings[-1].folder.read(End) is not None
 
     def leave_for(self, error: OSError) -> int:
         """Report an error of the storage, and return the exit code."""
@@ -243,7 +268,7 @@ class _Participant:
     def _give_up(self, why: str) -> int:
         # The job may be training without this node. But the first one runs the batch script, which
         # could never requeue the job without the storage.
-        slurm = None if self._allocation.node else self._slurm
+        slurm = None if self._allocation.node or self._allocation.is_single else self._slurm
         end = end_of_outage(why, slurm)
         self._watch.say_last(end.says, end.exit_code)
         flush_logs()
@@ -256,17 +281,23 @@ class _Participant:
             f"Starting {allocation.name}: {allocation.nodes} nodes check the job, and rendezvous "
             f"in {self._run_dir}."
         )
-        if self._slurm is not None and not allocation.node:
+        if self._slurm is not None and not (allocation.node or allocation.is_single):
             for warning in self._slurm.warnings():
                 say(f"WARNING: {warning}")
         rendezvous = Rendezvous(allocation, read_job, self._run_dir, self._slurm, self._watch)
         with self._watch.watching():
-            meeting = rendezvous.meet()
+            folder = self._watch.read(self._main_launch) if allocation.is_single else None
+            if allocation.is_single and folder is None:
+                says = f"{allocation.name} does not run in {self._run_dir}, so this node leaves."
+                return _NodeLeft(ExitCode.UNDRAINED, says), True
+            meeting = rendezvous.meet(folder)
         while True:
             if meeting.is_late and (left := self._leave_if_removed()):
                 return left, True
             self._meetings.append(meeting)
             is_newcomer = meeting.is_late and meeting.folder.read(End) is not None
+            # The nodes that an allocation has lacked from its start always join late.
+            is_newcomer |= allocation.node >= allocation.nodes
             end, tells = self._launch(meeting)
             if not end.meets_again:
                 return end, tells
@@ -285,7 +316,13 @@ class _Participant:
                     say(end.says if end.relaunch else new_etcd)
                     meeting = retried(meet, "Meeting the other nodes", seconds, lambda _: True)
             except (_Signaled, OSError):
-                return end, meeting.folder.claim_report()
+                return end, not allocation.is_single and meeting.folder.claim_report()
+
+    def _main_launch(self) -> StartFolder | None:
+        """Return the launch that a single node joins, since it must never begin one of its own."""
+        folder = current_start(self._run_dir, self._allocation)
+        membership = folder.read_or_raise(NodeMembership)
+        return folder if membership and membership.allocation == self._allocation.name else None
 
     def _leave_if_removed(self) -> _NodeLeft | None:
         with suppress(TimeoutError):
@@ -367,7 +404,9 @@ class _Participant:
                 run.code.save(run.run_dir)
         launched = None
         if controller:
-            are_final = run.may_save and self._slurm is not None and self._slurm.can_requeue
+            slurm = self._slurm
+            are_final = run.may_save and slurm is not None and slurm.can_requeue
+            are_final &= not (slurm and slurm.replaces_nodes(job.config.slurm))
             launched = LaunchedNodes(len(membership.node_infos), membership.may_be_fewer, are_final)
         bad_hosts = self._slurm.record().bad_hosts if self._slurm and controller else ()
         continues = meeting.reason and node == membership.caller
@@ -466,6 +505,8 @@ def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tup
     if result is None or (work.is_late and isinstance(result, End)):
         return result or End(ExitCode.UNDRAINED, f"{name} has left the job."), False
     end = result if isinstance(result, End) else _end_of_job(result, work.allocation)
+    if work.allocation.is_single:
+        return end, False
     tells = is_first
     with suppress(OSError):
         tells = work.folder.decide(end)

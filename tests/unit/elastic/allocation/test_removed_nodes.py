@@ -34,7 +34,7 @@ def answer(monkeypatch, fields):
             return None
         return f"{JOB} {fields}" if command[2] == "job" else command[3].replace(",", "\n")
 
-    monkeypatch.setattr(slurm, "_ask", ask)
+    monkeypatch.setattr(slurm, "ask", ask)
     return requests
 
 

@@ -149,7 +149,7 @@ def test_only_nodes_like_the_jobs_own_count_as_idle(monkeypatch):
             shown = {"job": job, "reservation": "Nodes=a,h", "--Node": SINFO}
             return shown.get(command[2]) or command[3].replace(",", "\n")
 
-        monkeypatch.setattr(slurm, "_ask", ask)
+        monkeypatch.setattr(slurm, "ask", ask)
         return slurm.read_partition("7", "ab")
 
     assert partition("Requeue=1") == Partition({"a", "c"}, {"c"}, {"a"})
@@ -175,7 +175,7 @@ def test_time_limit_ignores_the_wall_clock_and_leaves_a_short_job_time_to_train(
 def test_job_trains_on_if_its_time_limit_has_been_extended(monkeypatch):
     clock = {"monotonic": 0.0, "wall": 0.0}
     limit = time_limit("3600", clock)
-    monkeypatch.setattr(slurm, "_ask", lambda *_: "90000\n")
+    monkeypatch.setattr(slurm, "ask", lambda *_: "90000\n")
 
     async def sleep(seconds):
         clock["monotonic"] += seconds

@@ -30,7 +30,7 @@ def workers(*nodes, devices=2, incarnation=1):
     ],
 )
 def test_which_lines_of_sinfo_tell_of_a_fault(line, is_faulty, monkeypatch):
-    monkeypatch.setattr(slurm, "_ask", lambda *_: f"n1|{line}\n")
+    monkeypatch.setattr(slurm, "ask", lambda *_: f"n1|{line}\n")
     assert slurm.node_states()["n1"].is_faulty(SlurmConfig().fault_words) == is_faulty
 
 

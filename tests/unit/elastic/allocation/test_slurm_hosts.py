@@ -9,6 +9,6 @@ from everstep.elastic.allocation.slurm_job import SlurmJob
 def test_job_asks_for_its_hosts_again_after_scontrol_has_failed(tmp_path, monkeypatch):
     environment = {"SLURM_JOB_ID": "1", "SLURM_STEP_NUM_NODES": "1", "SLURM_STEP_NODELIST": "n0"}
     job = SlurmJob(environment, tmp_path, MagicMock())
-    monkeypatch.setattr(slurm, "_ask", MagicMock(side_effect=[None, "n0\n"]))
+    monkeypatch.setattr(slurm, "ask", MagicMock(side_effect=[None, "n0\n"]))
     assert not job._hosts
     assert job._hosts == {"n0"}

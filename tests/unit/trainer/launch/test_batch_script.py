@@ -93,7 +93,7 @@ def test_each_change_is_tried_despite_the_requeues_signal_and_refusals(start):
 
 
 def test_a_script_of_the_users_own_is_warned_of_oom_kill_step(monkeypatch):
-    monkeypatch.setattr(slurm, "_ask", lambda *_: None)
+    monkeypatch.setattr(slurm, "ask", lambda *_: None)
     step = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"}
     assert not [*slurm.missing_options(step | {"SLURM_OOM_KILL_STEP": "0"})]
     (warning,) = slurm.missing_options(step | {"SLURM_OOM_KILL_STEP": "1"})

@@ -33,7 +33,7 @@ def test_each_limit_gets_one_save_unless_the_script_exits_first(
     tmp_path, monkeypatch, flags, ends, expected
 ):
     now = 0
-    monkeypatch.setattr(slurm, "_ask", lambda *_: str(ends[max(at for at in ends if at <= now)]))
+    monkeypatch.setattr(slurm, "ask", lambda *_: str(ends[max(at for at in ends if at <= now)]))
     limit = TimeLimit(STEP, HostClocks("", lambda: now, lambda: now))
     save = SaveBeforeLimit(limit, tmp_path, 600, exit_seconds(flags.split()), 30)
     asked_at = []
@@ -51,7 +51,7 @@ def test_only_a_step_with_all_nodes_spans_the_job():
 
 
 def test_single_nodes_and_interactive_shells_get_no_needless_warnings(monkeypatch):
-    monkeypatch.setattr(slurm, "_ask", lambda *_: "#!/bin/bash")
+    monkeypatch.setattr(slurm, "ask", lambda *_: "#!/bin/bash")
     warning, line = advice(STEP)
     assert "--no-kill" in warning and "With --slurm" in line
     assert [*advice(STEP | {"SLURM_STEP_NUM_NODES": "1"})] == [line]

@@ -1,0 +1,177 @@
+"""Submits, lists and cancels the Slurm jobs of single nodes (`single_nodes`).
+
+Such a job runs the main job's batch script, and so gets the same modules, container and flags. Its
+node takes on the main job's variables, so that only Slurm and that script know its own ID.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import threading
+from collections.abc import Collection, Mapping, MutableMapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import psutil
+
+from everstep.elastic.allocation import slurm
+from everstep.elastic.allocation.single_nodes import ACTIVE, Single
+from everstep.elastic.allocation.slurm import SINGLE_NODE
+
+OF_MAIN_JOB = (
+    *("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME", "EVERSTEP_END_FILE"),
+    *("SLURM_STEP_ID", "SLURM_STEP_NUM_NODES", "SLURM_STEP_NODELIST", "SLURM_LAUNCH_NODE_IPADDR"),
+)
+INHERITED = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID")
+"""Slurm's variables that pass to the new job, whose srun would take others for its options. The
+script of a sweep chooses its experiment by the array's task."""
+OVERRIDES = (
+    *("--nodes=1", "--no-requeue", "--export=ALL", "--open-mode=append", "--mail-type=NONE"),
+    *("--array=", "--dependency=", "--nodelist=", "--begin=now", "--signal=CONT@0"),
+)
+"""The options that undo those lines of the script that are only meant for the main job."""
+COPIED = {
+    "JobName": "--job-name",
+    "Account": "--account",
+    "Partition": "--partition",
+    "QOS": "--qos",
+    "Features": "--constraint",
+    "Reservation": "--reservation",
+    "Comment": "--comment",
+    "WorkDir": "--chdir",
+    "MinMemoryNode": "--mem",
+    "MinMemoryCPU": "--mem-per-cpu",
+}
+"""The main job's fields whose options may have been on sbatch's command line."""
+SUBMIT = 'cd "$1" && job=$2 && shift 2 && scontrol write batch_script "$job" - | sbatch "$@"'
+"""The script may have secrets, so it is not written to a file."""
+
+
+def join_main_job(environment: MutableMapping[str, str]) -> None:
+    """Make the task of a single node's job look like that of the node that it replaces."""
+    environment.update(json.loads(environment.get(SINGLE_NODE) or "{}"))
+
+
+def sbatch_options(
+    fields: Mapping[str, str], script: str, seconds_left: float, excluded: Collection[str]
+) -> list[str]:
+    """Return the options that ask for one node like those of the job with these `fields`."""
+    options = [*OVERRIDES, f"--exclude={','.join(sorted(excluded))}"]
+    options += (f"{option}={fields[name]}" for name, option in COPIED.items() if name in fields)
+    if fields.get("OverSubscribe") == "NO":
+        options.append("--exclusive")
+    if fields.get("CPUs/Task", "1") != "1":
+        options.append(f"--cpus-per-task={fields['CPUs/Task']}")
+    if "TresPerNode" in fields and not re.search(r"^#SBATCH.*\s--(gres|gpus)", script, re.M):
+        options.append(f"--gres={re.sub('gres[:/]', '', fields['TresPerNode'])}")
+    if math.isfinite(seconds_left):
+        # Slurm shortens the limit of a job that starts late, and removes one that is too late. A
+        # node that came only for a gap in the schedule would not be worth its two pauses.
+        minutes = int(seconds_left // 60)
+        options += f"--time={minutes}", f"--time-min={minutes // 2}"
+        options.append(f"--deadline=now+{seconds_left:.0f}")
+    return options
+
+
+@dataclass(frozen=True, slots=True)
+class Queue:
+    """What Slurm lists of a main job and its single nodes."""
+
+    is_running: bool
+    """Whether this allocation of the main job runs, and is not ending."""
+    is_over: bool
+    """Whether it has ended on all its nodes."""
+    singles: list[Single]
+    leftovers: list[Single]
+    """The jobs of its earlier allocations that are still alive."""
+
+
+class SingleJobs:
+    """The single nodes of the allocation that `environment` describes. All methods may block."""
+
+    def __init__(self, environment: Mapping[str, str], run_dir: Path) -> None:
+        self._environment = environment
+        self._id = environment["SLURM_JOB_ID"]
+        self._restarts = environment.get("SLURM_RESTART_COUNT", "0")
+        self._folder = run_dir / "allocations"
+        self._submitting = threading.Lock()
+        self._is_closed = False
+
+    @cached_property
+    def are_possible(self) -> bool:
+        """Whether the batch script allows for them, and another job could reach these GPUs."""
+        if SINGLE_NODE not in slurm.batch_script(self._id):
+            return False
+        is_special = slurm.job_fields(self._environment).keys() & {"SegmentSize", "HetJobId"}
+        return not (is_special or re.search("switch/nvidia_imex|topology/block", slurm.config()))
+
+    def output(self, node: int) -> Path:
+        """Return the output file of a number's jobs, by which they are recognized in the queue."""
+        return self._folder / f"single-{self._id}-{self._restarts}-node{node}.out"
+
+    def queue(self) -> Queue | None:
+        """Return the jobs, including those that have just ended, or None if squeue fails."""
+        columns = "--Format=JobID:|,State:|,RestartCnt:|,NodeList:|,StdOut:"
+        listed = slurm.ask("squeue", "--me", "--all", "--states=all", "--noheader", columns)
+        if listed is None:
+            return None
+        is_running = is_ending = False
+        singles = []
+        leftovers = []
+        for job, state, restarts, host, output in re.findall(
+            r"^(\d+)\|(\w+)\|(\d+)\|(.*?)\|(.*)", listed, re.M
+        ):
+            if job == self._id:
+                is_running = state in ACTIVE and restarts == self._restarts
+                is_ending = state == "COMPLETING"
+            elif name := re.search(rf"/single-{self._id}-(\d+)-node(\d+)\.out\s*$", output):
+                single = Single(int(job), int(name[2]), state, host)
+                if name[1] == self._restarts:
+                    singles.append(single)
+                elif single.is_alive:
+                    leftovers.append(single)
+        return Queue(is_running, not (is_running or is_ending), singles, leftovers)
+
+    def submit(self, node: int, seconds_left: float, bad_hosts: Collection[str]) -> str | None:
+        """Submit a job that takes the number `node`. Return its ID, or None if Slurm refuses."""
+        fields = slurm.job_fields(self._environment)
+        # sbatch rejects a name that it does not know.
+        excluded = {*bad_hosts} & (slurm.node_states() or {}).keys()
+        excluded |= {*slurm.hosts_in(fields.get("ExcNodeList", ""))}
+        options = sbatch_options(fields, slurm.batch_script(self._id), seconds_left, excluded)
+        output = str(self.output(node)).replace("%", "%%")
+        options += "--parsable", f"--output={output}", f"--error={output}"
+        folder = self._environment.get("SLURM_SUBMIT_DIR", ".")
+        command = *self._with_variables(node), "sh", "-c", SUBMIT, "sh", folder, self._id, *options
+        with self._submitting:
+            if self._is_closed or not fields:
+                return None
+            # By now, this process has variables that hold only on this node.
+            answer = slurm.ask(*command, environment=psutil.Process().environ())
+        return answer and answer.strip().partition(";")[0]
+
+    def _with_variables(self, node: int) -> list[str]:
+        """Return the words that give a command the environment for the job of a number."""
+        own = self._environment
+        variables = {name: own[name] for name in OF_MAIN_JOB if name in own}
+        variables |= dict.fromkeys(("SLURM_NODEID", "SLURM_PROCID"), str(node))
+        # The shell outside a container has other variables than this process.
+        shown = slurm.ask("printenv", environment=psutil.Process().environ()) or ""
+        names = set(re.findall(r"^((?:SLURMD?_\w+)|SRUN_DEBUG)=", shown, re.M)) - {*INHERITED}
+        unset = [word for name in sorted(names) for word in ("-u", name)]
+        return ["env", *unset, f"{SINGLE_NODE}={json.dumps(variables)}"]
+
+    def cancel(self, singles: Collection[Single]) -> None:
+        """Cancel these jobs."""
+        if singles:
+            slurm.ask("scancel", *(str(single.job) for single in singles))
+
+    def close(self) -> None:
+        """Submit no more, and cancel the pending jobs. The others end with the launch."""
+        with self._submitting:
+            self._is_closed = True
+        if queue := self.queue():
+            self.cancel([single for single in queue.singles if single.is_pending])

@@ -1,0 +1,134 @@
+"""A job under a real Slurm gets single nodes in place of those that it lacks."""
+
+import pytest
+
+from tests.e2e.slurm.batch_scripts import FLAGS, has_gpus, script_of_the_manual
+from tests.e2e.slurm.cluster import kill
+from tests.e2e.slurm.requeues import ends, with_hold
+from tests.e2e.torchrun.endless import EndlessJob, node_variables
+from tests.e2e.torchrun.jobs import Job, until
+from tests.gpu.stock_megatron.oracle import words
+from tests.support.launcher import EVERSTEP
+
+__all__ = ["has_gpus"]
+
+HEALTH = {"lease_seconds": 8}
+
+
+@pytest.fixture
+def node_count():
+    return 4
+
+
+@pytest.fixture
+def job(slurm, tmp_path):
+    slurm.environment |= node_variables()
+    return EndlessJob(tmp_path)
+
+
+def submit(slurm, job, *options):
+    """The options are on sbatch's command line, so a single node cannot get them by the script."""
+    script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{job.folder}/main.out")
+    options = "--parsable", "--gres=gpu:1", "--time=60", *options
+    return slurm("sbatch", *options, input=with_hold(script))
+
+
+def singles(slurm, main, state):
+    jobs = slurm("squeue", "-h", "-o", "%i", f"--states={state}", "--sort=i").split()
+    return [number for number in jobs if number != main]
+
+
+def the_single(slurm, job, main, state):
+    (number,) = until(lambda: singles(slurm, main, state), job.logs, 600)
+    return number
+
+
+def trains_with(job, replicas):
+    before = len(job.steps())
+    until(lambda: any(len(it["degrees"]) == replicas for it in job.steps()[before:]), job.logs, 600)
+
+
+def drain(slurm, nodes):
+    slurm("scontrol", "update", f"NodeName={nodes}", "State=DRAIN", "Reason=repair")
+
+
+def test_single_node_replaces_a_lost_one_and_its_cancellation_costs_only_that_node(slurm, job):
+    job.write(health=HEALTH)
+    name = "it's $(touch run) Account=other"
+    main = submit(slurm, job, "-N2", f"--job-name={name}", "--exclude=n2")
+    trains_with(job, 2)
+
+    slurm.lose(1)
+    first = the_single(slurm, job, main, "RUNNING")
+    ours, theirs = slurm.job(main), slurm.job(first)
+    assert (theirs["NodeList"], theirs["TresPerNode"]) == ("n3", ours["TresPerNode"])
+    assert theirs["EndTime"] <= ours["EndTime"]
+    assert slurm("squeue", "-h", "-o", "%j", "-j", first) == name
+    trains_with(job, 1)
+    trains_with(job, 2)
+
+    drain(slurm, "n3")
+    slurm("scancel", first)
+    second = the_single(slurm, job, main, "PENDING")
+    trains_with(job, 1)
+
+    slurm(EVERSTEP, "stop", job.run_dir, "--save")
+    assert ends(slurm, job, main) == ("FAILED", "18:0", "0"), job.logs()
+    assert singles(slurm, main, "all") == singles(slurm, main, "CANCELLED") == [first, second]
+    assert not job.entries("restart")
+    assert not any(each["steps"] for each in job.entries("taken_back"))
+
+
+@pytest.mark.chaos
+def test_first_node_is_replaced_once_and_a_single_node_leaves_a_job_that_was_killed(slurm, job):
+    job.write(nodes=3, health=HEALTH)
+    main = submit(slurm, job, "-N3")
+    trains_with(job, 3)
+    slurm.lose(0)
+    single = the_single(slurm, job, main, "RUNNING")
+    trains_with(job, 2)
+    trains_with(job, 3)
+    assert singles(slurm, main, "all") == [single]
+
+    kill(slurm.tasks(1, 2))
+    slurm("scancel", main)
+    until(lambda: not singles(slurm, main, "RUNNING,PENDING"), job.logs, 90)
+
+
+@pytest.mark.chaos
+def test_manuals_script_fills_a_small_allocation_and_a_requeue_ends_the_single_node(
+    slurm, tmp_path
+):
+    job = Job(tmp_path)
+    slurm.environment |= node_variables()
+    slurm.environment["ARGS"] = " ".join(words(*FLAGS, "--train-iters 100000"))
+    drain(slurm, "n[1-3]")
+    script = with_hold(script_of_the_manual(2, spares=0))
+    main = slurm("sbatch", "--parsable", "--nodes=1-2", input=script, cwd=tmp_path)
+    single = the_single(slurm, job, main, "PENDING")
+    trains_with(job, 1)
+    slurm("scontrol", "update", "NodeName=n1", "State=RESUME")
+    trains_with(job, 2)
+
+    slurm("scancel", "--signal=USR1", main)
+    assert ends(slurm, job, main)[::2] == ("PENDING", "1"), job.logs()
+    until(lambda: singles(slurm, main, "FAILED") == [single], job.logs)
+    assert [each["outcome"] for each in job.entries("finish")] == ["saved"]
+
+
+@pytest.mark.chaos
+def test_job_that_cannot_shrink_waits_for_a_single_node_and_requeues_if_slurm_refuses(slurm, job):
+    job.write(health=HEALTH, parallel={"min_replicas": 2})
+    main = submit(slurm, job, "-N2")
+    trains_with(job, 2)
+    slurm.lose(1)
+    single = the_single(slurm, job, main, "RUNNING")
+    trains_with(job, 2)
+    assert job.entries("waiting_for_devices") and not job.entries("finish")
+
+    slurm("scontrol", "update", "PartitionName=main", "State=DRAIN")
+    slurm("scancel", single)
+    assert ends(slurm, job, main)[::2] == ("PENDING", "1"), job.logs()
+    (finish,) = job.entries("finish")
+    assert "no single node is coming" in finish["reason"]
+    assert singles(slurm, main, "all") == [single]
