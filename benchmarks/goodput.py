@@ -16,8 +16,7 @@ batch on training is not counted. On the owned and the rented cluster, nodes joi
 as on Kubernetes. Some results need explaining:
 
 - On the owned cluster, nearly 2% of the nodes are under repair, so no policy can exceed 98.2%.
-- Dropping replicas pays nothing for snapshots, and its other replicas train while a new node
-  starts, whereas all of everstep's ranks wait.
+- Dropping replicas pays nothing for snapshots, repeats no steps, and runs no script again.
 - On 131,072 GPUs, a free batch costs everstep goodput, since any small gain keeps ranks on a node
   that must drain.
 - In racks, EP32 and EP64 leave two of the 18 trays over. They cost 11.1 points, and are spares for

@@ -3,8 +3,8 @@
     python -m benchmarks.time_limits [--gpus 256 2048] [--cost launch=30]
 
 Both launchers meet the same failures, have no spares, and get their next allocation in the same
-way. The first table has their goodput in %, and everstep's lead with its 95 % interval. The second
-splits the lead of the requeued job by cause.
+way, but only everstep asks for single nodes. The first table has their goodput in %, and everstep's
+lead with its 95 % interval. The second splits the lead of the requeued job by cause.
 
 In a chain of jobs, everstep is still charged requeues for a day after each failed GPU, since it
 needs them to exclude the node.

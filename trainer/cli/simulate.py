@@ -111,7 +111,7 @@ def simulate(
         float | None,
         Option(
             help="Run under Slurm, in allocations of this many hours. A repaired node then joins "
-            "only with a requeue, except under nvrx.",
+            "with a requeue, except under nvrx, or where everstep asks for a single node.",
             show_default="no scheduler",
         ),
     ] = None,

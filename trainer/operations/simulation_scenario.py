@@ -96,6 +96,7 @@ def scenario_of(
         "in_place": config.megatron.may_stay,
         "snapshot_limit": config.megatron.max_snapshot_overhead,
         "warm_up": config.megatron.warm_up,
+        "replace_nodes": config.slurm.replace_nodes,
     }
     scenario = Scenario(shape, **(own | fields))
     step = scenario.all_costs.step

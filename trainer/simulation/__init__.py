@@ -1,8 +1,9 @@
 """The goodput simulator of `everstep simulate`.
 
-The simulator follows the job's settings for snapshots, warm spares, new processes, hang deadlines,
-damaged replicas and the batch tolerance, and knows which layouts lose their CUDA graphs. It saves
-at the shorter of `--save-interval` and `checkpoint.every_seconds`, whose `auto` means 30 minutes.
+The simulator follows the job's settings for snapshots, warm-ups, new processes, hang deadlines,
+damaged replicas, Slurm's single nodes and the batch tolerance, and knows which layouts lose their
+CUDA graphs. It saves at the shorter of `--save-interval` and `checkpoint.every_seconds`, whose
+`auto` means 30 minutes.
 
 The estimated state and activations must fit into `--gpu-memory`, which is 80 GiB by default. That
 can rule out guests, or slow a shrunken job, which must then recompute activations or run dummy
@@ -36,8 +37,11 @@ The model has these limits:
   comes close to that.
 - A requeue is always shortened and never loses its nodes to other jobs, and Slurm notices dead and
   idle nodes at once. That favors everstep and torchrun over a job array.
-- A run's very first start is not counted, nor that of a node's launcher while the others train, nor
-  the pinning of snapshot memory in the background.
+- A run's very first start is not counted, nor the pinning of snapshot memory in the background.
+- Every warm-up succeeds, and a failure finds all idle GPUs warm, even just after their repair or a
+  restart. No launcher gains from kernels that an earlier process has compiled.
+- A standby has its CUDA context at every failure if the healthy job's estimated memory allows one,
+  although a real one gives way to guests and to a rank that needs more.
 - When the job shrinks, its other replicas are assumed to keep their own communicators, which only
   real GPUs can confirm. The iterations that check the first recovery of each kind are not counted.
 - The simulator ignores the order in which GPUs failed, and counts idle GPUs without tracking where

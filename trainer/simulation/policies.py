@@ -121,8 +121,7 @@ class Everstep(Strategy):
         )
         self.block = source.block
         self.is_job_array = scenario.job_array
-        # A single node would not be in the rack that lacks one.
-        self.replaces_nodes = scenario.replace_nodes and scenario.hosts == 1
+        self.replaces_nodes = scenario.gets_single_nodes
         self._source = source
         self._healthy: dict[int, int] = {}
         self.detect = costs.detection(costs.hang)

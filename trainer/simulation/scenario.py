@@ -213,6 +213,11 @@ class Scenario:
         return self.resized(self.shape.megatron.replicas_together).all_costs
 
     @property
+    def gets_single_nodes(self) -> bool:
+        """Whether Slurm replaces everstep's lost nodes one by one. In racks, it is not asked to."""
+        return self.replace_nodes and self.hosts == 1
+
+    @property
     def warms_up(self) -> bool:
         """Whether a new process warms up beside the job before it joins."""
         return self.warm_up != "imports" and self.in_place and self.snapshots

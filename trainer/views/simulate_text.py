@@ -187,11 +187,15 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
 def _scheduler(scenario: Scenario) -> str:
     if scenario.time_limit is None:
         return "Repaired nodes can join the running job. For Slurm, see --time-limit."
+    ours = "."
+    if scenario.job_array:
+        ours = ", and that of everstep."
+    elif scenario.gets_single_nodes:
+        ours = ". everstep gets a single node for a lost one, but not for one with a broken GPU."
     return (
-        f"Repaired nodes join only with a requeue, after {scenario.time_limit / 3600:g} h or when "
-        f"a job cannot train. --requeue-to-grow is {'on' if scenario.requeue_to_grow else 'off'}. "
-        "No requeue waits for other jobs. Nodes can always join the job array of nvrx"
-        f"{', and that of everstep' if scenario.job_array else ''}."
+        f"Repaired nodes join with a requeue, after {scenario.time_limit / 3600:g} h or when a job "
+        f"cannot train. --requeue-to-grow is {'on' if scenario.requeue_to_grow else 'off'}. No "
+        f"requeue waits for other jobs. Nodes can always join the job array of nvrx{ours}"
     )
 
 
@@ -205,6 +209,7 @@ def _settings(scenario: Scenario) -> Iterator[str]:
     if scenario.snapshots and scenario.in_place:
         when = "before" if scenario.warms_up else "only when"
         yield f"Spares start CUDA and compile {when} they join (megatron.warm_up)."
+        yield f"Standbys hold {'a' if scenario.standby_has_context else 'no'} CUDA context."
     else:
         yield "Every recovery needs new processes."
     if gain := scenario.warm_up_gain:

@@ -157,7 +157,8 @@ def test_script_saves_at_its_own_interval_under_everstep_and_torchrun(job, steps
     [
         ("--set=megatron.max_snapshot_overhead=0.001", "settings", "10 steps apart"),
         ("--set=megatron.max_snapshot_overhead=null", "settings", "1 step apart"),
-        ("--set=megatron.warm_up=script", "settings", "compile before they join"),
+        ("--set=megatron.warm_up=imports", "settings", "compile only when they join"),
+        ("--time-limit=4", "scheduler", "everstep gets a single node"),
         ("--set=megatron.recovery=restart", "settings", "needs new processes"),
         ("--set=megatron.cuda_graphs=local", "settings", "without CUDA graphs"),
         ("--set=health.progress_floor_seconds=200", "hang", "203 s"),
@@ -183,6 +184,7 @@ def test_rented_cluster_replaces_each_failed_node_in_the_given_time(job):
 
 def test_setting_and_option_both_let_a_slurm_job_requeue_to_grow(job):
     slurm = "--time-limit=168", "--repair-hours=1", "--spares=0", "--days=300"
+    slurm += ("--set=slurm.replace_nodes=false",)
     plain, by_option, by_setting = (
         answer(*slurm, *more, job=job)["policies"]["megatron-loop"]["lost"]
         for more in ([], ["--requeue-to-grow"], ["--set=slurm.requeue_to_grow=true"])
