@@ -7,7 +7,7 @@ from pathlib import Path
 from benchmarks.measured_goodput.schedules import Schedule
 from everstep.elastic.allocation.requeues import EARLY_START
 from tests.e2e.marathon.job import NODES
-from tests.e2e.marathon.on_slurm import script_of_the_manual
+from tests.e2e.slurm.cluster import Slurm
 from tests.integration.store.servers import free_ports
 
 EVERSTEP = "everstep"
@@ -22,8 +22,11 @@ All save synchronously, since an asynchronous saver's imports take longer than t
 LOCAL_DISKS = "local"
 """The folder that has a folder for each node, which is lost with it."""
 
-# Like the peers' intervals and timeouts, these suit failures that are minutes apart.
-_TUNED_SETTINGS = "--set megatron.max_snapshot_overhead=null --set slurm.sinfo_seconds=5"
+# These are the two commands of docs/slurm.md, without any setting.
+_WRITE_EVERSTEPS = """everstep megatron --dry-run --nnodes {nodes} --nproc-per-node 1 \
+    {script} $ARGS > job.yaml
+everstep slurm job.yaml --run-dir runs/gpt -N {nodes} --gpus-per-node 1
+"""
 
 # The peers save and exit as before a time limit, and requeue as everstep does. Their usual flag,
 # --exit-duration-in-mins, could hit the iteration of a local checkpoint, and then saves no other.
@@ -73,10 +76,13 @@ srun --ntasks-per-node=1 --cpu-bind=none python -m nvidia_resiliency_ext.fault_t
 """
 
 
-def batch_script(launcher: str, schedule: Schedule, script: Path) -> str:
-    """Return what to submit to train with `script`, whose flags are in the variable ARGS."""
+def batch_script(
+    launcher: str, schedule: Schedule, script: Path, slurm: Slurm, folder: Path
+) -> str:
+    """Return what to submit in `folder` to train with `script`, whose flags are in ARGS."""
     if launcher == EVERSTEP:
-        return str(script_of_the_manual(f"{_TUNED_SETTINGS} {script}"))
+        commands = _WRITE_EVERSTEPS.format(nodes=NODES, script=script)
+        return str(slurm("bash", "-ec", commands, cwd=folder)) + "\n"
     template = _FT_LAUNCHER if launcher == FT_LAUNCHER else _TORCHRUN
     return template.format(
         nodes=NODES,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import groupby, pairwise
 from statistics import median
 from typing import NamedTuple
@@ -76,13 +76,19 @@ class Record(msgspec.Struct, frozen=True):
         iterations = self.progress(end, step_seconds) - self.progress(start, step_seconds)
         return end - start - iterations * step_seconds
 
-    def losses(self, step_seconds: float) -> Losses:
-        """Divide the lost time among the events. Each also gets the saves until the next one."""
+    def losses(self, step_seconds: float, until: float | None = None) -> Losses:
+        """Divide the lost time among the events. Each also gets the saves until the next one.
+
+        From the run's end `until` a later time, only the nodes that it still lacks cost anything.
+        """
         started_at = killed_at = self.lost_at
         if self.killed_at is not None:
             started_at, killed_at = attempts(self.passes)[1].at, self.killed_at
         times = (0, started_at, killed_at, self.lost_at, self.ended_at)
-        return Losses(*(self.lost_seconds(*period, step_seconds) for period in pairwise(times)))
+        lost = Losses(*(self.lost_seconds(*period, step_seconds) for period in pairwise(times)))
+        lacking = 1 - self.passes[-1].ranks / self.passes[0].ranks
+        rest = 0 if until is None else until - self.ended_at
+        return lost._replace(lost_node=lost.lost_node + lacking * rest)
 
     def step_and_save(self, save_interval: int) -> tuple[float, float]:
         """Return the median seconds of an iteration at full size, and what a save adds to them."""
@@ -108,3 +114,9 @@ class Record(msgspec.Struct, frozen=True):
             if following.at > first.at and this.at > at and this.ranks == first.ranks:
                 return following.at - usual if _is_finished(this, following) else first.at
         return first.at
+
+
+def median_losses(runs: Sequence[Record], step_seconds: float, until: float) -> Losses:
+    """Return each event's median cost, among the runs that have met it."""
+    costs = zip(*(run.losses(step_seconds, until) for run in runs), strict=True)
+    return Losses(*(median([*filter(None, of_event)] or [0]) for of_event in costs))

@@ -30,28 +30,32 @@ SHAPE = JobShape(
 
 def measured_costs(launcher: str, run: Record, stock_step: float) -> dict[str, float]:
     """Return the simulator's costs for a lost node."""
-    lost_at = run.lost_at
     allocated_at = max(run.allocated_at.values())
     step, save = run.step_and_save(_save_interval(launcher))
-    restart = run.resumes_after(allocated_at, step) - allocated_at
-    costs = {"step": stock_step, "save": save, "restart": restart}
+    costs = {"step": stock_step, "save": save}
+    if launcher == EVERSTEP:
+        return costs | {"megatron_ratio": step / stock_step} | _training_on(run, step)
+    costs["restart"] = run.resumes_after(allocated_at, step) - allocated_at
     if launcher == FT_LAUNCHER:
-        return costs | {"local_restart": restart}
-    if launcher == TORCHRUN:
-        # This policy shrinks without a requeue, so its detection stands for that too.
-        return costs | {"detect": allocated_at - lost_at}
+        return costs | {"local_restart": costs["restart"]}
+    # This policy shrinks without a requeue, so its detection stands for that too.
+    return costs | {"detect": allocated_at - run.lost_at}
 
-    last_microbatch_at = max(each.at for each in run.passes if each.at < allocated_at)
-    stopped_at = last_microbatch_at + step * NODES / BATCH
-    resumed_at = run.resumes_after(lost_at, step)
+
+def _training_on(run: Record, step: float) -> dict[str, float]:
+    """Return the costs of a job that has dropped a replica, and trained until its node was warm."""
+    lost_at = run.lost_at
+    last_smaller_at = max((it.at for it in run.passes if it.ranks < NODES), default=lost_at)
+    stopped_at = last_smaller_at + step * NODES / BATCH
+    drop = run.resumes_after(lost_at, step) - lost_at
+    rejoin = run.resumes_after(last_smaller_at, step) - stopped_at
     repeated = next(each for each in attempts(run.passes) if each.at > lost_at)
-    undone = run.progress(lost_at, step) - repeated.iteration
-    return costs | {
-        "megatron_ratio": step / stock_step,
-        "requeue": max(0.0, allocated_at - stopped_at - save),
-        "in_place": resumed_at - lost_at,
-        # With a snapshot of every step, it adds one step to this.
-        "redo": max(0.0, undone - 1) * step,
+    return {
+        "in_place": (drop + rejoin) / 2,
+        # This stands for all that a new node does. The simulator adds a step to it.
+        "imports": max(0.0, stopped_at - max(run.allocated_at.values()) - step),
+        # With a snapshot of every step, it adds one step to this too.
+        "redo": max(0.0, run.progress(lost_at, step) - repeated.iteration - 1) * step,
     }
 
 
@@ -77,7 +81,7 @@ def simulated_loss(
         batch=Batch.KEEP,
         snapshot_limit=None,
         time_limit=4 * HOUR,
-        requeue_to_grow=launcher == EVERSTEP,
+        replace_nodes=launcher == EVERSTEP,
     )
     policy = POLICIES[launcher]
     return seconds * (1 - simulate(scenario, failures, [policy])[policy].goodput)

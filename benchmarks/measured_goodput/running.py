@@ -90,11 +90,12 @@ class _Run:
         self._launcher = launcher
         self._schedule = schedule
         self._allocated_at: dict[str, float] = {}
-        self._began = time.monotonic()
         # The peers' batch scripts end their first allocation with a flag instead.
         reads_limit = schedule.has_limit_and_kill and launcher == EVERSTEP
         options = "--parsable", f"--time={FIRST_LIMIT_MINUTES if reads_limit else LONG_LIMIT}"
-        script = batch_script(launcher, schedule, job.script.with_name(SCRIPT.name))
+        paced = job.script.with_name(SCRIPT.name)
+        script = batch_script(launcher, schedule, paced, slurm, job.folder)
+        self._began = time.monotonic()
         self._id = slurm("sbatch", *options, input=script, cwd=job.folder)
 
     def play(self) -> Record:
@@ -113,8 +114,7 @@ class _Run:
             self._watch_until(lost_at + schedule.repair_seconds)
             self._slurm.boot(node)
             self._say(f"repaired n{node}")
-        self._watch_until(lost_at + schedule.watched_seconds)
-        # Nothing requeues torchrun for a repaired node.
+        # Before its next time limit, torchrun cannot take a repaired node.
         stays_small = self._launcher == TORCHRUN and schedule.repair_seconds
         self._await_recovery(lost_at, NODES - 1 if stays_small else NODES)
         times = killed_at, lost_at, self._now()

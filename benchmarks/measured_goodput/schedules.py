@@ -24,11 +24,9 @@ class Schedule:
     """Whether a time limit and a killed rank come before the lost node."""
     repair_seconds: float | None = None
     """If this is None, the node never returns, but the cluster has an idle one."""
-    watched_seconds: float = 0
-    """The least time from that loss to the end of the run."""
 
 
 IDLE_REPLACEMENT = Schedule("idle-replacement", has_limit_and_kill=True)
-SLOW_REPAIR = Schedule(
-    "slow-repair", has_limit_and_kill=False, repair_seconds=180, watched_seconds=300
-)
+ONLY_REPLACEMENT = Schedule("only-replacement", has_limit_and_kill=False)
+"""It repeats the last event of IDLE_REPLACEMENT, in less than half the time."""
+SLOW_REPAIR = Schedule("slow-repair", has_limit_and_kill=False, repair_seconds=180)

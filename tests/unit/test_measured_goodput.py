@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from benchmarks.measured_goodput.__main__ import RECORD, RUNS, main
+from benchmarks.measured_goodput.__main__ import RECORD, main, runs_of
 from benchmarks.measured_goodput.batch_scripts import EVERSTEP, FT_LAUNCHER, TORCHRUN
-from benchmarks.measured_goodput.records import Pass, Record, has_recovered
+from benchmarks.measured_goodput.records import Pass, Record, has_recovered, median_losses
 from benchmarks.measured_goodput.replay import measured_costs, simulated_loss
 from benchmarks.measured_goodput.schedules import IDLE_REPLACEMENT
 
@@ -60,12 +60,30 @@ def test_slow_first_iteration_is_part_of_a_restart():
     assert (costs["detect"], costs["restart"]) == (31, 46)
 
 
-def test_costs_tell_a_recovery_from_the_requeue_that_follows_it():
+def test_costs_tell_the_pauses_from_the_new_nodes_warm_up():
     passes = training(1, 165, 1, pid=1) + training(170, 230, 39, pid=1, ranks=2)
-    passes += training(430, 480, 49, pid=2)
-    costs = measured_costs(EVERSTEP, record(passes, allocated_at=350, lost_at=165), STEP)
-    expected = {"in_place": 5, "requeue": 120, "restart": 80, "redo": 8}
+    passes += training(245, 285, 49, pid=1)
+    costs = measured_costs(EVERSTEP, record(passes, allocated_at=180, lost_at=165), STEP)
+    expected = {"in_place": (5 + 15) / 2, "imports": 50 - STEP, "redo": 8}
     assert {name: costs[name] for name in expected} == expected
+
+
+def test_run_that_ends_on_fewer_nodes_goes_on_losing_their_share():
+    before = training(0, 40, 1, pid=1)
+    small = record(before + training(70, 100, 11, pid=2, ranks=2), lost_at=40)
+    whole = record(before + training(70, 98, 11, pid=2), lost_at=40)
+    assert small.losses(STEP, until=190).lost_node == pytest.approx(30 + 120 / 3)
+    assert whole.losses(STEP, until=190).lost_node == 30
+
+
+def test_median_of_an_event_leaves_out_the_runs_without_it():
+    passes = training(30, 70, 1, pid=1) + training(110, 150, 11, pid=2)
+    passes += training(160, 200, 21, pid=3) + training(250, 290, 26, pid=4)
+    runs = [record(passes, killed_at=150, lost_at=200)]
+    for back_at in 110, 120:
+        passes = training(30, 70, 1, pid=1) + training(back_at, back_at + 40, 11, pid=2)
+        runs.append(record(passes, lost_at=70))
+    assert median_losses(runs, STEP, until=290) == (30, 40, 10, 50)
 
 
 @pytest.mark.parametrize(
@@ -79,12 +97,13 @@ def test_replay_without_costs_loses_only_the_missing_node(launcher, lost):
 def test_finished_runs_are_reported_without_running_again(tmp_path, monkeypatch, capsys):
     passes = training(30, 70, 1, pid=1) + training(75, 99, 11, pid=1, ranks=2)
     passes += training(180, 200, 15, pid=2)
-    for name, (_, schedule) in RUNS.items():
-        run = msgspec.structs.replace(record(passes, 120, lost_at=70), schedule=schedule)
-        (tmp_path / name).mkdir()
-        (tmp_path / name / RECORD).write_bytes(msgspec.json.encode(run))
+    for run in runs_of(3):
+        done = msgspec.structs.replace(record(passes, 120, lost_at=70), schedule=run.schedule)
+        (tmp_path / run.name).mkdir()
+        (tmp_path / run.name / RECORD).write_bytes(msgspec.json.encode(done))
     monkeypatch.setattr("sys.argv", ["measured_goodput", "--folder", str(tmp_path)])
     main()
     output = capsys.readouterr().out
-    assert output.count("38.0%") == len(RUNS), output
+    assert output.count("38.0%") == 6, output
+    assert output.count("costs everstep 1.00 of") == 2
     assert output.count("The simulator forecasts") == 3
