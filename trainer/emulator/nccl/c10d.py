@@ -47,6 +47,13 @@ class Group(dist.ProcessGroup):
         super().__init__(rank, size)  # type: ignore[call-arg]
         self._backend = ProcessGroupNCCL(store, rank, size, options)
 
+    def __copy__(self) -> Group:
+        """Another group on the same backend, as torch would make around a real one."""
+        other = Group.__new__(Group)
+        dist.ProcessGroup.__init__(other, self.rank(), self.size())  # type: ignore[call-arg]
+        other._backend = self._backend
+        return other
+
     def _get_backend(self, device: torch.device) -> Any:
         return self._backend
 

@@ -46,6 +46,9 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
     """The purposes and sizes of their groups, with each channel that one of them had connected."""
     unused: frozenset[str] = frozenset()
     """The purposes of the groups that had not connected as a whole."""
+    has_trained: bool = False
+    apart: frozenset[str] = frozenset()
+    """The descriptions of the groups that must not share a communicator (see `sharing`)."""
 
     @classmethod
     def of_group(cls, purpose: str, size: int, channels: Collection[Channel]) -> Inventory:
@@ -63,6 +66,8 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
             {identity: rest for identity, total in sums.items() if (rest := total % MODULUS)},
             frozenset(use for part in parts for use in part.used),
             frozenset(purpose for part in parts for purpose in part.unused),
+            any(part.has_trained for part in parts),
+            frozenset(description for part in parts for description in part.apart),
         )
 
     def channels(self, purpose: str, size: int) -> set[Channel]:

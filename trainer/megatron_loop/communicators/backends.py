@@ -9,6 +9,7 @@ it is created. torch splits that from the world's communicator, for which all ra
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import os
 from collections.abc import Callable, Iterator
@@ -47,6 +48,11 @@ class Request:
         """Whether `create` connects, and so waits for the other members."""
         # The option came two months after nccl2 had become eager.
         return self.is_nccl2 and _NCCL2_IS_EAGER and not getattr(self.options, "lazy_init", False)
+
+    def postpone(self) -> None:
+        """Have the backend connect in its first operation, where torch offers the choice."""
+        if self.is_eager and hasattr(self.options, "lazy_init"):
+            self.options.lazy_init = True
 
     @property
     def has_high_priority(self) -> bool:
@@ -120,6 +126,12 @@ def without_group(store: dist.Store, rank: int, size: int, timeout: timedelta) -
     return Request(
         store, rank, options, is_nccl2, lambda relay: native(relay, rank, size, options, *device)
     )
+
+
+def for_another_group(backend: Any) -> Any:
+    """Return what a second process group needs to use `backend` too."""
+    # If a backend is a whole group, as on emulated GPUs, torch makes no other around it.
+    return copy.copy(backend) if isinstance(backend, dist.ProcessGroup) else backend
 
 
 def end_kernels(backend: Any) -> None:

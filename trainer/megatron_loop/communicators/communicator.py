@@ -1,7 +1,8 @@
-"""One of torch's NCCL backends, which may serve a process group in several runs of the script."""
+"""One of torch's NCCL backends, which may serve process groups in several runs of the script."""
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
@@ -79,10 +80,13 @@ class Communicator:
         """The same for all members. A new process of the same worker has none of the old ones."""
         self.settings = request.settings
         self.is_nccl2 = request.is_nccl2
-        self.purpose = ""
+        self.purposes: dict[str, str] = {}
+        """The purposes of the process groups that it serves, each with its description."""
         self.channels: set[Channel] = set()
         self.is_in_doubt = False
         """Whether a launch has failed or is stuck, so that the tally may be wrong."""
+        self._is_eager = request.is_eager
+        self._threads: set[threading.Thread] = set()
         self._streams = streams
         self._has_high_priority = request.has_high_priority
         self._tally = Tally(self.rank, self.size)
@@ -102,9 +106,9 @@ class Communicator:
         shown = members if len(members) <= 8 else (*members[:2], "...", members[-1])
         return f"communicator {self.key.description} of {self.size} ({', '.join(map(str, shown))})"
 
-    def serve(self, purpose: str, request: backends.Request) -> None:
-        """Become the backend of a new process group."""
-        self.purpose = purpose
+    def serve(self, request: backends.Request) -> None:
+        """Become the backend of a process group, its first in this run."""
+        self.purposes = {}
         self._store.target = request.store
         backends.set_timeout(self.backend, request.options._timeout)
 
@@ -112,6 +116,18 @@ class Communicator:
     def connected(self) -> set[Channel]:
         """The channels in use. Compiled code and DTensor launch collectives from C++."""
         return self.channels | ({WHOLE} if self._collectives else set())
+
+    @property
+    def needed(self) -> set[Channel]:
+        """The channels that were connected for an operation, and not just at the creation."""
+        return set() if self._is_eager and not self._threads else self.connected
+
+    @property
+    def has_one_order(self) -> bool:
+        """Whether it has had only collectives, from the training thread or from autograd's."""
+        threads = self._threads - {threading.main_thread()}
+        is_native = all(isinstance(it, threading._DummyThread) for it in threads)
+        return is_native and not self._tally.messages
 
     @property
     def share(self) -> int:
@@ -129,6 +145,7 @@ class Communicator:
         """Count a call of the process group's method `name`, which is about to run."""
         channel = WHOLE
         tally = self._tally
+        self._threads.add(threading.current_thread())
         if name in c10d.SAME_SIZE and given:
             tally.common_bytes += _bytes(given[0])
         elif name in c10d.ALL_TO_ALL and len(given) > 1:

@@ -82,6 +82,11 @@ class Gate:
         finally:
             self._leave(communicator)
 
+    @property
+    def has_open_batch(self) -> bool:
+        """Whether NCCL would hold back the launches of this thread, and run them all at once."""
+        return bool(self._batches.groups)
+
     def create(self, make: Callable[[], T]) -> T:
         """Create a group, which may wait for other ranks like a launch, or raise Interrupted."""
         made: T = self.launch(None, _CREATE, lambda _: make())
@@ -120,10 +125,15 @@ class Gate:
 
     def _shut_down(self, group: Any, method: Callable[[Any], None]) -> None:
         # Once the gate is closed, a shutdown would end a kept backend, or wait for a lost rank.
-        if not self.is_closed:
+        if self.is_closed:
+            return
+        communicator = self._communicators.get(group)
+        # The last of the groups that share a backend ends it.
+        if sum(it is communicator for it in self._communicators.values()) <= 1:
             method(group)
-            if communicator := self._communicators.pop(group, None):
+            if communicator:
                 communicator.release_streams()
+        self._communicators.pop(group, None)
 
     def _end_batch(
         self, group: Any, communicator: Communicator | None, run: Callable[[], Any]

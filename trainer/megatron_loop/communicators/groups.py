@@ -18,7 +18,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.base.variables import FOREVER
-from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d
+from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d, detour, sharing
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator, Key
 from everstep.trainer.megatron_loop.communicators.connections import Connections
 from everstep.trainer.megatron_loop.communicators.gate import Gate
@@ -47,6 +47,9 @@ class Groups:
         self._why_none_are_kept = ""
         self._registering = threading.Lock()
         self._agreed: agreement.Inventory | None = None
+        self._may_share = frozenset[str]()
+        self._shared: dict[tuple[object, ...], Communicator] = {}
+        self._detour: detour.Detour | None = None
         self._created = Counter[tuple[str, tuple[int, ...]]]()
 
     def create(self, call: Call) -> Any:
@@ -56,8 +59,11 @@ class Groups:
             c10d.intercept_launches(type(group))
         communicator = self.communicators.get(group)
         generation = self._assignment.plan.generation
+        if self._detour and group in self._detour.job_wide:
+            return group, store
         if self._agreed and communicator and communicator.generation == generation:
-            channels = self._agreed.channels(communicator.purpose, communicator.size)
+            purpose = next(reversed(communicator.purposes))
+            channels = self._agreed.channels(purpose, communicator.size)
             communicator.connect(group, channels if communicator.size > 1 else set())
         return group, store
 
@@ -73,6 +79,10 @@ class Groups:
 
         return self.gate.create(make)
 
+    def distinct(self) -> dict[Communicator, Any]:
+        """Return each communicator once, with one of its groups. Any thread may call this."""
+        return {it: group for group, it in list(self.communicators.items())}
+
     def others(self) -> list[Any]:
         """Return the process groups that have no `Communicator`."""
         with self._registering:
@@ -85,7 +95,7 @@ class Groups:
 
     def counts(self) -> CommunicatorCounts:
         """Count the connected communicators of which this rank is the first of several members."""
-        own = [it for it in self.communicators.values() if it.rank == 0 and it.size > 1]
+        own = [it for it in self.distinct() if it.rank == 0 and it.size > 1]
         own = [it for it in own if it.connected and it not in self.private]
         new = [it for it in own if it.generation == self._assignment.plan.generation]
         reasons = [self._pool.why_gone.get(it.key, NEW_MEMBER) for it in new]
@@ -134,6 +144,16 @@ class Groups:
         arguments["store"].set_timeout(timeout)
         broken = [key for key, it in pool.idle.items() if it.identity in agreed.shares]
         pool.evict(broken, "some communicators were not kept by all of their members")
+        if agreed.has_trained:
+            self._may_share = sharing.MAY_SHARE - agreed.apart
+        if detour.IS_POSSIBLE and sharing.WORLD in self._may_share and self._lacks_replicas():
+            self._detour = detour.Detour(self.gate, rank, size)
+            self.launch = self._detour.launch
+
+    def _lacks_replicas(self) -> bool:
+        plan = self._assignment.plan
+        full_size = plan.full_replicas or self._assignment.config.parallel.replicas
+        return len(plan.full_tp_replicas) < full_size
 
     def _create_on_nccl(self, call: Call, ranks: Sequence[int]) -> Any:
         description = str(call.arguments.get("group_desc"))
@@ -141,7 +161,8 @@ class Groups:
 
         def provide(request: backends.Request) -> Any:
             made.append(self._communicator_for(request, description, tuple(map(int, ranks))))
-            return made[0].backend
+            backend = made[0].backend
+            return backends.for_another_group(backend) if len(made[0].purposes) > 1 else backend
 
         # A split needs all ranks of the world, but only a group's members know if they kept it.
         may_split = not self._assignment.megatron.in_place
@@ -152,6 +173,8 @@ class Groups:
             group, store = call()
             # torch asks for none if this rank is no member, or if a group has the same tag.
             self.communicators.update((group, it) for it in made)
+        if self._detour and description in self._may_share:
+            self._detour.add(description, ranks, group, made[0] if made else None)
         return group, store
 
     def _communicator_for(
@@ -163,8 +186,25 @@ class Groups:
         # Groups with one purpose are used alike, in any replica and any plan.
         first = self._world[ranks[0]][0]
         purpose = f"{description} {key.number} from stage {first.stage}, slot {first.slot}"
+        may_share = description in self._may_share and len(ranks) > 1
+        kind = ranks, request.settings, request.options._timeout
+        communicator = self._shared.get(kind) if may_share else None
+        # The script may have destroyed all of its groups.
+        if communicator is None or communicator not in self.distinct():
+            if may_share:
+                self._pool.offer(key, request, self._may_share)
+            communicator = self._take(key, request)
+        if may_share:
+            self._shared[kind] = communicator
+        communicator.purposes[purpose] = description
+        return communicator
+
+    def _take(self, key: Key, request: backends.Request) -> Communicator:
+        is_avoided = self._detour and key.description == sharing.WORLD
+        if is_avoided or (self._may_share and sharing.may_connect_late(key.description)):
+            request.postpone()
         communicator = self._pool.take(key, self._assignment.plan.generation, request)
-        communicator.serve(purpose, request)
+        communicator.serve(request)
         return communicator
 
     @cached_property

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -44,10 +44,27 @@ class Pool:
                 old.release_streams()
         return Communicator(key, generation, request, self.streams)
 
+    def offer(self, key: Key, request: Request, descriptions: Collection[str]) -> None:
+        """If none is kept for `key`, let `take` find one that had another of these descriptions."""
+        fitting = [
+            other
+            for other, it in self.idle.items()
+            if other.members == key.members
+            and other.description in descriptions
+            and it.settings == request.settings
+        ]
+        if fitting and key not in self.idle:
+            communicator = self.idle[key] = self.idle.pop(min(fitting))
+            communicator.key = key
+
     def remember_uses(self, communicators: Iterable[Communicator]) -> None:
         """Note what the groups of a run have connected, so that their successors do it early."""
-        shared = (it for it in communicators if it.size > 1)
-        uses = [Inventory.of_group(it.purpose, it.size, it.connected) for it in shared]
+        uses = [Inventory(has_trained=True, apart=self._uses.apart)]
+        for it in communicators:
+            if it.size > 1:
+                uses += [Inventory.of_group(purpose, it.size, it.needed) for purpose in it.purposes]
+            if not it.has_one_order:
+                uses.append(Inventory(apart=frozenset(it.purposes.values())))
         self._uses = Inventory.merged(uses)
 
     def inventory(self) -> Inventory:

@@ -83,7 +83,9 @@ def _unfinished_on_nccl2(c10d: dict[str, Any]) -> Iterator[tuple[str, int]]:
     newest = {it["process_group"][0]: it["pg_id"] for it in entries}
     for name, group in _comparable_groups():
         begun = group._get_sequence_number_for_group()
-        if 0 < (count := pending[newest.get(group.group_name)]) <= begun:
+        backend = backend_of(group)
+        sharers = [it for it in all_groups() if backend_of(it) is backend]
+        if 0 < (count := sum(pending[newest.get(it.group_name)] for it in sharers)) <= begun:
             yield name, begun - count + 1
 
 

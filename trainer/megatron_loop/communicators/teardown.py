@@ -104,7 +104,7 @@ class Teardown:
             self._drain()
         if groups.gate.has_open_group:
             self._give_up(OPEN_GROUP)
-        for group, communicator in groups.communicators.items():
+        for communicator, group in groups.distinct().items():
             if communicator not in self._why_aborted:
                 self._keep_or_abort(group, communicator)
         self._abort_others()
@@ -119,7 +119,7 @@ class Teardown:
         pool.streams.end_run()
         pool.why_gone = {it.key: why for it, why in self._why_aborted.items()}
         if groups.has_reached_steps:
-            pool.remember_uses(groups.communicators.values())
+            pool.remember_uses(groups.distinct())
         c10d.destroy_all_groups()
 
     def _keep_or_abort(self, group: object, communicator: Communicator) -> None:
@@ -178,7 +178,7 @@ class Teardown:
         self._groups.gate.wait_for_launches(LAUNCH_SECONDS)
         lost = {*quiesce.lost, *quiesce.replaced}
         comparisons = []
-        for communicator in list(self._groups.communicators.values()):
+        for communicator in self._groups.distinct():
             if not communicator.connected and not communicator.is_in_doubt:
                 continue
             if not lost.isdisjoint(communicator.key.members):
@@ -213,7 +213,7 @@ class Teardown:
 
     def _abort_all_unless_drained(self) -> None:
         if not self._is_drained.wait(DRAIN_SECONDS):
-            for communicator in list(self._groups.communicators.values()):
+            for communicator in self._groups.distinct():
                 self._abort(communicator, f"a rank was still busy after {DRAIN_SECONDS:.0f} s")
             self._abort_others()
 
