@@ -155,7 +155,7 @@ SOURCES = {
     "read_ahead": "what everstep saves of a restart by reading its files while the ranks "
     f"start; assumed to be {_HIDDEN_LOAD:.0%} of what shared storage adds to a load",
     "job_wide": "what a communicator takes longer if it spans all ranks; FT-HSDP. A shrunken job "
-    "connects it only for a save",
+    "does without it",
 }
 UNITLESS = "fallback", "megatron_ratio", "eager_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}

@@ -81,12 +81,10 @@ class _Stretch:
     """A period of training that ends with a rollback, or with the save for a requeue.
 
     `seconds` is its length, and `work` is the time that the same steps would take at full speed.
-    `connecting` is the mean time in which saves have connected the ranks of a shrunken job.
     """
 
     seconds: float = 0.0
     work: float = 0.0
-    connecting: float = 0.0
     is_rolled_back: bool = False
 
 
@@ -112,8 +110,6 @@ class _Run:
         self._stall_end = 0.0
         self._unrecovered: set[Failure] = set()  # the failures since the job last trained
         self._ready_at = inf  # when the processes that start beside the job can join it
-        self._unconnected = 0.0  # the time within which a save connects all ranks, if one must
-        self._connecting_share = 0.0
         self._warm_at = 0.0  # when the node that was repaired last has warmed up
         start_seconds = job.shared_restart + job.own_start
         self._allocations = Allocations(
@@ -288,10 +284,6 @@ class _Run:
                 stretch = self._stretches[-1]
                 stretch.seconds += end - self._now
                 stretch.work += (end - self._now) * self._layout.throughput
-                if self._unconnected:
-                    seconds = min(self._unconnected, end - self._now)
-                    self._unconnected -= seconds
-                    stretch.connecting += seconds * self._connecting_share
             else:
                 end = min(until, self._ready_at)
                 self._seconds["waiting"] += end - self._now
@@ -327,12 +319,6 @@ class _Run:
             self._timeline.append((self._now, layout))
         self._job.adopt(layout)
         self._layout = layout
-        self._unconnected = 0.0
-        if self._stall_cause in ("recovery", "rejoin") and (
-            seconds := self._job.at_first_save(layout)
-        ):
-            self._unconnected = seconds + (self._scenario.interval or self._scenario.job_interval)
-            self._connecting_share = seconds / self._unconnected
         if not layout.throughput:
             self._stall_end = self._now
 
@@ -357,7 +343,6 @@ class _Run:
             cycles, tail = divmod(stretch.seconds - unwritten, cycle) if cycle else (0.0, 0.0)
             redone = tail + unwritten if stretch.is_rolled_back else 0.0
             saves = cycles * save + shared * (stretch.seconds - cycles * save - redone)
-            saves += stretch.connecting / stretch.seconds * (stretch.seconds - saves - redone)
             kept = stretch.seconds - saves - redone
             speed = stretch.work / stretch.seconds
             seconds["saves"] += saves

@@ -45,9 +45,6 @@ class Pauses:
         """After a kill, the standby tests the GPU with the context in which it will train."""
         self._warmed = DATA_LOADER * costs.cold_rank
         self._spare = self._warmed if scenario.warms_up else costs.cold_rank
-        has_own = shape.workers > shape.replicas
-        self._put_off = self._tried * (costs.communicator + costs.job_wide) if has_own else 0.0
-        self._has_restarted = False
         self._pause = cache(self._mean_pause)
         self._trained = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
@@ -63,13 +60,11 @@ class Pauses:
 
         With `trains_on`, the layout `after` does without the successors of killed ranks.
         """
-        self._has_restarted = False
         lost = 0
         loses_neighbors = awaits_successor = False
         for _, _, gpus, seconds, _ in set(hits):
             if not gpus:
                 self._trained = 0
-                self._has_restarted = True
                 return self._gpu_test + self._restart(after)
             lost += gpus
             loses_neighbors |= gpus < self._neighbors
@@ -83,7 +78,6 @@ class Pauses:
 
     def to_grow(self, before: Layout, after: Layout) -> float:
         """Return the pause for taking GPUs back."""
-        self._has_restarted = False
         return self._pause(before, after, self._newcomer(after), False, False)
 
     def to_drain(self, gpus: int, before: Layout, after: Layout) -> float:
@@ -97,11 +91,6 @@ class Pauses:
         rejoin = self._pause(smaller, whole, self._warmed, False, False)
         warm_up = self._gpu_test + self._successor - self._warmed + self._costs.step
         return Timings(self._gpu_test + self._restart(whole), (drop + rejoin) / 2, warm_up)
-
-    def at_first_save(self, layout: Layout) -> float:
-        """Return the time to connect all ranks, which a shrunken job puts off until it saves."""
-        is_shrunken = layout.gpus < self._shape.workers
-        return self._put_off if is_shrunken and not self._has_restarted else 0.0
 
     def _newcomer(self, layout: Layout) -> float:
         return self._spare if layout.gpus > self._trained else 0.0

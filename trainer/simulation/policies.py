@@ -75,10 +75,6 @@ class Strategy(ABC):
     def adopt(self, layout: Layout) -> None:  # noqa: B027
         """Record that the job now runs in `layout`."""
 
-    def at_first_save(self, layout: Layout) -> float:
-        """Return what the first save takes longer after a recovery into `layout`."""
-        return 0.0
-
     def leave_out(self, present: Layout) -> float:
         """Return for how long the job trains without what has just failed and now starts again."""
         return 0.0
@@ -198,9 +194,6 @@ class Everstep(Strategy):
 
     def take_back(self) -> None:
         self._left_out = 0
-
-    def at_first_save(self, layout: Layout) -> float:
-        return self._pauses.at_first_save(layout)
 
     def _layout_with(self, drained: Mapping[int, int]) -> Layout:
         """Return the layout that the job could have with so many more GPUs in each block."""

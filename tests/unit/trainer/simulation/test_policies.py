@@ -156,11 +156,18 @@ def test_job_waits_for_a_killed_ranks_successor(fields, cold_rank):
     assert (lost["recovery"], lost["rejoin"], lost["degraded"]) == (30 + cold_rank, 0, 0)
 
 
-def test_shrunken_job_connects_all_ranks_only_at_its_first_save():
+def test_shrunken_job_does_without_the_communicator_of_all_ranks():
     costs = FREE | {"in_place": 100, "job_wide": 80}
     lost = pauses(NODE_OUT, costs=costs)
-    assert (lost["recovery"], lost["saves"], lost["rejoin"]) == pytest.approx((20, 80, 100))
-    assert pauses(NODE_OUT, costs=costs, spares=8)["saves"] == 0
+    assert (lost["recovery"], lost["rejoin"]) == (20, 100)
+    assert pauses(NODE_OUT, costs=costs, spares=8)["recovery"] == 100
+
+
+def test_data_parallel_group_of_single_gpus_is_as_slow_as_one_of_all_ranks():
+    shape = replace(job(16_384), tensor=1, replicas=16_384, global_batch_size=16_384)
+    costs = FREE | {"in_place": 100, "job_wide": 80}
+    lost = pauses(NODE_OUT, costs=costs, shape=shape.with_megatron(guests=None))
+    assert lost["recovery"] == pytest.approx(100, abs=0.1)
 
 
 @pytest.mark.parametrize("in_place", [True, False])
