@@ -428,10 +428,6 @@ class _Node:
         work = self._work
         store = await asyncio.shield(self._joined)
         assert self._agent is not None
-        if work.allocation.is_single and await self._is_indispensable(store):
-            # A drain would end the job, which after a loss waits for the next single node.
-            self._give_up()
-            return False
         # The first time limit in an array ends all its tasks, so that the next ones start together.
         is_time_limit = work.allocation.is_array_task and signal_name == "SIGUSR1"
         ends_job = self._is_signaled_with_all or is_time_limit
@@ -441,7 +437,11 @@ class _Node:
                 ends_job = await latest_stop_request(store, self._job) is not None
             await self._ask_to_stop(signal_name, meets_again=work.may_meet_again and not ends_job)
             return True
-        self._agent.drain()
+        if work.allocation.is_single and await self._is_indispensable(store):
+            # A drain would end the job, which after a loss waits for the next single node.
+            self._give_up()
+        else:
+            self._agent.drain()
         return False
 
     async def _is_indispensable(self, store: Store) -> bool:

@@ -97,7 +97,7 @@ class Replacing:
             tries_left = nodes.count_try(node)
             seconds = job.limit.left - MARGIN_SECONDS
             number = await in_thread(job.singles.submit, node, seconds, bad_hosts)
-            says = f"sbatch has refused a job to replace node{node}. See its error above."
+            says = f"sbatch has refused a job to replace node{node}. Its error is in this log."
             if number:
                 output = job.singles.output(node)
                 says = f"Slurm job {number} will replace node{node}, and logs to {output}."

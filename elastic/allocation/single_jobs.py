@@ -25,9 +25,6 @@ OF_MAIN_JOB = (
     *("SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_JOB_END_TIME", "EVERSTEP_END_FILE"),
     *("SLURM_STEP_ID", "SLURM_STEP_NUM_NODES", "SLURM_STEP_NODELIST", "SLURM_LAUNCH_NODE_IPADDR"),
 )
-INHERITED = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_ARRAY_JOB_ID", "SLURM_ARRAY_TASK_ID")
-"""Slurm's variables that pass to the new job, whose srun would take others for its options. The
-script of a sweep chooses its experiment by the array's task."""
 OVERRIDES = (
     *("--nodes=1", "--no-requeue", "--export=ALL", "--open-mode=append", "--mail-type=NONE"),
     *("--array=", "--dependency=", "--nodelist=", "--begin=now", "--signal=CONT@0"),
@@ -46,8 +43,14 @@ COPIED = {
     "MinMemoryCPU": "--mem-per-cpu",
 }
 """The main job's fields whose options may have been on sbatch's command line."""
-SUBMIT = 'cd "$1" && job=$2 && shift 2 && scontrol write batch_script "$job" - | sbatch "$@"'
-"""The script may have secrets, so it is not written to a file."""
+SUBMIT = (
+    "unset SRUN_DEBUG $(printenv | grep -Eo '^SLURMD?_[A-Za-z0-9_]+' | grep -Ev '_(CONF|ARRAY)'); "
+    'cd "$1" && job=$2 && shift 2 && scontrol write batch_script "$job" - | sbatch "$@"'
+)
+"""The shell code that submits a job's script, which may have secrets and so gets no file.
+
+The new job's srun would take most of Slurm's variables for its options. Those of an array stay,
+since the script of a sweep chooses its experiment by them."""
 
 
 def join_main_job(environment: MutableMapping[str, str]) -> None:
@@ -144,25 +147,18 @@ class SingleJobs:
         options = sbatch_options(fields, slurm.batch_script(self._id), seconds_left, excluded)
         output = str(self.output(node)).replace("%", "%%")
         options += "--parsable", f"--output={output}", f"--error={output}"
-        folder = self._environment.get("SLURM_SUBMIT_DIR", ".")
-        command = *self._with_variables(node), "sh", "-c", SUBMIT, "sh", folder, self._id, *options
+        own = self._environment
+        variables = {name: own[name] for name in OF_MAIN_JOB if name in own}
+        variables |= dict.fromkeys(("SLURM_NODEID", "SLURM_PROCID"), str(node))
+        marked = "env", f"{SINGLE_NODE}={json.dumps(variables)}"
+        folder = own.get("SLURM_SUBMIT_DIR", ".")
+        command = *marked, "sh", "-c", SUBMIT, "sh", folder, self._id, *options
         with self._submitting:
             if self._is_closed or not fields:
                 return None
             # By now, this process has variables that hold only on this node.
             answer = slurm.ask(*command, environment=psutil.Process().environ())
         return answer and answer.strip().partition(";")[0]
-
-    def _with_variables(self, node: int) -> list[str]:
-        """Return the words that give a command the environment for the job of a number."""
-        own = self._environment
-        variables = {name: own[name] for name in OF_MAIN_JOB if name in own}
-        variables |= dict.fromkeys(("SLURM_NODEID", "SLURM_PROCID"), str(node))
-        # The shell outside a container has other variables than this process.
-        shown = slurm.ask("printenv", environment=psutil.Process().environ()) or ""
-        names = set(re.findall(r"^((?:SLURMD?_\w+)|SRUN_DEBUG)=", shown, re.M)) - {*INHERITED}
-        unset = [word for name in sorted(names) for word in ("-u", name)]
-        return ["env", *unset, f"{SINGLE_NODE}={json.dumps(variables)}"]
 
     def cancel(self, singles: Collection[Single]) -> None:
         """Cancel these jobs."""

@@ -111,7 +111,8 @@ class SingleNodes:
     @property
     def may_bring_gpus(self) -> bool:
         """Whether a node may still come, or has just come and may be starting its workers."""
-        is_new = any(self._now < at + self._start_seconds for at in self._back_at.values())
+        arrivals = (at for node, at in self._back_at.items() if node not in self._missing)
+        is_new = any(self._now < at + self._start_seconds for at in arrivals)
         return bool(is_new or self.to_submit() or self._under_way())
 
     def _under_way(self) -> dict[int, Single]:

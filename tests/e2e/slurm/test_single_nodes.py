@@ -1,5 +1,8 @@
 """A job under a real Slurm gets single nodes in place of those that it lacks."""
 
+from contextlib import suppress
+
+import psutil
 import pytest
 
 from tests.e2e.slurm.batch_scripts import FLAGS, has_gpus, script_of_the_manual
@@ -26,9 +29,10 @@ def job(slurm, tmp_path):
     return EndlessJob(tmp_path)
 
 
-def submit(slurm, job, *options):
+def submit(slurm, job, *options, first_line=""):
     """The options are on sbatch's command line, so a single node cannot get them by the script."""
     script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{job.folder}/main.out")
+    script = script.replace("\ncd ", f"\n{first_line}\ncd ")
     options = "--parsable", "--gres=gpu:1", "--time=60", *options
     return slurm("sbatch", *options, input=with_hold(script))
 
@@ -132,3 +136,26 @@ def test_job_that_cannot_shrink_waits_for_a_single_node_and_requeues_if_slurm_re
     (finish,) = job.entries("finish")
     assert "no single node is coming" in finish["reason"]
     assert singles(slurm, main, "all") == [single]
+
+
+@pytest.mark.chaos
+def test_host_that_cannot_start_is_avoided_and_a_replaced_node_leaves_when_it_wakes(slurm, job):
+    job.write(health=HEALTH)
+    main = submit(slurm, job, "-N2", first_line='[ "$SLURMD_NODENAME" != n2 ] || exit 1')
+    trains_with(job, 2)
+    frozen = slurm.tasks(1)
+    for process in frozen:
+        with suppress(psutil.NoSuchProcess):
+            process.suspend()
+    trains_with(job, 1)
+    trains_with(job, 2)
+    failed, joined = map(slurm.job, singles(slurm, main, "all"))
+    assert (failed["NodeList"], joined["ExcNodeList"], joined["NodeList"]) == ("n2", "n2", "n3")
+
+    plans = len(job.entries("plan"))
+    for process in frozen:
+        with suppress(psutil.NoSuchProcess):
+            process.resume()
+    until(lambda: not slurm.tasks(1), job.logs)
+    trains_with(job, 2)
+    assert len(job.entries("plan")) == plans

@@ -85,7 +85,7 @@ def test_requeue_follows_only_if_single_nodes_do_not_come():
     assert queued.may_bring_gpus and not queued.spares_a_requeue
     assert after((0, [1], RUNNING), (30, [], RUNNING)).may_bring_gpus
 
-    refused = after((0, [1]))
+    refused = after((0, [1]), (30, []), (60, [1]))
     assert [refused.count_try(1) for _ in range(3)] == [2, 1, 0]
     assert not (refused.may_bring_gpus or refused.spares_a_requeue)
 
