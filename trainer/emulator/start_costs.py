@@ -32,10 +32,6 @@ VARIABLE = "EMULATED_START_COSTS"
 LEDGER = "EMULATED_START_CHARGES"
 """A file that gets a line for each charge, whether or not the process waits."""
 COMMUNICATOR_SECONDS = 65 / 7
-SHRINK_SECONDS = 3.8
-"""ncclCommShrink on 1,024 GPUs, the most that were timed (NVIDIA-NeMo/RL, pull request 3334)."""
-FIRST_SHRINK_SECONDS = 2.0
-"""What a process's first shrink adds, by the same source."""
 FIRST_STEP_SECONDS = 108 * 44 / 150
 CONTEXT_SECONDS = 108 - FIRST_STEP_SECONDS
 """This includes allocations and the data loader."""
@@ -156,14 +152,11 @@ def charge_context() -> None:
 def charge_communicator(name: str, size: int, aborted: threading.Event) -> None:
     """Wait for a communicator whose `size` ranks have met, or until the event `aborted` is set."""
     if size > 1:
-        _charge_together(name, COMMUNICATOR_SECONDS, aborted)
-
-
-def charge_shrink(name: str, size: int, aborted: threading.Event) -> None:
-    """Wait as in `charge_communicator`, for one that NCCL makes by shrinking a connected one."""
-    if size > 1:
-        _charge_once("first-shrink", FIRST_SHRINK_SECONDS)
-        _charge_together(name, SHRINK_SECONDS, aborted)
+        record(name, COMMUNICATOR_SECONDS)
+    if size > 1 and _scale():
+        # Nothing published says that a process gains by connecting several at once.
+        with _connecting:
+            aborted.wait(COMMUNICATOR_SECONDS * _scale())
 
 
 def record(name: str, seconds: float = 0) -> None:
@@ -173,14 +166,6 @@ def record(name: str, seconds: float = 0) -> None:
     """
     if ledger := os.environ.get(LEDGER):
         write_natively(Path(ledger), f"{os.getppid()} {name} {seconds}\n", os.O_APPEND)
-
-
-def _charge_together(name: str, seconds: float, aborted: threading.Event) -> None:
-    record(name, seconds)
-    if _scale():
-        # Nothing published says that a process gains by connecting several at once.
-        with _connecting:
-            aborted.wait(seconds * _scale())
 
 
 def _charge_once(name: str, seconds: float) -> None:
