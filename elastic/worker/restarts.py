@@ -195,6 +195,8 @@ class Restarts:
         self._is_answered = True
         self._next: StartRank | None = None
         self._tested_at = -math.inf
+        self._early_warm_up: WarmSpares | None = None
+        """An order that has overtaken its plan, as it may on the way to a new worker."""
 
         # The process.
         self._run: _Run | None = None
@@ -220,6 +222,8 @@ class Restarts:
             case Adopt(plan):
                 is_new = plan.generation > self._planned
                 effects = self._adopt(plan, now) if is_new else []
+                if self._early_warm_up is not None:
+                    effects += self._warm_up(self._early_warm_up, now)
             case WarmSpares():
                 effects = self._warm_up(event, now)
             case StorageHolds():
@@ -340,6 +344,7 @@ class Restarts:
         return [RestAsSpare()] if self._origin is Origin.KEPT and not self._next else []
 
     def _warm_up(self, order: WarmSpares, now: float) -> list[Effect]:
+        self._early_warm_up = order if order.generation > self._planned else None
         if not order.generation == self._planned == self._generation:
             return []
         if self.stage is Stage.RESTING:

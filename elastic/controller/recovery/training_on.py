@@ -19,6 +19,7 @@ from everstep.elastic.planning.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.waiting import CLEAR_GAIN_SECONDS, TimeLost, time_lost
 from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 
 
@@ -57,18 +58,17 @@ class TrainingOn:
         if isinstance(hoped, NoPlan) or not (cold := hoped.members.difference(resting)):
             return None
 
-        workers = {device: it for device, it in situation.admitted.items() if it in resting}
-        warm = dataclasses.replace(situation, workers=workers)
+        warm = _with_only(situation, set(resting))
         plan = plan_restart(job.shape, warm, restart)
-        if isinstance(plan, Plan) and (new_guests := plan.guest_members - before.guest_members):
+        if isinstance(plan, Plan) and (new_guests := _guests(plan) - _guests(before)):
             # All would wait while these compile for their new shapes, and then again at the rejoin.
-            workers = {device: it for device, it in workers.items() if it not in new_guests}
-            warm = dataclasses.replace(situation, workers=workers)
+            warm = _with_only(situation, set(resting).difference(*new_guests))
             plan = plan_restart(job.shape, warm, restart)
         if isinstance(plan, NoPlan) or not is_better(hoped, plan):
             return None
-        # A pause that no failure has forced must gain something, or it would be repeated forever.
-        if not (job.stops_at_once or is_better(plan, before)):
+        can_warm_up = self._warm_ups.may_succeed(cold, now)
+        if not (can_warm_up or job.stops_at_once or is_better(plan, before)):
+            # The job has paused to let them join cold, and would only pause for that again.
             return None
 
         lost = time_lost(
@@ -76,7 +76,7 @@ class TrainingOn:
             min(1.0, plan.throughput / hoped.throughput),
             self._warm_ups.rest_seconds,
             job.rates.between_failures(now),
-            can_warm_up=self._warm_ups.may_succeed(cold),
+            can_warm_up=can_warm_up,
         )
         return WarmPlan(plan, warm, tuple(sorted(member.device for member in cold)), lost)
 
@@ -88,3 +88,16 @@ class TrainingOn:
         # A rerun or a new size needs its own layout, and a warm-up needs a job that has trained.
         has_other_task = job.ending or job.pending_reruns.open or situation.is_resized
         return not has_other_task and job.step_in_flight() > rules.first_step
+
+
+def _with_only(situation: PlannerInput, members: set[Member]) -> PlannerInput:
+    workers = {device: it for device, it in situation.admitted.items() if it in members}
+    return dataclasses.replace(situation, workers=workers)
+
+
+def _guests(plan: Plan) -> set[frozenset[Member]]:
+    """Return the workers of each guest."""
+    return {
+        frozenset(member for replica in guest.replicas for _, member in plan.rows[replica])
+        for guest in plan.guests
+    }

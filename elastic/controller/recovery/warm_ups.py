@@ -47,7 +47,8 @@ class WarmUps:
         self._warm: set[Member] = set()
         self._cold: set[Member] = set()
         self._considered: object = None
-        self._starting: set[DeviceId] = set()
+        self._prospects: object = None
+        """What `are_awaited` depends on, apart from the workers and their reports."""
         self._took = job.plan.megatron.warm_up_seconds if job.plan else 0.0
         self._has_failed = job.plan is not None and job.plan.megatron.has_warm_up_failed
         self._joins_at: float | None = None
@@ -72,9 +73,10 @@ class WarmUps:
         step_seconds = job.rates.step_seconds
         return (job.shape.steps - job.step_in_flight()) * step_seconds if step_seconds else math.inf
 
-    def may_succeed(self, members: Iterable[Member]) -> bool:
-        """Return False if one of these workers has failed to warm up, or all that have tried."""
-        return self._cold.isdisjoint(members) and (self._took > 0 or not self._has_failed)
+    def may_succeed(self, members: Iterable[Member], now: float) -> bool:
+        """Return whether these cold workers can be expected to warm up."""
+        have_all_failed = self._has_failed and not self._took
+        return self._cold.isdisjoint(members) and not (have_all_failed or self._is_overdue(now))
 
     def annotate_plan(self, plan: Plan) -> Plan:
         """Write into the next `plan` how warm-ups have gone, so that new leaders know it."""
@@ -114,9 +116,10 @@ class WarmUps:
         """Order the warm-ups that are due. The data indexes exist once a step is committed."""
         job = self._job
         starting = self._awaited_and_starting()
-        if self._starting - starting or (self._joins_at is not None and now >= self._joins_at):
+        prospects = starting, self.rest_seconds == math.inf
+        if prospects != self._prospects or self._is_overdue(now):
             self._reconsider_growth()
-        self._starting = starting
+        self._prospects = prospects
         if not (self._awaited or self._has_recovered()) or self._in_place.why_not(now):
             return []
         available = job.generation, job.members.changes, job.quarantine.held(now)
@@ -134,11 +137,15 @@ class WarmUps:
     def are_awaited(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether the job should train on without `newcomers` until they are warm."""
         if self._in_place.why_not(now) or not self._is_warm_up_coming(newcomers, now):
+            self._joins_at = None
             return False
         if self._joins_at is None:
             self._joins_at = now + self._seconds
         self._is_holding = now < self._joins_at
         return self._is_holding
+
+    def _is_overdue(self, now: float) -> bool:
+        return self._joins_at is not None and now >= self._joins_at
 
     def _is_warm_up_coming(self, newcomers: Iterable[Member], now: float) -> bool:
         # The rest of a dropped replica is warm, and would otherwise come back early as a guest.

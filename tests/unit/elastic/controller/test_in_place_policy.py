@@ -267,6 +267,21 @@ def test_a_short_job_grows_without_a_warm_up():
     assert "can join" in stage.sent(Quiesce)[-1].reason and not stage.sent(WarmSpares)
 
 
+def test_a_new_leader_lets_a_short_job_grow_once_it_has_timed_a_step():
+    stage = training(steps=50)
+    stage.lose_node(2)
+    answer(stage)
+    train(stage)
+    stage.succeed()
+    stage.node_returns(2)
+    stage.wait()
+    assert stage.controller.generation == 2
+    stage.commit(10)
+    stage.wait()
+    stage.wait()
+    assert "can join" in stage.sent(Quiesce)[-1].reason
+
+
 @pytest.mark.parametrize("is_by_choice", [False, True])
 def test_avoiding_cleanup_code_is_no_failed_recovery_in_place(is_by_choice):
     stage = training()

@@ -134,6 +134,15 @@ def test_a_second_kill_during_the_warm_up_waits_for_neither_successor(successors
     assert stage.plan.megatron.is_warm and stage.plan.megatron.awaited == (OTHER, GPU)
 
 
+def test_the_job_trains_on_again_if_the_successor_dies_as_the_ranks_pause_for_it(successors):
+    stage = training(successors)
+    stage.replace(kill(stage))
+    train(stage)
+    warm_up(stage)
+    kill(stage)
+    assert (stage.plan.generation, stage.plan.megatron.awaited) == (3, (GPU,))
+
+
 def rejoined(successors, pause=20, why_not=""):
     stage = training(successors)
     stage.replace(kill(stage))
@@ -168,5 +177,6 @@ def test_a_successor_whose_warm_up_never_ends_joins_cold(successors):
     train(stage)
     stage.wait(4 * 180)
     stage.wait()
+    stage.successors = False
     answer(stage)
     assert len(stage.ranks) == 8

@@ -171,6 +171,12 @@ def test_a_failed_warm_up_leaves_a_cold_spare(spare, end):
     assert spare.handle(stop(), 201)[0].origin is Origin.NEW
 
 
+def test_a_warm_up_whose_order_overtakes_its_plan_begins_with_that_plan():
+    worker = Restarts(ME, HealthConfig(), may_stay=True)
+    assert worker.handle(WarmSpares(2, (ME,), 200), 0) == []
+    assert worker.handle(plan(2, member=None), 1) == [StartWarmUp(None)]
+
+
 def test_a_warm_up_delays_no_recovery(spare):
     assert kinds(spare.handle(stop(), 1)) == [Quiesced]
     assert spare.handle(plan(2), 2) == [KillRank()]
