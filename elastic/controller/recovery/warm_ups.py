@@ -3,8 +3,8 @@
 One cold rank makes all others wait for its CUDA context and its compilers. A new leader simply
 repeats the order, which warm workers answer at once.
 
-Spares wait until a recovery is over, so that they do not slow it down. The GPUs that a plan does
-without only because they are cold (`training_on`) begin as soon as their workers are ready.
+Spares wait until a recovery is over, so that they do not slow it down. In a job that lacks ranks,
+as after a kill (`training_on`), GPUs begin as soon as their workers are ready.
 """
 
 from __future__ import annotations
@@ -113,14 +113,14 @@ class WarmUps:
         return [entry]
 
     def order(self, now: float) -> list[Effect]:
-        """Order the warm-ups that are due. The data indexes exist once a step is committed."""
+        """Order the warm-ups that are due. The data indexes exist once the ranks have started."""
         job = self._job
         starting = self._awaited_and_starting()
         prospects = starting, self.rest_seconds == math.inf
         if prospects != self._prospects or self._is_overdue(now):
             self._reconsider_growth()
         self._prospects = prospects
-        if not (self._awaited or self._has_recovered()) or self._in_place.why_not(now):
+        if not (self._is_urgent() or self._has_recovered()) or self._in_place.why_not(now):
             return []
         available = job.generation, job.members.changes, job.quarantine.held(now)
         if available == self._considered:
@@ -153,8 +153,19 @@ class WarmUps:
         successors = (workers[device] for device in self._awaited if device in workers)
         if self._awaited_and_starting() or self._due(successors, now):
             return True
+        return self._has_time() and bool(self._due(newcomers, now))
+
+    def _has_time(self) -> bool:
         seconds = max(self.timings.expected_warm_up, SHORTEST_WARM_UP_SECONDS)
-        return self.rest_seconds >= WORTH_WAITING * seconds and bool(self._due(newcomers, now))
+        return self.rest_seconds >= WORTH_WAITING * seconds
+
+    def _is_urgent(self) -> bool:
+        """Return whether a recovery in place has left ranks vacant that idle GPUs could take."""
+        job = self._job
+        if job.plan is None or not job.plan.is_in_place:
+            return False
+        is_short = len(job.placed) < job.shape.workers
+        return bool(self._awaited) or (is_short and self._has_time())
 
     @property
     def _awaited(self) -> tuple[DeviceId, ...]:

@@ -22,6 +22,7 @@ from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.worker import restarts
 
 TEST = "test_rejoin_simulation.py"
+WARM_UP_SECONDS = 3.0
 
 
 class RejoiningWorker(KeepingWorker):
@@ -36,6 +37,13 @@ class RejoiningWorker(KeepingWorker):
                 world.joins(self, is_warm=bool(self._commands))
                 world.disturb_in("rejoin", self)
         super()._perform(effect)
+
+    def _finish_after(self, seconds):
+        """A warm-up outlasts a pause, so that faults and a hasty rejoin meet it."""
+        is_spare = self._restarts.stage is restarts.Stage.WARMING and not self._warms_for
+        self._leaving = object()
+        delay = self.world.clock.delay(seconds) + (WARM_UP_SECONDS if is_spare else 0.0)
+        self.process.after(delay, self._finish, self._leaving)
 
 
 class RejoinOracle:
@@ -118,8 +126,8 @@ class RejoinWorld(AnyFaultsWorld):
         self.injector._faults, self.script.trouble, self.script.step = [], "", 1
         self.kept_flaw, self.mishap_rate, self.warms_new_ranks = "", 0.0, False
         self._has_lost = False
-        self._moment = self.staying.choice(("warm-up", "rejoin"))
-        self._victim = self.staying.choice(("that worker", "a rank", "the leader"))
+        self._moment = ("warm-up", "rejoin")[seed % 2]
+        self._victim = ("that worker", "a rank", "the leader")[seed % 3]
 
     def reached(self, worker, point):
         if worker.step == 3 and point == "voted" and not self._has_lost:

@@ -40,6 +40,7 @@ def test_all_invariants_hold_through_rejoins_for_all_seeds():
 
 def test_the_simulation_notices_a_rejoin_before_the_warm_up(monkeypatch):
     monkeypatch.setattr(WarmUps, "are_awaited", lambda *_: False)
+    monkeypatch.setattr(WarmUps, "may_succeed", lambda *_: False)
     with pytest.raises(Violation, match="joins cold"):
         for seed in range(10):
             RejoinWorld(seed).run()

@@ -86,6 +86,16 @@ def test_the_successor_warms_up_while_the_others_still_recover(successors):
     assert stage.ready[GPU] in stage.sent(WarmSpares)[-1].members
 
 
+def test_a_node_that_comes_during_the_recovery_warms_up_at_once(successors):
+    stage = training(successors)
+    stage.lose_node(3)
+    answer(stage)
+    stage.node_returns(3)
+    stage.wait()
+    assert stage.controller.phase is Phase.REBUILDING
+    assert stage.sent(WarmSpares)[-1].members == (stage.ready[GPU], stage.ready[PARTNER])
+
+
 def test_a_successor_that_is_ready_before_the_plan_is_still_cold(successors):
     stage = training(successors)
     stage.replace(stage.kill(GPU, starting=True))
