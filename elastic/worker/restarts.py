@@ -92,11 +92,13 @@ class StartRank:
 
 @dataclass(frozen=True, slots=True)
 class StartWarmUp:
-    """Have a new process run the script alone, with the changes of `command`."""
+    """Have a new process warm up, with the changes of `command`."""
 
     command: Update | None
     then: StartRank | None = None
     """The start that follows, or None for a spare."""
+    stage: int | None = None
+    """The pipeline stage that a spare will take, if that is known."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -352,7 +354,7 @@ class Restarts:
         if self.stage is not Stage.ABSENT:
             return []
         self._enter(Stage.WARMING, now, order.seconds)
-        return [StartWarmUp(self._command)]
+        return [StartWarmUp(self._command, stage=order.stage)]
 
     def _wait_for_storage(self, now: float) -> None:
         """Begin anew the time for a phase of the start, and for finishing a step or a save."""

@@ -49,6 +49,8 @@ class WarmUps:
         self._considered: object = None
         self._prospects: object = None
         """What `are_awaited` depends on, apart from the workers and their reports."""
+        self._previous: Plan | None = None
+        self._present = job.plan
         self._took = job.plan.megatron.warm_up_seconds if job.plan else 0.0
         self._has_failed = job.plan is not None and job.plan.megatron.has_warm_up_failed
         self._joins_at: float | None = None
@@ -89,6 +91,8 @@ class WarmUps:
         """Forget the warm processes that a new plan uses or ends."""
         self._warm = self._warm - plan.members if plan.is_in_place else set()
         self._cold -= plan.members
+        self._previous = self._present
+        self._present = plan
         self._joins_at = None
         self._is_holding = False
 
@@ -132,7 +136,22 @@ class WarmUps:
             return []
         # A spare may also have to import what the measured start had preloaded.
         seconds = self._seconds + job.limits.spawn_timeout_seconds
-        return [Send(WarmSpares(job.generation, tuple(sorted(due)), seconds))]
+        return [Send(WarmSpares(job.generation, tuple(sorted(due)), seconds, self._stage_of(due)))]
+
+    def _stage_of(self, due: set[Member]) -> int | None:
+        """Return the stage of a single successor, which gets its place back with its replica.
+
+        In any other case the planner may choose another stage, for which all would then wait.
+        """
+        previous = self._previous
+        if previous is None or len(self._awaited) != 1:
+            return None
+        if len(previous.whole_placement) != len(previous.placement):
+            return None
+        stages = {member.device: place.stage for place, member in previous.placement}
+        # The others of the dropped replica are warm already.
+        is_only_cold = all(it in previous.members or it.device in self._awaited for it in due)
+        return stages.get(self._awaited[0]) if is_only_cold else None
 
     def are_awaited(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether the job should train on without `newcomers` until they are warm."""

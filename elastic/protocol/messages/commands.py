@@ -150,7 +150,7 @@ class WriteSnapshot(msgspec.Struct, frozen=True, tag="WriteSnapshot", array_like
 
 
 class WarmSpares(msgspec.Struct, frozen=True, tag="WarmSpares", array_like=True):
-    """The order that idle workers run the script alone, so that they can join quickly later.
+    """The order that idle workers warm up, so that they can join quickly later.
 
     It applies while plan `generation` runs. Each of the `members` answers with `WarmedUp` within
     `seconds`. Key ``commands/warm-up``.
@@ -159,6 +159,8 @@ class WarmSpares(msgspec.Struct, frozen=True, tag="WarmSpares", array_like=True)
     generation: int
     members: tuple[Member, ...]
     seconds: float
+    stage: int | None = None
+    """The pipeline stage that they will take, if that is known."""
 
 
 class StorageHolds(msgspec.Struct, frozen=True, tag="StorageHolds", array_like=True):

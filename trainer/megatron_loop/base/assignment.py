@@ -140,13 +140,13 @@ class RankContext:
 
 @dataclass(frozen=True)
 class WarmUp:
-    """The order to run the script alone, with the job's present settings and code."""
+    """The order to warm up, with the job's present settings and code."""
 
     spec: WorkerSpec
     config: RunConfig
     changed_files: bytes
     stage: int | None = None
-    """The pipeline stage in which the process is about to start, or None for a spare."""
+    """The pipeline stage that the process will take, or None if it may take any."""
 
 
 class Assignments:

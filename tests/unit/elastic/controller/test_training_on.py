@@ -96,6 +96,21 @@ def test_a_node_that_comes_during_the_recovery_warms_up_at_once(successors):
     assert stage.sent(WarmSpares)[-1].members == (stage.ready[GPU], stage.ready[PARTNER])
 
 
+@pytest.mark.parametrize("device", [OTHER, GPU], ids=str)
+def test_a_successor_warms_up_only_for_the_stage_that_it_gets_back(successors, device):
+    stage = training(successors, stages=2)
+    lost = kill(stage, device)
+    train(stage)
+    stage.replace(lost)
+    stage.wait()
+    ordered = stage.sent(WarmSpares)[-1].stage
+    warm_up(stage, device)
+    answer(stage)
+    (place,) = (place for place, member in stage.plan.placement if member.device == device)
+    # A new leader does not know the earlier plan, and has it warm up for any stage.
+    assert ordered == (None if successors else place.stage)
+
+
 def test_a_successor_that_is_ready_before_the_plan_is_still_cold(successors):
     stage = training(successors)
     stage.replace(stage.kill(GPU, starting=True))
