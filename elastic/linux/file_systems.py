@@ -86,6 +86,13 @@ def is_on_overlay(folder: Path) -> bool:
     return "overlay" in _kind_of(folder)
 
 
+def is_on_this_node(folder: Path) -> bool:
+    """Return whether a directory, which need not exist, is known to be on no shared storage."""
+    return _kind_of(folder).startswith(
+        ("overlay", "fuse.fuse-overlay", "tmpfs", "ext", "xfs", "btrfs")
+    )
+
+
 class Place(NamedTuple):
     """Tells a file or directory from its copies, on any node and under any mount point.
 

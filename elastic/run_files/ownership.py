@@ -142,6 +142,7 @@ RUN: Final[Files] = {
     r"logs/node\d+-\d+\.\d+\.(log|times|error\.json)": _by_name,
     r"logs/(workers-of-node\d+\.jsonl|fork_server\d*\.log|not_started\.txt)": _by_name,
     r"logs/(cluster_warnings\.txt|first_iteration\.json|warm_up\.recipe)": _by_name,
+    r"logs/kernels-of-stage\d+\.zip": _by_name,
     r"logs/everstep-debug-(node\d+|controller)\.log(\.1)?": _by_name,
     r"logs/inputs-[0-9a-f]{16}\.json": _by_name,
     r"logs/loggers/(\d{6}\.(jsonl|kept)|wandb-run(-id|\.json)|incidents\.json)": _by_name,

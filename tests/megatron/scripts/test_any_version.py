@@ -17,6 +17,7 @@ from tests.megatron.support.installation import installed
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 from tests.megatron.support.numbered import SCRIPT
 from tests.megatron.support.saves import NO_EARLY_RETRY, check_saves, fail_writes
+from tests.megatron.support.spares import check_warm_spare_joined, losing
 
 FLAGS = (SMALL, TUNED, "--train-iters 8 --save saved --save-interval 3")
 
@@ -41,6 +42,14 @@ def test_a_job_recovers_from_a_checkpoint_and_then_from_a_snapshot(stock, tmp_pa
     check_same_bits(job, stock(*FLAGS, ranks=2, checkout=installed(), **options))
     sources = [plan["state_source"] for plan in job.entries("plan")]
     assert sources[-2:] == ["checkpoint", "peers"]
+
+
+@pytest.mark.chaos
+def test_a_spare_warms_up_without_the_script(stock, tmp_path):
+    options = {"script": SCRIPT, "transformer_engine": True}
+    job = run_job(tmp_path, *FLAGS, **losing(1) | {"settings": []}, **options)
+    check_warm_spare_joined(job)
+    check_same_bits(job, stock(*FLAGS, checkout=installed(), **options))
 
 
 @pytest.mark.chaos

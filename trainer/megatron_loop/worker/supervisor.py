@@ -64,7 +64,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
-from everstep.elastic.protocol.updates import CheckUpdate, Update
+from everstep.elastic.protocol.updates import CheckUpdate
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker import restarts
@@ -97,6 +97,7 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
 from everstep.trainer.megatron_loop.worker.command_probe import stopped_processes
 from everstep.trainer.megatron_loop.worker.context_policy import ContextPolicy
 from everstep.trainer.megatron_loop.worker.gpu_check import CheckedGpu, check_gpu
+from everstep.trainer.megatron_loop.worker.kernel_keeper import KernelKeeper
 from everstep.trainer.megatron_loop.worker.pair_tester import PairTester
 from everstep.trainer.megatron_loop.worker.stand_in import StandIn
 from everstep.trainer.megatron_loop.worker.standby import Standby
@@ -152,6 +153,7 @@ class Supervisor:
         """The generation for which the store and the reader were started."""
         self._checker: UpdateChecker | None = None
         self._tester: PairTester | None = None
+        self._kernels = KernelKeeper(spec.error_file.parent, lambda: self._connections)
         self._dying: list[Child] = []
         """The killed children, which the driver may hold for longer than heartbeats can wait."""
         self._watch: CommandWatch | None = None
@@ -191,6 +193,8 @@ class Supervisor:
         if is_recovering:
             standby_at += STANDBY_DELAY_SECONDS
         self._send(Ready(spec.member, gpu.uuid, gpu.burn_in.defect, gpu.fabric, gpu.burn_in.kind))
+        if spec.member.device.index == 0 and self._legacy is None and self._has_hooks:
+            self._kernels.unpack()
         beat_at = 0.0
         while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
             if (now := time.monotonic()) >= beat_at:
@@ -199,6 +203,7 @@ class Supervisor:
                 self._check_store()
                 self._check_standby()
                 self._reap_dying()
+                self._kernels.reap()
                 self._watch_command(now)
                 if now >= standby_at and self._rank is None:
                     self._fork_standby()
@@ -326,6 +331,8 @@ class Supervisor:
             if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
                 # Forking sooner would make the standby's imports compete with the recovery.
                 self._fork_standby()
+            if any(isinstance(message, StepDone) for message in messages):
+                self._kernels.step_done(self._assignment)
             fired = {message.fault for message in messages if isinstance(message, FaultFired)}
             self._lasting_faults += tuple(f for f in self._faults if f.id in fired and f.lasts)
             self._faults = [fault for fault in self._faults if fault.id not in fired]
@@ -426,8 +433,8 @@ class Supervisor:
             match effect:
                 case restarts.StartRank():
                     self._start_rank(effect)
-                case restarts.StartWarmUp(command, then):
-                    self._start_warm_up(command, then)
+                case restarts.StartWarmUp():
+                    self._start_warm_up(effect)
                 case restarts.StopRank(order):
                     if self._is_silent_too_long and self._rank is not None:
                         dump_stacks(self._rank.pid, "a command that is silent")
@@ -509,9 +516,11 @@ class Supervisor:
         if self._pause is not None:
             self._tell_rank(self._pause)
 
-    def _start_warm_up(self, command: Update | None, then: restarts.StartRank | None) -> None:
+    def _start_warm_up(self, start: restarts.StartWarmUp) -> None:
+        command = start.command
+        then = start.then
         files = command.files if command else b""
-        stage = then.place.stage if then else None
+        stage = then.place.stage if then else start.stage
         order = WarmUp(self._spec, updated(self._config, command), files, stage)
         self._wake_standby(pickle.dumps((Gpu(self._gpu), order)))
         if then is not None:
@@ -607,7 +616,8 @@ class Supervisor:
 
     @property
     def _children(self) -> list[Child]:
-        children = self._rank, self._standby, self._store, self._next_store, self._reader
+        helpers = self._store, self._next_store, self._reader, self._kernels.child
+        children = self._rank, self._standby, *helpers
         checks = self._checker, self._tester
         return [*filter(None, children), *self._dying, *(check.child for check in checks if check)]
 
