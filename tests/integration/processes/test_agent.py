@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import os
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -21,8 +22,9 @@ from megatron_cluster import Cluster
 from everstep.elastic.agent import agent, hardware, progress, snapshot_keeper
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure, ForkServerEnded, Notice
+from everstep.elastic.agent.fork_server import receive_output
 from everstep.elastic.agent.machine import AgentMachine
-from everstep.elastic.agent.processes import NodeSpec, WorkerSpec
+from everstep.elastic.agent.processes import NodeSpec, RankFailed, WorkerSpec
 from everstep.elastic.agent.spawn import ServerEvent
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
@@ -78,7 +80,8 @@ TIMEOUT_SECONDS = 30.0
 class Process:
     """A child as the agent sees it; it ends when it is killed."""
 
-    def __init__(self, spec: WorkerSpec, theirs: Connection) -> None:
+    def __init__(self, spec: WorkerSpec, connection: Connection, theirs: Connection) -> None:
+        self.connection = connection
         self.theirs = theirs
         self.pid = os.getpid()
         self.exitcode: int | None = None
@@ -128,7 +131,7 @@ class Spawner:
         self, connection: Connection, main: Callable[..., None], log: Path, spec: WorkerSpec
     ) -> Process:
         connection.recv()
-        process = Process(spec, self.asked.pop(connection.fileno()))
+        process = Process(spec, connection, self.asked.pop(connection.fileno()))
         self.workers[spec.member.device] = process
         return process
 
@@ -151,7 +154,7 @@ class Node:
             logs=logs,
             worker_main=lambda connection, spec: None,
             payload="",
-            clock=job_clock(),
+            clock=job_clock(float),  # A worker gets it pickled.
             started_at=0.0,
             **kwargs,
         )
@@ -244,6 +247,38 @@ def test_a_death_is_reported_before_the_answers_that_no_longer_wait_for_it(tmp_p
         assert report.workers == (answer(Member(first, 1)),)
         record = await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
         assert record.ready == (Member(first, 1), Member(second, 2))
+
+    with_node(tmp_path, story)
+
+
+def test_a_worker_that_outlives_a_killed_rank_becomes_the_next_one(tmp_path: Path) -> None:
+    async def story(node: Node) -> None:
+        survivor = node.spawner.workers[node.devices[0]]
+        survivor.send(RankFailed(-9))
+        failed = await node.written(lambda m: isinstance(m, Failed))
+        assert failed.failure.evidence == "process killed by SIGKILL"
+        assert survivor.theirs.poll() and survivor.theirs.recv_bytes() == b""
+        os.close(receive_output(survivor.theirs))
+        successor = survivor.theirs.recv().member
+        assert successor == Member(node.devices[0], 2) and survivor.exitcode is None
+        survivor.send(Ready(successor))
+        await node.written(lambda m: isinstance(m, AgentRecord) and successor in m.ready)
+
+    with_node(tmp_path, story)
+
+
+@pytest.mark.parametrize("why", ["a CUDA error", "a drain"])
+def test_no_process_outlives_a_rank_after(why: str, tmp_path: Path) -> None:
+    async def story(node: Node) -> None:
+        survivor = node.spawner.workers[node.devices[0]]
+        if why == "a CUDA error":
+            error = {"message": {"message": "RuntimeError: CUDA error: illegal memory access"}}
+            survivor.spec.error_file.write_text(json.dumps(error))
+        else:
+            await drained(node)
+        survivor.send(RankFailed(1))
+        await node.written(lambda m: isinstance(m, Failed))
+        assert survivor.exitcode == -9
 
     with_node(tmp_path, story)
 

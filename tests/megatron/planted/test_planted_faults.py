@@ -19,6 +19,7 @@ KINDS = {
     "a worker starts CUDA": ("CUDA error", "_start_cuda set_device"),
     "a worker names its GPU": ("segfault", "accelerator_name get_device_properties"),
     "a worker asks NVML": ("segfault", "nvmlInit"),
+    "a standby takes a context": ("CUDA error", "_take_context set_device"),
     "a background thread": ("CUDA error", "elapsed_time"),
     "a save": ("segfault", "check_weights stack"),
     "an abort": ("segfault", "Communicator.abort abort"),

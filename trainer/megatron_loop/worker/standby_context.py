@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from queue import Empty, SimpleQueue
@@ -70,28 +71,33 @@ class Orders:
 
     def await_start(self, imports: Sequence[Import]) -> Start:
         """Carry out the orders. `imports` are those of the script that have succeeded."""
-        watched = None
-        while True:
-            try:
-                order = self._arrived.get(timeout=None if watched is None else WATCH_SECONDS)
-                if isinstance(order, tuple):
-                    return order
+        order = self._arrived.get()
+        try:
+            while not isinstance(order, tuple):
                 if isinstance(order, TakeContext):
-                    _start_cuda(order.gpu, imports)
-                    watched = order.gpu
+                    _take_context(order.gpu, imports)
+                    order = self._watch_memory(order.gpu)
                 else:
-                    watched = None
                     self._join(order, imports)
-            except Empty:
-                _check_memory(watched)
-            except Exception as error:
-                _end(f"it has raised {error!r}")
+                    order = self._arrived.get()
+        except Exception as error:
+            _end(f"it has raised {error!r}")
+        return order
+
+    def _watch_memory(self, gpu: int) -> TakeContext | NewWorker | Start:
+        """Return the next order, unless the rank gets near the GPU's size before that."""
+        while True:
+            free, total = sys.modules["torch"].cuda.mem_get_info(gpu)
+            if free < margin_of(total) / 2 and self._arrived.empty():
+                _end(f"only {free / 2**30:.1f} GiB of the GPU's memory are free")
+            with suppress(Empty):
+                return self._arrived.get(timeout=WATCH_SECONDS)
 
     def _join(self, new: NewWorker, imports: Sequence[Import]) -> None:
         setproctitle(f"everstep {new.config.job} {new.spec.member} standby")
         if new.gpu_to_test is None:
             return
-        _start_cuda(new.gpu_to_test, imports)
+        _take_context(new.gpu_to_test, imports)
         import torch
 
         from everstep.trainer.megatron_loop.worker.burn_in import run_burn_in
@@ -103,22 +109,13 @@ class Orders:
         self._worker.send(result)
 
 
-def _start_cuda(gpu: int, imports: Sequence[Import]) -> None:
+def _take_context(gpu: int, imports: Sequence[Import]) -> None:
     if not imports:
         _end("it could not make the script's imports")
     preloading.set_cuda_variables(imports)
     cuda = sys.modules["torch"].cuda
     cuda.set_device(gpu)
     cuda.synchronize()
-
-
-def _check_memory(gpu: int | None) -> None:
-    try:
-        free, total = sys.modules["torch"].cuda.mem_get_info(gpu)
-    except RuntimeError as error:
-        _end(f"it has raised {error!r}")
-    if free < margin_of(total) / 2:
-        _end(f"only {free / 2**30:.1f} GiB of the GPU's memory are free")
 
 
 def _end(why: str) -> NoReturn:
