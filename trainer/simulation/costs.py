@@ -38,7 +38,7 @@ _WARM_SWAP = 20
 _DENSE_STAGE = 2
 _EXPERT_STAGE = 25
 _HIDDEN_LOAD = 0.5
-_RESTART_GROUPS = 7
+RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
 # The measured inputs. docs/simulate.md#the-cost-of-a-start derives everstep's costs from them.
@@ -186,7 +186,7 @@ def costs_at(
     rank_restart = overrides.get("rank_restart", scale * (start + _LOAD_LOCAL))
     rank_scale = rank_restart / (start + _LOAD_LOCAL)
     rerun = overrides.get("script_rerun", rank_scale * _WARM_SWAP)
-    communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / _RESTART_GROUPS)
+    communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / RESTART_GROUPS)
     job_wide = overrides.get("job_wide", rank_scale * slower_among(gpus))
     in_place = rerun + groups * communicator + job_wide
     parts_scale = overrides.get("in_place", in_place) / in_place if in_place else 0.0
@@ -231,6 +231,6 @@ def costs_at(
 @cache
 def slower_among(ranks: int) -> float:
     """Return how many seconds longer than usual a communicator of so many ranks takes."""
-    usual = _COMMUNICATORS / _RESTART_GROUPS
+    usual = _COMMUNICATORS / RESTART_GROUPS
     # In FT-HSDP, connecting all ranks takes 17 s on 16K GPUs, and 200 s on 98K.
     return float(np.interp(ranks, (1024, 16_384, 98_304), (usual, 17, 200))) - usual

@@ -34,3 +34,9 @@ def of_job(shape: JobShape) -> int:
     """Return all groups of a rank of the healthy job."""
     inside = inside_replica(shape, shape.tensor, shape.stages)
     return across_replicas(shape, shape.replicas) + inside
+
+
+def at_start(shape: JobShape) -> int:
+    """Return the same for new processes, in which no groups share a communicator."""
+    # These are the gradient norm's, and the model's where it equals the tensor-parallel one.
+    return of_job(shape) + 1 + (shape.stages == 1 < shape.tensor)

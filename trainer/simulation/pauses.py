@@ -16,7 +16,14 @@ from functools import cache
 from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.elastic.planning.waiting import Timings
 from everstep.trainer.simulation import groups
-from everstep.trainer.simulation.costs import COMPILING, CONTEXT, DATA_LOADER, HANGS, slower_among
+from everstep.trainer.simulation.costs import (
+    COMPILING,
+    CONTEXT,
+    DATA_LOADER,
+    HANGS,
+    RESTART_GROUPS,
+    slower_among,
+)
 from everstep.trainer.simulation.failures import Failure
 from everstep.trainer.simulation.layouts import Layout
 from everstep.trainer.simulation.scenario import Scenario
@@ -33,6 +40,7 @@ class Pauses:
         self._shape = shape = scenario.shape
         self._costs = costs = scenario.all_costs
         self._tried = _share_tried_in_place(scenario)
+        self._unused_groups = max(0, RESTART_GROUPS - groups.at_start(shape))
         rules = shape.megatron
         group = shape.tensor * (rules.replicas_together // rules.context)
         self._neighbors = group if rules.neighbors else 0
@@ -152,7 +160,10 @@ class Pauses:
         return self._costs.communicator + (self._costs.job_wide if spans_all else 0.0)
 
     def _restart(self, layout: Layout) -> float:
-        return max(0.0, self._costs.rank_restart - self._head_start) + self._link(layout)
+        """Return the time of a restart of all ranks, which includes some number of groups."""
+        costs = self._costs
+        link = max(0.0, self._link(layout) - self._unused_groups * costs.communicator)
+        return max(0.0, costs.rank_restart - self._head_start) + link
 
 
 def _new_guests(before: Layout, after: Layout) -> list[GuestSize]:

@@ -4,6 +4,7 @@ Nothing waits or is timed. The emulator lists each CUDA context, communicator an
 published price, and a pause is the longest chain of these that the ranks wait for.
 """
 
+import os
 from functools import partial
 from itertools import pairwise
 
@@ -19,7 +20,12 @@ from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.flags import EXPERTS
 from tests.megatron.support.guests import FLAGS, SETTINGS, degrees
 from tests.megatron.support.jobs import kill, run_job
-from tests.megatron.support.spares import chaos, treat_job_as_long, wait_for_warm_up
+from tests.megatron.support.spares import (
+    chaos,
+    treat_job_as_long,
+    treat_start_as_slow,
+    wait_for_warm_up,
+)
 
 JOB = f"{FLAGS} --num-layers 1 --eval-iters 0 --global-batch-size 4 --use-distributed-optimizer"
 TP2 = "--tensor-model-parallel-size 2"
@@ -32,17 +38,23 @@ UNCHARGED = dict.fromkeys(
 
 
 def keep_ledger():
-    """A patch: the emulator's ledger also shows when the job begins a step of some plan."""
+    """A patch: the ledger also shows each step's plan, and who starts CUDA beside a rank."""
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.megatron_loop.worker import standby_context
 
-    begin = StepCoordinator.step_begins
+    begin, receive = StepCoordinator.step_begins, standby_context.receive
+
+    def receiving(worker):
+        if isinstance(order := receive(worker), standby_context.TakeContext):
+            start_costs.record(f"beside-context-of-{os.getpid()}")
+        return order
 
     def beginning(steps, number):
         if steps._assignment.rank == 0:
             start_costs.record(f"plan-{steps._assignment.plan.generation}")
         begin(steps, number)
 
-    StepCoordinator.step_begins = beginning
+    StepCoordinator.step_begins, standby_context.receive = beginning, receiving
     start_costs.install()
 
 
@@ -62,7 +74,8 @@ def run(tmp_path, monkeypatch):
 def charged(job):
     """The seconds of each pause, from a plan's last step until the next plan's second one."""
     lines = [line.split() for line in (job.folder / "ledger").read_text().splitlines()]
-    lines = [line for line in lines if not line[1].startswith("warm-")]
+    beside = {name.removeprefix("beside-") for _, name, _ in lines if name.startswith("beside-")}
+    lines = [line for line in lines if not (line[1].startswith("warm-") or line[1] in beside)]
     steps = [
         [index for index, line in enumerate(lines) if line[1] == f"plan-{plan['generation']}"]
         for plan in job.entries("plan")
@@ -75,7 +88,8 @@ def longest_chain(lines):
     for name, seconds in dict.fromkeys((name, seconds) for _, name, seconds in lines):
         members = [gpu for gpu, other, _ in lines if other == name]
         clocks |= dict.fromkeys(members, max(map(clocks.get, members)) + float(seconds))
-    return max(clocks.values())
+    # Nobody waits for a GPU that connects nothing.
+    return max(clocks[gpu] for gpu, name, _ in lines if "-of-" not in name)
 
 
 def simulated(job, *failures):
@@ -132,6 +146,19 @@ def test_dropped_replica_leaves_a_warm_gpu_for_the_next_failure(run):
     failures = Failure(1, 4, 1, DAY), Failure(HOUR, 0, 1, DAY)
     first, both = (simulated(job, *failures[:count])["recovery"] for count in (1, 2))
     check_pauses(job, first, both - first)
+
+
+@pytest.mark.chaos
+def test_job_trains_on_while_a_killed_ranks_successor_warms_up(run):
+    job = run(
+        f"{TP2} --train-iters 12 --global-batch-size 6",
+        gpus=6,
+        faults=[kill(3, "backward", 2, heal_at_step=0)],
+        patches=[treat_start_as_slow, partial(wait_for_growth, 7)],
+    )
+    assert degrees(job) == [[2, 2, 2], [2, 2], [2, 2, 2]]
+    killed = simulated(job, Failure(1, 4, 1, 0))
+    check_pauses(job, killed["recovery"], killed["rejoin"])
 
 
 @pytest.mark.chaos

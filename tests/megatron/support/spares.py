@@ -60,3 +60,14 @@ def treat_job_as_long():
     from everstep.elastic.controller.recovery import warm_ups
 
     warm_ups.WORTH_WAITING = 0
+
+
+def treat_start_as_slow():
+    """A patch: the forecast has the times of a large job."""
+    from everstep.elastic.controller.recovery.in_place import InPlace
+    from everstep.elastic.controller.recovery.warm_ups import WarmUps
+    from everstep.elastic.planning.waiting import Timings
+
+    InPlace.start_seconds = 180.0
+    WarmUps.timings = Timings(start=180.0, pause=20.0)
+    WarmUps.rest_seconds = 10_000.0
