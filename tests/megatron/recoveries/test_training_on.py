@@ -7,6 +7,7 @@ import pytest
 from tests.gpu.stock_megatron.jobs import SMALL
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.spares import treat_start_as_slow
 
 FLAGS = (
     f"{SMALL} --num-layers 1 --global-batch-size 6 --eval-iters 0 --train-iters 16",
@@ -14,17 +15,6 @@ FLAGS = (
 )
 OPTIONS = {"transformer_engine": True}
 KILL = kill(3, "backward", 2, heal_at_step=0)
-
-
-def treat_start_as_slow():
-    """A patch: the forecast has the times of a large job."""
-    from everstep.elastic.controller.recovery.in_place import InPlace
-    from everstep.elastic.controller.recovery.warm_ups import WarmUps
-    from everstep.elastic.planning.waiting import Timings
-
-    InPlace.start_seconds = 180.0
-    WarmUps.timings = Timings(start=180.0, pause=20.0)
-    WarmUps.rest_seconds = 10_000.0
 
 
 def run(folder, *flags, faults=(KILL,), patches=()):
