@@ -12,6 +12,7 @@ from everstep.elastic.run_files import ownership
 from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.warm_up import kernels
 from everstep.trainer.megatron_loop.worker import kernel_keeper
+from everstep.trainer.selftest.gpu_check import kept_kernels
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 TRITON = "TRITON_CACHE_DIR"
@@ -113,3 +114,12 @@ def test_one_rank_of_a_stage_packs_and_a_new_node_unpacks(archive, move_to, monk
     (keeper := kernel_keeper.KernelKeeper(archive.parent, list)).unpack()
     assert keeper.child.join() == 0
     assert content(new[TRITON]) == {"a": "kernel"}
+
+
+@pytest.mark.chaos
+def test_inductor_accepts_its_unpacked_cache(tmp_path, monkeypatch):
+    monkeypatch.delenv("TORCHDYNAMO_DISABLE", raising=False)
+    machine = SimpleNamespace(is_emulated=False)
+    session = SimpleNamespace(machine=machine, folder=tmp_path, limit_seconds=600)
+    rows = [*kept_kernels.on_a_new_node(session, device="cpu")]
+    assert [row.verdict for row in rows] == ["holds", "holds"]
