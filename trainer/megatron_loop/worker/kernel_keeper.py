@@ -12,6 +12,7 @@ from pathlib import Path
 
 import psutil
 
+from everstep.elastic.linux.threads import Threads
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.children import Child
 from everstep.trainer.megatron_loop.warm_up import kernels
@@ -52,9 +53,9 @@ class KernelKeeper:
 
     def _start(self, work: Callable[[], None]) -> None:
         def main(_: Connection) -> None:
-            # The job can do without the kernels.
+            # The job can do without the kernels. The thread's name says that it may wait.
             with suppress(OSError):
-                work()
+                Threads().submit(work).result()
 
         self.reap()
         if self.child is None:
