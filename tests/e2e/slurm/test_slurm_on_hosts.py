@@ -182,3 +182,18 @@ def test_job_is_requeued_before_and_after_slurm_kills_its_batch_script(slurm, tm
     slurm.reboot(1)
     slurm("scontrol", "update", f"JobId={job.number}", "ExcNodeList=")
     job.resumes_after(committed)
+
+
+@pytest.mark.chaos
+def test_single_node_joins_in_the_jobs_container(slurm, tmp_path):
+    slurm("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=repair")
+    job = BatchJob(slurm, tmp_path, nodes=2)
+    slurm("scontrol", "update", "NodeName=n2", "State=RESUME")
+    slurm.hosts.power_off(1)
+    job.trains_on(0)
+    job.trains_on(0, 1)
+    assert "n2" in {each.get("host") for each in job.entries("workers_ready")}
+    assert job.fields()["Restarts"] == "0"
+
+    slurm.as_user(tmp_path, "scancel", job.number)
+    until(lambda: not slurm("squeue", "-h", "--states=PENDING,RUNNING"), job.logs)
