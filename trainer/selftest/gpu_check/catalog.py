@@ -39,6 +39,7 @@ def _checks() -> dict[str, Check]:
         "in place, other rank numbers": in_place.other_rank_numbers,
         "in place, warm spare": in_place.warm_spare,
         "in place, spare with script": in_place.spare_warmed_by_script,
+        "in place, rejoin": in_place.rejoin,
         "asynchronous saves": in_place.asynchronous_saves,
         "hangs, endless kernel": hangs.hung_kernel,
         "hangs, NCCL error": hangs.nccl_error,

@@ -26,6 +26,7 @@ from everstep.trainer.selftest.gpu_check.verified import LARGE
 STEPS_APART = 12
 MAX_GROWTH_MIB = 32
 """Less than the buffers of one communicator."""
+EXITED_UNSAVED = 130
 SHORT_WAITS = (
     launchers.NO_BURN_IN,
     "health.quarantine_seconds=0.1",
@@ -97,6 +98,21 @@ def spare_warmed_by_script(session: Session) -> Iterator[Row]:
     return warm_spare(session, "script")
 
 
+def rejoin(session: Session) -> Iterator[Row]:
+    """Train on one of two GPUs while the other gets a new process, which warms up and returns."""
+    if lacking := lacks(session, 2):
+        yield lacking
+        return
+    # This job starts too quickly to shrink by choice, so its GPU stays away for two iterations.
+    fault = {"phase": "optimizer", "at_step": 3, "heal_at_step": 5}
+    patient = f"health.progress_floor_seconds={session.limit_seconds}"
+    job = _train(session, "rejoin", 2, [fault], patient, rejoins=True)
+    origins = [(it.kept_ranks, it.warm_spares) for it in job.recoveries]
+    yield promise("a new process warms up on a killed rank's GPU", origins == [(1, 0), (1, 1)])
+    pauses = [sum(it.seconds.values()) for it in job.recoveries]
+    yield measured("pauses to drop a replica and take it back, s", sum(pauses))
+
+
 def asynchronous_saves(session: Session) -> Iterator[Row]:
     """Save before and after the loss of GPU 0, with savers that read their ranks' GPU memory."""
     if lacking := lacks(session, 2):
@@ -153,8 +169,12 @@ def _train(
     *settings: str,
     spares: int = 0,
     saving: str = "",
+    rejoins: bool = False,
 ) -> _Job:
-    """Train two replicas, while `faults` hit rank 0 one after the other."""
+    """Train two replicas, while `faults` hit rank 0 one after the other.
+
+    A job that `rejoins` has far to go when it exits, or it would not wait for a warm-up.
+    """
     folder = session.folder / f"in-place-{name}"
     schedule = [
         {"at_step": number * STEPS_APART, "kind": "sigkill", "target": {"replica": 0, "slot": 0}}
@@ -164,15 +184,20 @@ def _train(
     (file := folder.with_suffix(".yaml")).write_text(json.dumps(schedule))
     plain = launchers.everstep(settings=[*settings, *SHORT_WAITS], spares=spares)
     launcher = replace(plain, arguments=lambda it: (*plain.arguments(it), f"--faults={file}"))
+    last = len(faults) * STEPS_APART + 5
+    awaits_warm_up = shlex.join(["--await-spare", f"{folder}/run/journal.jsonl"])
     flags = [
         launchers.TINY if session.machine.is_emulated else LARGE,
         f"{NO_DROPOUT} --tensor-model-parallel-size {ranks // 2}",
-        f"--train-iters {len(faults) * STEPS_APART + 5}",
-        shlex.join(["--await-spare", f"{folder}/run/journal.jsonl"]) if spares else "",
+        f"--train-iters 100000 --exit-interval {2 * last}" if rejoins else f"--train-iters {last}",
+        awaits_warm_up if spares or rejoins else "",
     ]
     if saving:
         flags += [saving, shlex.join(["--save", f"{folder}/checkpoints"])]
-    records = launchers.run(launcher, folder, ranks, *flags, limit_seconds=session.limit_for(2))
+    code = EXITED_UNSAVED if rejoins else 0
+    records = launchers.run(
+        launcher, folder, ranks, *flags, limit_seconds=session.limit_for(2), expected_code=code
+    )
     journal = [*read_journal(folder / "run")]
     checks = (it for it in journal if isinstance(it, RecoveryCheckedEntry))
     return _Job(

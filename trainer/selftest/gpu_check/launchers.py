@@ -87,6 +87,7 @@ def run(
     ranks: int,
     *flags: str,
     limit_seconds: float,
+    expected_code: int = 0,
 ) -> Records:
     """Run a job to its end, and keep its files except the checkpoints. Raises RunError."""
     records = folder / RECORDS
@@ -95,7 +96,7 @@ def run(
         return f"{launcher.name}: {line_count(records)} records"
 
     with running(launcher, folder, ranks, *flags) as job:
-        wait_for(job, folder / LOG, describe, limit_seconds)
+        wait_for(job, folder / LOG, describe, limit_seconds, expected_code=expected_code)
     return Records(read_lines(records))
 
 
