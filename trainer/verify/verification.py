@@ -177,7 +177,9 @@ class _Jobs:
         orders = replace(self._orders("in-place" if in_place else "kill"), kills=True)
         recovery = "a recovery in place" if in_place else "new processes"
         title = f"Training under everstep, with a kill and {recovery}"
-        options = [] if in_place else ["--set=megatron.recovery=restart"]
+        # The bits can be compared only if the job waits for the killed rank's successor.
+        waits = "--set=megatron.deterministic=true"
+        options = [waits if in_place else "--set=megatron.recovery=restart"]
         if self._command.has_placeholder:
             # Without Megatron's flags, only this tells everstep that the script resumes by itself.
             options.append("--max-restarts=3")
