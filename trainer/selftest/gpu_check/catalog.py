@@ -38,6 +38,7 @@ def _checks() -> dict[str, Check]:
         "bfloat16": verified.bfloat16,
         "in place, selective aborts": in_place.repeated_aborts,
         "in place, other rank numbers": in_place.other_rank_numbers,
+        "in place, fewer connections": in_place.fewer_connections,
         "in place, warm spare": in_place.warm_spare,
         "in place, spare with script": in_place.spare_warmed_by_script,
         "in place, rejoin": in_place.rejoin,

@@ -17,6 +17,7 @@ from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryCheckedEntry
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.megatron_loop.communicators import detour
 from everstep.trainer.megatron_loop.worker.succession import KEPT_CONTEXT
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.records import Records
@@ -77,6 +78,19 @@ def other_rank_numbers(session: Session) -> Iterator[Row]:
     )
     yield from _survival(job, [2])
     yield _kept_communicators("a used communicator serves a group of other ranks", job)
+
+
+def fewer_connections(session: Session) -> Iterator[Row]:
+    """Drop one of three TP2 replicas. The others share communicators, and have no job-wide one."""
+    if lacking := lacks(session, 6):
+        yield lacking
+        return
+    dropping = "megatron.damaged_replicas=drop"
+    job = _train(session, "connections", 6, [{"phase": "optimizer"}], dropping, replicas=3)
+    yield from _survival(job, [4])
+    new = sum(it.communicators - it.kept_communicators for it in job.recoveries)
+    expected = 2 if detour.IS_POSSIBLE else 3
+    yield promise("only the groups across replicas connect again", new == expected, new)
 
 
 def warm_spare(session: Session, warm_up: str = "model") -> Iterator[Row]:
@@ -167,11 +181,12 @@ def _train(
     ranks: int,
     faults: Sequence[dict[str, Any]],
     *settings: str,
+    replicas: int = 2,
     spares: int = 0,
     saving: str = "",
     rejoins: bool = False,
 ) -> _Job:
-    """Train two replicas, while `faults` hit rank 0 one after the other.
+    """Train some `replicas`, while `faults` hit rank 0 one after the other.
 
     A job that `rejoins` has far to go when it exits, or it would not wait for a warm-up.
     """
@@ -188,7 +203,7 @@ def _train(
     awaits_warm_up = shlex.join(["--await-spare", f"{folder}/run/journal.jsonl"])
     flags = [
         launchers.TINY if session.machine.is_emulated else LARGE,
-        f"{NO_DROPOUT} --tensor-model-parallel-size {ranks // 2}",
+        f"{NO_DROPOUT} --tensor-model-parallel-size {ranks // replicas}",
         f"--train-iters 100000 --exit-interval {2 * last}" if rejoins else f"--train-iters {last}",
         awaits_warm_up if spares or rejoins else "",
     ]
