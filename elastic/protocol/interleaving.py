@@ -40,9 +40,12 @@ class Interleaving(NamedTuple):
 
     def runnable(self, most: int) -> int:
         """Return the largest number of microbatches that can run and is at most `most`, or 0."""
-        if not self.group:
-            return max(0, most)
-        return next(filter(self.group_for, range(most, self.stages - 1, -1)), 0)
+        return _runnable(self, most) if self.group else max(0, most)
+
+
+@lru_cache(maxsize=4096)
+def _runnable(interleaving: Interleaving, most: int) -> int:
+    return next(filter(interleaving.group_for, range(most, interleaving.stages - 1, -1)), 0)
 
 
 @lru_cache(maxsize=4096)

@@ -154,14 +154,15 @@ def answer(
 
     own = compare(job if best_spares else Trials(scenario, seeds, "the job", track, searches=False))
     spares = {policy: job.least_spares(policy, target) for policy in own}
+    # This comes before the other sizes, while the job's layouts are still cached.
+    cheap = replace(scenario, costs={**scenario.costs, "megatron_ratio": 1 + LOW_OVERHEAD})
+    with_snapshots = OURS if scenario.snapshots else ()
+    low = compare(Trials(cheap, seeds, "cheaper snapshots", track, best_spares), with_snapshots)
     by_size = {
         gpus: own if gpus == shape.workers else compare(trials) for gpus, trials in resized.items()
     }
     net = {p: shape.workers * e.goodput - scenario.host * e.spares for p, e in own.items()}
     saved = {p: (gpus - net[Policy.RESTART]) * scenario.days * 24 for p, gpus in net.items()}
-    cheap = replace(scenario, costs={**scenario.costs, "megatron_ratio": 1 + LOW_OVERHEAD})
-    with_snapshots = OURS if scenario.snapshots else ()
-    low = compare(Trials(cheap, seeds, "cheaper snapshots", track, best_spares), with_snapshots)
     return Answer(
         *(shape.workers, scenario.days, len(seeds), target, price, own),
         with_low_overhead={policy: summary.paid_goodput for policy, summary in low.items()},

@@ -146,13 +146,14 @@ class _Run:
         the idle ones.
         """
         at_work = self._layout.gpus + self._gpus_out
+        job = self._job
         hits = []
         for at, block, before, after, failure, _ in simultaneous:
             if before != after:
-                self._job.note(block, before, after)
+                job.note(block, before, after)
                 self._gpus_out += before - after
             if failure is None:
-                self._warm_at = at + self._job.warm_up
+                self._warm_at = at + job.warm_up
             elif failure.gpu < at_work:
                 hits.append(failure)
         return hits

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 
 from everstep.elastic.planning.costs.guest_sizes import best_first, fitting_sizes, price
 from everstep.elastic.planning.costs.memory import whole_memory_problem
@@ -74,9 +74,12 @@ class _Choice:
     def __init__(self, shape: JobShape, linked: int) -> None:
         fitting = fitting_sizes(shape)
         self._sizes = cache(lambda whole: [best_first(shape, whole, sizes) for sizes in fitting])
+        self._smallest = min((size.gpus for sizes in fitting for size in sizes), default=0)
         self._shape = shape
         self._linked = linked
         self._fastest = cache(self._best)
+        self._throughput = cache(lambda whole, guests: plan_step(shape, whole, guests).throughput)
+        self._memory_problem = cache(partial(whole_memory_problem, shape))
         self.layout = lru_cache(maxsize=2**14)(self._layout)
 
     def _layout(self, counts: tuple[int, ...]) -> Layout:
@@ -90,7 +93,9 @@ class _Choice:
             domains = Counter([sum(gpus * count for gpus, count in domains.items())])
         vacant = shape.replicas // together - whole
         options = [self._fastest(whole * together, ())]
-        for sizes in self._sizes(whole * together) if vacant and whole else ():
+        left_over = sum(gpus * count for gpus, count in domains.items())
+        has_room = vacant and whole and left_over >= self._smallest
+        for sizes in self._sizes(whole * together) if has_room else ():
             free = domains.copy()
             left = vacant
             guests = []
@@ -109,12 +114,15 @@ class _Choice:
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:
         """Return the fastest layout, using no more guests than that speed needs."""
         shape = self._shape
-        guests = [size for size, count in possible for _ in range(count)]
-        if whole < fewest_replicas(shape) or whole_memory_problem(shape, whole):
+        guests = tuple(size for size, count in possible for _ in range(count))
+        if whole < fewest_replicas(shape) or self._memory_problem(whole):
             return Layout()
         numbers = range(1, len(guests) + 1)
-        count = bisect_right(numbers, "", key=lambda n: whole_memory_problem(shape, whole, n))
-        throughput = cache(lambda number: plan_step(shape, whole, guests[:number]).throughput)
+        count = bisect_right(numbers, "", key=partial(self._memory_problem, whole))
+
+        def throughput(number: int) -> float:
+            return self._throughput(whole, guests[:number])
+
         if count and not shape.megatron.keeps_every_guest:
             count = bisect_left(range(count), throughput(count), key=throughput)
         return Layout.of(shape, whole, guests[:count], throughput(count))

@@ -162,7 +162,7 @@ class Everstep(Strategy):
             return pause + self._first_snapshots
         if after.gpus < self._workers:
             failed, drained = _without_drains(hits, self._scenario.gpus, self.block)
-            staying = self._layout_with(drained)
+            staying = self._layout_with(drained) if drained else after
             if staying != after and is_better(staying, after):
                 first = self._pauses.after_failures(failed, present, staying)
                 second = self._pauses.to_drain(sum(drained.values()), staying, after)

@@ -86,9 +86,16 @@ class Trials:
         if is_fine and shrinks and not scenario.time_limit:
             return 0  # Nearly every healthy GPU works already.
 
+        ceiling = max(1.0, 1 / scenario.all_costs.megatron_ratio)
+
         def best_of(numbers: Iterable[int]) -> int:
-            possible = (min(max(0, number), self._peak) for number in numbers)
-            return max(possible, key=lambda n: self._goodput(policy, n) * self.paid_share(n))
+            paid: dict[int, float] = {}
+            for number in (min(max(0, number), self._peak) for number in numbers):
+                share = self.paid_share(number)
+                # Spares that cost more than all that the job loses need no simulation.
+                if ceiling * share >= max(paid.values(), default=0):
+                    paid[number] = self._goodput(policy, number) * share
+            return max(paid, key=paid.__getitem__)
 
         stride = ceil(self._peak / 4)
         best = best_of(point * stride for point in range(5))
