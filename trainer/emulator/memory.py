@@ -24,6 +24,8 @@ DEFAULT_CONTEXT_BYTES = 512 << 20
 
 _reported: dict[int, int] = {}
 """What this process last said that it uses, under its id, since a fork has no context."""
+_devices: dict[int, int] = {}
+"""Where its context is. A thread that has chosen no GPU would take the first."""
 
 
 def total() -> int:
@@ -48,6 +50,7 @@ def create_context() -> None:
         return
     if _own_bytes() + _used_by_others() > total():
         raise RuntimeError("CUDA error: out of memory")
+    _devices[os.getpid()] = library.get_device()
     _reported[os.getpid()] = 0
     report()
     if SIZE in os.environ:
@@ -103,4 +106,5 @@ def _used_by_others() -> int:
 
 
 def _prefix() -> str:
-    return f"memory of {hardware.gpu_name(library.get_device())} in "
+    device = _devices.get(os.getpid(), library.get_device())
+    return f"memory of {hardware.gpu_name(device)} in "
