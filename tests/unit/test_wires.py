@@ -1,8 +1,8 @@
-"""Nothing that unpickles, and so runs what somebody else wrote, reads from a network or a file.
+"""Unpickling runs code, so the product never does it with what somebody else wrote.
 
-The source of the product is searched for the means. What remains is `multiprocessing.Pipe`: one
-process makes both of its ends, keeps one and gives the other to its child. It has no address to
-which anybody else could connect.
+The source of the product is searched for the means. What remains is `multiprocessing.Pipe`, and one
+file that the job has signed. One process makes both ends of a pipe, keeps one and gives the other
+to its child. It has no address to which anybody else could connect.
 """
 
 from __future__ import annotations
@@ -47,6 +47,8 @@ OF_SAVER = {
     },
 }
 """They use only the pipes and queues that Megatron has between a rank and its own children."""
+SIGNED_BY_JOB = {"everstep.trainer.megatron_loop.adapter.warm_up.recipe": {"pickle"}}
+"""It gets rank 0's file only if that has the job's signature: test_warm_up_recipe.py tries that."""
 INERT = {"everstep.trainer.model.torch_records": {"pickle"}}
 """It reads that of Megatron, and gives it nothing to call: tests/e2e/weights tries that."""
 
@@ -85,7 +87,7 @@ def test_an_agent_cannot_send_a_pickled_assignment() -> None:
 
 def test_the_product_unpickles_nothing_of_others() -> None:
     found = {name: set(unpickling(tree)) for name, tree in PRODUCT.items()}
-    known = EXCEPTIONS | INERT | OF_PARENT | OF_SAVER
+    known = EXCEPTIONS | INERT | OF_PARENT | OF_SAVER | SIGNED_BY_JOB
     assert {name: means for name, means in found.items() if means} == known
     for writer in EXCEPTIONS:
         uses = {each for each in ast.unparse(PRODUCT[writer]).split() if "pickle." in each}

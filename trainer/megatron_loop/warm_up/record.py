@@ -7,6 +7,8 @@ update that was taken back, or of somebody else. This module does not import tor
 from __future__ import annotations
 
 import hmac
+import io
+import os
 import time
 from concurrent.futures import Future
 from contextlib import suppress
@@ -42,7 +44,7 @@ class Record:
 
         def write() -> None:
             if replaces or not self.read():
-                replace_file(self.path, self._signature(content) + content)
+                replace_file(self.path, self._signature(content) + content, _open_private)
 
         return Threads().submit(write)
 
@@ -64,3 +66,8 @@ class Record:
 
     def _signature(self, content: bytes) -> bytes:
         return hmac.digest(self._key, content, "sha256")
+
+
+def _open_private(path: Path) -> io.RawIOBase:
+    """Create a file that only this user can read, since a setting may hide an unknown secret."""
+    return io.FileIO(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+")

@@ -1,17 +1,22 @@
 """What rank 0 leaves for the processes that warm up without the script."""
 
+import os
 import signal
 from argparse import Namespace
 from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
 
+from everstep.trainer.config.script import ScriptConfig
+from everstep.trainer.megatron_loop.adapter.warm_up import recipe
 from everstep.trainer.megatron_loop.adapter.warm_up.recipe import pickled, unpickled
-from everstep.trainer.megatron_loop.warm_up import record
+from everstep.trainer.megatron_loop.base.assignment import WarmUp
+from everstep.trainer.megatron_loop.warm_up import record, run
 from everstep.trainer.megatron_loop.warm_up.record import Record
 
 
@@ -69,6 +74,54 @@ def test_only_the_same_start_and_command_accept_a_record(tmp_path, monkeypatch):
     assert (own.await_content(), other.await_content()) == (b"flags", b"")
     own.path.write_bytes(own.path.read_bytes() + b"!")
     assert own.read() == b""
+
+
+def order_in(logs, token="own", arguments=(), changed_files=b""):
+    spec = Namespace(token=token, error_file=logs / "worker.error")
+    config = Namespace(script=ScriptConfig(path="train.py", arguments=arguments))
+    return WarmUp(spec, config, changed_files)
+
+
+def test_a_warm_up_unpickles_no_altered_unsigned_or_other_jobs_file(tmp_path, monkeypatch):
+    load = Mock(wraps=unpickled)
+    monkeypatch.setattr(recipe, "unpickled", load)
+    monkeypatch.setattr(record, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(run, "Isolation", Mock())
+    path = tmp_path / record.FILE
+    content = pickled("rank 0's reason")
+
+    def file_of(**differences):
+        Record.of(order_in(tmp_path, **differences)).write_soon(content, replaces=True).result()
+        return path.read_bytes()
+
+    def warm_up_with(file):
+        path.write_bytes(file)
+        return run.warm_up_model(order_in(tmp_path), gpu=0, run_alone=Mock())
+
+    for file in (
+        file_of().replace(b"reason", b"poison"),
+        file_of()[:-1],
+        content,
+        bytes(32) + content,
+        file_of(token="other"),
+        file_of(token=""),
+        file_of(arguments=("--lr", "1")),
+        file_of(changed_files=b"an update"),
+    ):
+        assert "lacks this start's flags" in warm_up_with(file)
+    load.assert_not_called()
+    assert warm_up_with(file_of()) == "rank 0's reason"
+    load.assert_called_once_with(content)
+
+
+def test_only_the_jobs_user_can_read_a_record(tmp_path):
+    own = Record(tmp_path / record.FILE, b"own")
+    before = os.umask(0)
+    try:
+        own.write_soon(b"flags", replaces=True).result()
+    finally:
+        os.umask(before)
+    assert own.path.stat().st_mode & 0o777 == 0o600
 
 
 def test_a_smaller_job_writes_its_record_only_if_there_is_none(tmp_path):

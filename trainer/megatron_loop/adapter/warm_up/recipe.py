@@ -1,8 +1,8 @@
 """Records what a process needs to build the job's model without the script.
 
 That is what Megatron has been given by the time it builds the model: its flags, or a config
-container. The copy leaves out secrets, and all objects and functions that are not plain settings
-of Megatron's, so loading it runs none of the user's code.
+container. The copy leaves out recognized secrets, and all objects and functions that are not plain
+settings of Megatron's, so loading it runs none of the user's code.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def pickled(settings: object) -> bytes:
 
 
 def unpickled(data: bytes) -> Any:
-    """Return the settings that were `pickled`."""
+    """Return the settings that were `pickled`. This can run code, so pass only a `Record`'s."""
     return _Unpickler(io.BytesIO(data)).load()
 
 
