@@ -1,5 +1,6 @@
 """A job trains without a killed rank's replica, and takes it back when the successor is warm."""
 
+import os
 from functools import partial
 
 import pytest
@@ -17,8 +18,30 @@ OPTIONS = {"transformer_engine": True}
 KILL = kill(3, "backward", 2, heal_at_step=0)
 
 
+def warm_up_until(step, pipe):
+    """A patch: no process is warm before the job has reached `step`, however tiny its model."""
+    from everstep.trainer.megatron_loop.rank.rank import Rank
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+
+    begin, warm_up = StepCoordinator.step_begins, Rank.warm_up
+
+    def beginning(steps, number):
+        if number == step:
+            os.open(pipe, os.O_RDWR)
+        begin(steps, number)
+
+    def warming(rank, order):
+        # This returns once any rank has the pipe open.
+        os.close(os.open(pipe, os.O_RDONLY))
+        warm_up(rank, order)
+
+    StepCoordinator.step_begins, Rank.warm_up = beginning, warming
+
+
 def run(folder, *flags, faults=(KILL,), patches=()):
-    patches = [treat_start_as_slow, partial(wait_for_growth, 7), *patches]
+    os.mkfifo(pipe := folder / "reached")
+    timing = partial(wait_for_growth, 7), partial(warm_up_until, 7, pipe)
+    patches = [treat_start_as_slow, *timing, *patches]
     return run_job(folder, *FLAGS, *flags, gpus=3, faults=faults, patches=patches, **OPTIONS)
 
 
