@@ -87,8 +87,8 @@ class SingleNodes:
         """Return the numbers for which to submit a job now."""
         under_way = self._under_way()
         nodes = sorted(self._missing - under_way.keys())
-        room = max(0, MAX_UNDER_WAY - len(under_way))
-        return [node for node in nodes if self._tries[node] < MAX_TRIES][:room]
+        allowed = max(0, MAX_UNDER_WAY - len(under_way))
+        return [node for node in nodes if self._tries[node] < MAX_TRIES][:allowed]
 
     def count_try(self, node: int) -> int:
         """Count a submission, whether or not Slurm accepts it. Return how many tries are left."""

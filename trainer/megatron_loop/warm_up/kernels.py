@@ -51,17 +51,21 @@ def pack(archive: Path, folders: Mapping[str, Path], since: float, until: float)
     """Add the files that were written between two times. A later one may be incomplete."""
     old = _read(archive)
     new = {}
-    room = MAX_BYTES
+    bytes_left = MAX_BYTES
     for name, file in _files(folders):
         with suppress(OSError):
             status = file.stat()
-            if name not in old and since <= status.st_mtime <= until and status.st_size <= room:
+            if (
+                name not in old
+                and since <= status.st_mtime <= until
+                and status.st_size <= bytes_left
+            ):
                 new[name] = file.read_bytes()
-                room -= status.st_size
+                bytes_left -= status.st_size
     if not new:
         return
     # The old kernels may be of code that the job no longer has.
-    files = old | new if sum(map(len, old.values())) <= room else new
+    files = old | new if sum(map(len, old.values())) <= bytes_left else new
     content = io.BytesIO()
     with ZipFile(content, "w", ZIP_DEFLATED, compresslevel=1) as packed:
         for name, data in files.items():

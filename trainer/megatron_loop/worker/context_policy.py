@@ -2,7 +2,7 @@
 
 A context saves the rank's successor seconds, but takes GPU memory that the job would have under
 torchrun. So a standby gets one only after the rank's peak has settled far below the GPU's size. It
-gives way when free memory shrinks (`standby_context`), and before a plan that may need the room.
+gives way when free memory shrinks (`standby_context`), and before a plan that may need that memory.
 Only the end of its process frees a context.
 """
 
@@ -59,7 +59,7 @@ class ContextPolicy:
         if plan.guests or STANDBY_CONTEXTS in plan.megatron.banned_features:
             return False
         is_settled = reading.peak <= SETTLED_GROWTH * before.peak
-        is_wide = _room(reading) >= margin_of(reading.total)
+        is_wide = _free_bytes(reading) >= margin_of(reading.total)
         self.is_held = before.generation == reading.generation and is_settled and is_wide
         self._outside = reading.outside
         return self.is_held
@@ -83,7 +83,7 @@ class ContextPolicy:
         if STANDBY_CONTEXTS in plan.megatron.banned_features:
             return True
         added = (self._growth(measured, plan) - 1) * reading.peak
-        return _room(reading) - added < margin_of(reading.total) / 2
+        return _free_bytes(reading) - added < margin_of(reading.total) / 2
 
     def _growth(self, old: Plan, new: Plan) -> float:
         """Return an upper bound for the factor by which the rank's peak grows."""
@@ -105,7 +105,7 @@ class ContextPolicy:
         self._gave_way_at = now
 
     def takes_blame(self, output: Iterable[str], now: float) -> bool:
-        """Return, once, whether a rank that has crashed with `output` may have lacked the room."""
+        """Return, once, whether a rank that has crashed with `output` may have lacked memory."""
         was_held = self.is_held or now < self._gave_way_at + SUSPECT_SECONDS
         if not (was_held and any(map(_OF_GPU_MEMORY.search, output))):
             return False
@@ -113,5 +113,5 @@ class ContextPolicy:
         return True
 
 
-def _room(reading: MemoryReading) -> int:
+def _free_bytes(reading: MemoryReading) -> int:
     return min(reading.free, reading.idle or 0)

@@ -342,7 +342,7 @@ class Supervisor:
             self._decide(*map(self._note_memory, messages))
 
     def _note_memory(self, message: RankMessage) -> RankMessage:
-        """Give the standby a context if a step has left room, and keep that from the planner."""
+        """Give the standby a context if enough memory is free, and hide it from the planner."""
         if not isinstance(message, StepDone):
             return message
         self._step = message.step + 1
