@@ -47,6 +47,7 @@ from everstep.elastic.controller.recovery.problems import Problems
 from everstep.elastic.controller.recovery.ranks_kept import RanksKept
 from everstep.elastic.controller.recovery.repeated_steps import RepeatedSteps
 from everstep.elastic.controller.recovery.state_choice import StateChoice
+from everstep.elastic.controller.recovery.training_on import TrainingOn
 from everstep.elastic.controller.recovery.warm_ups import WarmUps
 from everstep.elastic.controller.results.flaky_gpus import FlakyGpus
 from everstep.elastic.controller.results.rerun_controls import RerunControls
@@ -178,7 +179,7 @@ class HookedJob(Job):
             self._rollbacks,
             self._terminations,
             self._in_place,
-            self._warm_ups,
+            TrainingOn(self, checks, self._in_place, self._warm_ups),
             repeats,
             end,
         )
@@ -225,7 +226,7 @@ class HookedJob(Job):
             case RankStarted() if self._kept is not None:
                 self._kept.record(note)
             case WarmedUp():
-                return self._warm_ups.record(note)
+                return self._warm_ups.record(note, now)
             case PairTested():
                 self.policy.record_test(note)
             case StepTrained() if is_current:

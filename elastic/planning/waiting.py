@@ -8,21 +8,26 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-CLEAR_GAIN_SECONDS = 20.0
-"""What training on must save, because fewer replicas change the last bits of the results."""
+SHORT_WAIT_SECONDS = 30.0
+"""A shorter wait is not worth fewer replicas, which change the last bits of the results."""
+CLEAR_GAIN = 0.1
+"""The part of the wait that training on must save, since a forecast is rough."""
 PAUSE_SHARE = 0.2
 """The part of a start that warm processes are assumed to repeat, until the job has measured it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timings:
-    """The seconds that a job has measured, each from its plan or order to its end, or else 0."""
+    """The seconds that a job has measured, without the time of a usual step, or else 0."""
 
     start: float
-    """New processes, up to their first step."""
+    """From a plan for new processes until they train."""
     pause: float = 0.0
-    """The same with warm processes only."""
+    """The same for warm processes that drop a replica."""
     warm_up: float = 0.0
+    """From such a plan until the successor is warm."""
+    rejoin: float = 0.0
+    """The pause for taking it back, which has more to connect, and a data loader to start."""
 
     @property
     def expected_pause(self) -> float:
@@ -47,7 +52,8 @@ class TimeLost:
     @property
     def trains_on(self) -> bool:
         """Whether the job should continue without the cold processes."""
-        return not self.ends_first and self.waiting - self.training_on >= CLEAR_GAIN_SECONDS
+        is_clear = self.training_on <= (1 - CLEAR_GAIN) * self.waiting
+        return is_clear and self.waiting >= SHORT_WAIT_SECONDS and not self.ends_first
 
     def __str__(self) -> str:
         figures = (
@@ -73,13 +79,13 @@ def time_lost(
     `rest_seconds` is the time that its remaining iterations take with them.
     """
     pause = timings.expected_pause
-    warm_up = timings.expected_warm_up
+    rejoin = timings.rejoin or pause
     # The first start may also have built the data indexes.
-    waiting = min(timings.start, pause + warm_up)
-    rejoin = pause if can_warm_up else waiting
+    waiting = min(timings.start, timings.expected_warm_up + rejoin)
+    # The processes warm up during the first pause too.
+    smaller = max(0.0, timings.expected_warm_up - pause)
+    if rest_seconds <= speed * smaller:
+        return TimeLost(waiting, pause + rest_seconds / speed - rest_seconds, ends_first=True)
     # If a pause does not pay (`payoff`), the next recovery takes the replica back.
-    rejoin = min(rejoin, (1 - speed) * between_failures)
-    ends_first = rest_seconds <= speed * warm_up
-    if ends_first:
-        return TimeLost(waiting, pause + rest_seconds / speed - rest_seconds, ends_first)
-    return TimeLost(waiting, pause + (1 - speed) * warm_up + rejoin, ends_first)
+    back = min(rejoin if can_warm_up else waiting, (1 - speed) * between_failures)
+    return TimeLost(waiting, pause + (1 - speed) * smaller + back, ends_first=False)

@@ -18,7 +18,6 @@ from everstep.elastic.controller.recovery.replacements import Replacements
 from everstep.elastic.controller.recovery.retries import Retries
 from everstep.elastic.controller.recovery.shortage import Shortage
 from everstep.elastic.controller.recovery.training_on import TrainingOn
-from everstep.elastic.controller.recovery.warm_ups import WarmUps
 from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.shutdown.shutdown import Shutdown
 from everstep.elastic.controller.snapshots.states import States
@@ -40,7 +39,7 @@ class PlanChoice:
         rollbacks: Rollbacks,
         terminations: Terminations,
         in_place: InPlace,
-        warm_ups: WarmUps,
+        training_on: TrainingOn,
         repeats: RepeatedSteps,
         end: Shutdown,
     ) -> None:
@@ -50,11 +49,11 @@ class PlanChoice:
         self._rollbacks = rollbacks
         self._terminations = terminations
         self._in_place = in_place
+        self._training_on = training_on
         self._repeats = repeats
         self._end = end
         self._retries = Retries(job, policy, states)
         self._replacements = Replacements(job)
-        self._training_on = TrainingOn(job, in_place, warm_ups)
         self._shortage = Shortage(job, states, terminations, end)
 
     def record_plan(self) -> None:

@@ -7,6 +7,7 @@ does without, which then warm up (`warm_ups`), and join like any others that ret
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Set
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -14,10 +15,12 @@ from msgspec.structs import replace
 from everstep.elastic.controller.recovery.in_place import InPlace
 from everstep.elastic.controller.recovery.replacements import with_starting
 from everstep.elastic.controller.recovery.warm_ups import WarmUps
+from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.costs.memory import has_margin
 from everstep.elastic.planning.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
-from everstep.elastic.planning.waiting import CLEAR_GAIN_SECONDS, TimeLost, time_lost
+from everstep.elastic.planning.waiting import SHORT_WAIT_SECONDS, TimeLost, time_lost
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -42,8 +45,11 @@ class WarmPlan:
 class TrainingOn:
     """The alternative to making all ranks of `job` wait for a new process."""
 
-    def __init__(self, job: Job, in_place: InPlace, warm_ups: WarmUps) -> None:
+    def __init__(
+        self, job: Job, checks: RecoveryChecks, in_place: InPlace, warm_ups: WarmUps
+    ) -> None:
         self._job = job
+        self._checks = checks
         self._in_place = in_place
         self._warm_ups = warm_ups
 
@@ -66,9 +72,10 @@ class TrainingOn:
             plan = plan_restart(job.shape, warm, restart)
         if isinstance(plan, NoPlan) or not is_better(hoped, plan):
             return None
+        if self._checks.doubts_layout_of(plan) or not has_margin(job.shape, plan):
+            return None
         can_warm_up = self._warm_ups.may_succeed(cold, now)
-        if not (can_warm_up or job.stops_at_once or is_better(plan, before)):
-            # The job has paused to let them join cold, and would only pause for that again.
+        if not job.stops_at_once and self._would_pause_again(before, plan, cold, can_warm_up):
             return None
 
         lost = time_lost(
@@ -83,11 +90,24 @@ class TrainingOn:
     def _may_shrink(self, situation: PlannerInput) -> bool:
         job = self._job
         rules = job.shape.megatron
-        if not rules.may_train_on or self._in_place.start_seconds < CLEAR_GAIN_SECONDS:
+        if not rules.may_train_on or self._in_place.start_seconds < SHORT_WAIT_SECONDS:
             return False
         # A rerun or a new size needs its own layout, and a warm-up needs a job that has trained.
-        has_other_task = job.ending or job.pending_reruns.open or situation.is_resized
-        return not has_other_task and job.step_in_flight() > rules.first_step
+        return (
+            job.may_resize and not situation.is_resized and job.step_in_flight() > rules.first_step
+        )
+
+    def _would_pause_again(
+        self, before: Plan, plan: Plan, cold: Set[Member], can_warm_up: bool
+    ) -> bool:
+        """Return whether a pause that no failure has forced would only lead to another like it."""
+        if not cold.isdisjoint(before.members):
+            # A rank has not kept its process, and its successor might not either.
+            return True
+        if plan.members == before.members and not cold.isdisjoint(self._job.members.alive()):
+            # The job has paused to let them join cold.
+            return True
+        return not (can_warm_up or is_better(plan, before))
 
 
 def _with_only(situation: PlannerInput, members: set[Member]) -> PlannerInput:

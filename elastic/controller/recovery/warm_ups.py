@@ -10,8 +10,7 @@ as after a kill (`training_on`), GPUs begin as soon as their workers are ready.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
-from statistics import fmean
+from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -19,13 +18,8 @@ from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.recovery.in_place import InPlace
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.waiting import Timings
-from everstep.elastic.protocol.journal.recovery import (
-    SpareWarmedEntry,
-)
-from everstep.elastic.protocol.messages import (
-    WarmedUp,
-    WarmSpares,
-)
+from everstep.elastic.protocol.journal.recovery import SpareWarmedEntry
+from everstep.elastic.protocol.messages import WarmedUp, WarmSpares
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -44,18 +38,16 @@ class WarmUps:
     def __init__(self, job: Job, in_place: InPlace) -> None:
         self._job = job
         self._in_place = in_place
-        self._warm: set[Member] = set()
-        self._cold: set[Member] = set()
-        self._considered: object = None
-        self._prospects: object = None
-        """What `are_awaited` depends on, apart from the workers and their reports."""
-        self._previous: Plan | None = None
-        self._present = job.plan
+        self._is_warm: dict[Member, bool] = {}
+        """How the warm-ups of the idle workers have ended. None is ordered a second time."""
+        self._ordered_for: tuple[int, int, frozenset[DeviceId]] | None = None
+        """The generation, the count of changes among the workers, and the quarantined GPUs."""
         self._took = job.plan.megatron.warm_up_seconds if job.plan else 0.0
         self._has_failed = job.plan is not None and job.plan.megatron.has_warm_up_failed
-        self._joins_at: float | None = None
-        """The time at which waiting newcomers join even if they are cold."""
-        self._is_holding = False
+        self._newcomers: tuple[Member, ...] = ()
+        """The workers that would have joined the job, but for a warm-up."""
+        self._joins_at = math.inf
+        """The time at which they join even if they are cold."""
 
     @property
     def _seconds(self) -> float:
@@ -65,8 +57,10 @@ class WarmUps:
     @property
     def timings(self) -> Timings:
         """What the job has measured of its starts, pauses and warm-ups."""
-        pauses = self._in_place.warm_pauses
-        return Timings(self._in_place.start_seconds, fmean(pauses) if pauses else 0.0, self._took)
+        step = self._job.rates.step_seconds
+        measured = self._in_place.start_seconds, *self._in_place.warm_pauses
+        start, *pauses = (max(0.0, seconds - step) for seconds in measured)
+        return Timings(start, min(pauses, default=0.0), self._took, max(pauses, default=0.0))
 
     @property
     def rest_seconds(self) -> float:
@@ -75,10 +69,12 @@ class WarmUps:
         step_seconds = job.rates.step_seconds
         return (job.shape.steps - job.step_in_flight()) * step_seconds if step_seconds else math.inf
 
-    def may_succeed(self, members: Iterable[Member], now: float) -> bool:
-        """Return whether these cold workers can be expected to warm up."""
+    def may_succeed(self, cold: Collection[Member], now: float) -> bool:
+        """Return whether these workers will be told to warm up, and can be expected to."""
         have_all_failed = self._has_failed and not self._took
-        return self._cold.isdisjoint(members) and not (have_all_failed or self._is_overdue(now))
+        if have_all_failed or now >= self._joins_at:
+            return False
+        return self._due(cold, now) == set(cold) - self._job.placed
 
     def annotate_plan(self, plan: Plan) -> Plan:
         """Write into the next `plan` how warm-ups have gone, so that new leaders know it."""
@@ -89,25 +85,28 @@ class WarmUps:
 
     def record_plan(self, plan: Plan) -> None:
         """Forget the warm processes that a new plan uses or ends."""
-        self._warm = self._warm - plan.members if plan.is_in_place else set()
-        self._cold -= plan.members
-        self._previous = self._present
-        self._present = plan
-        self._joins_at = None
-        self._is_holding = False
+        self._is_warm = {
+            member: is_warm
+            for member, is_warm in self._is_warm.items()
+            if member not in plan.members and (plan.is_in_place or not is_warm)
+        }
+        self._newcomers = ()
+        self._joins_at = math.inf
 
-    def record(self, report: WarmedUp) -> list[Effect]:
+    def record(self, report: WarmedUp, now: float) -> list[Effect]:
         """Record how a warm-up has ended, or that a warm process has died."""
-        known = self._cold if report.why_not else self._warm
-        if report.member in known:
+        is_warm = not report.why_not
+        if self._is_warm.get(report.member) is is_warm:
             return []
-        known.add(report.member)
+        self._is_warm[report.member] = is_warm
         # Without a duration, the report is about a process that was warm already.
-        if report.seconds and report.why_not:
-            self._has_failed = True
+        if report.seconds and is_warm:
+            # A job that waits for a successor also waits for its worker's start and its GPU's test.
+            is_successor = report.member.device in self._awaited
+            self._took = max(report.seconds, now - self._job.planned_at if is_successor else 0.0)
         elif report.seconds:
-            self._took = report.seconds
-        self._reconsider_growth()
+            self._has_failed = True
+        self._admit_if_due(now)
         entry = SpareWarmedEntry(
             generation=report.generation,
             member=str(report.member),
@@ -119,20 +118,14 @@ class WarmUps:
     def order(self, now: float) -> list[Effect]:
         """Order the warm-ups that are due. The data indexes exist once the ranks have started."""
         job = self._job
-        starting = self._awaited_and_starting()
-        prospects = starting, self.rest_seconds == math.inf
-        if prospects != self._prospects or self._is_overdue(now):
-            self._reconsider_growth()
-        self._prospects = prospects
+        self._admit_if_due(now)
         if not (self._is_urgent() or self._has_recovered()) or self._in_place.why_not(now):
             return []
         available = job.generation, job.members.changes, job.quarantine.held(now)
-        if available == self._considered:
+        if available == self._ordered_for:
             return []
-        self._considered = available
+        self._ordered_for = available
         if not (due := self._due(job.members.alive(), now)):
-            if not starting:
-                self._joins_at = None
             return []
         # A spare may also have to import what the measured start had preloaded.
         seconds = self._seconds + job.limits.spawn_timeout_seconds
@@ -143,9 +136,10 @@ class WarmUps:
 
         In any other case the planner may choose another stage, for which all would then wait.
         """
-        previous = self._previous
-        if previous is None or len(self._awaited) != 1:
+        plans = self._job.plans
+        if len(self._awaited) != 1 or len(plans) < 2:
             return None
+        previous = plans[sorted(plans)[-2]]
         if len(previous.whole_placement) != len(previous.placement):
             return None
         stages = {member.device: place.stage for place, member in previous.placement}
@@ -155,24 +149,28 @@ class WarmUps:
 
     def are_awaited(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether the job should train on without `newcomers` until they are warm."""
-        if self._in_place.why_not(now) or not self._is_warm_up_coming(newcomers, now):
-            self._joins_at = None
+        self._newcomers = tuple(newcomers)
+        if self._in_place.why_not(now) or not self._is_warm_up_coming(now):
+            self._joins_at = math.inf
             return False
-        if self._joins_at is None:
-            self._joins_at = now + self._seconds
-        self._is_holding = now < self._joins_at
-        return self._is_holding
+        self._joins_at = min(self._joins_at, now + self._seconds)
+        return now < self._joins_at
 
-    def _is_overdue(self, now: float) -> bool:
-        return self._joins_at is not None and now >= self._joins_at
+    def _admit_if_due(self, now: float) -> None:
+        """Have the job consider its growth again once the newcomers are no longer awaited."""
+        if self._newcomers and not self.are_awaited(self._newcomers, now):
+            self._newcomers = ()
+            self._job.members.reconsider()
 
-    def _is_warm_up_coming(self, newcomers: Iterable[Member], now: float) -> bool:
+    def _is_warm_up_coming(self, now: float) -> bool:
+        members = self._job.members
+        workers = members.workers()
         # The rest of a dropped replica is warm, and would otherwise come back early as a guest.
-        workers = self._job.members.workers()
         successors = (workers[device] for device in self._awaited if device in workers)
-        if self._awaited_and_starting() or self._due(successors, now):
+        if self._due(successors, now) or not members.starting().isdisjoint(self._awaited):
             return True
-        return self._has_time() and bool(self._due(newcomers, now))
+        alive = (member for member in self._newcomers if not members.is_gone(member))
+        return self._has_time() and bool(self._due(alive, now))
 
     def _has_time(self) -> bool:
         seconds = max(self.timings.expected_warm_up, SHORTEST_WARM_UP_SECONDS)
@@ -190,9 +188,6 @@ class WarmUps:
     def _awaited(self) -> tuple[DeviceId, ...]:
         return self._job.plan.megatron.awaited if self._job.plan else ()
 
-    def _awaited_and_starting(self) -> set[DeviceId]:
-        return self._job.members.starting().intersection(self._awaited) if self._awaited else set()
-
     def _has_recovered(self) -> bool:
         job = self._job
         plan = job.plan
@@ -202,11 +197,6 @@ class WarmUps:
         return plan.megatron.check is None or job.step_in_flight() > plan.resume_step + 1
 
     def _due(self, members: Iterable[Member], now: float) -> set[Member]:
-        idle = set(members) - self._job.placed - self._warm - self._cold
+        idle = set(members) - self._job.placed - self._is_warm.keys()
         avoided = self._job.situation(now).avoided if idle else ()
         return {member for member in idle if member.device not in avoided}
-
-    def _reconsider_growth(self) -> None:
-        if self._is_holding:
-            self._job.members.reconsider()
-        self._is_holding = False

@@ -84,6 +84,11 @@ class RecoveryChecks:
         verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
         return verdict is not None and verdict.outcome is CheckOutcome.RETRIED
 
+    def doubts_layout_of(self, plan: Plan) -> bool:
+        """Return whether a layout like that of `plan` has failed a check that is not settled."""
+        verdict = self._verdicts.get(self._layout_of(plan) or RecoveryKind.SAME_LAYOUT)
+        return verdict is not None and verdict.stops_ranks
+
     @property
     def mismatches(self) -> dict[RecoveryKind, str]:
         """The kinds of recovery that have failed their checks, with what differed."""
@@ -98,6 +103,7 @@ class RecoveryChecks:
         if checked.generation == (self._stopped_in if own.stops_ranks else self._reported_in):
             return []
         self._reported_in = generation = checked.generation
+        own = self._blaming_layout(own)
         if own.stops_ranks:
             self._stopped_in = generation
             self._second_step = checked.second_step
@@ -105,13 +111,24 @@ class RecoveryChecks:
             self._checked_changes |= _changes(self._job.plan)
         if any(it.kind is not RecoveryKind.IN_PLACE for it in others):
             self._job.members.reconsider()
-        self._verdicts |= {verdict.kind: verdict for verdict in checked.verdicts}
+        self._verdicts |= {verdict.kind: verdict for verdict in (own, *others)}
         return [
             RecoveryCheckedEntry(
                 generation=generation, kind=it.kind, outcome=it.outcome, reason=it.reason
             )
-            for it in checked.verdicts
+            for it in (own, *others)
         ]
+
+    def _blaming_layout(self, verdict: RecoveryVerdict) -> RecoveryVerdict:
+        """Suspect the layout instead of the kept processes, if the job had shrunk by choice.
+
+        The new processes that follow have all replicas, so their result would clear neither.
+        """
+        plan = self._job.plan
+        layout = self._layout_of(plan) if plan and plan.megatron.awaited else None
+        if layout and verdict.kind is RecoveryKind.IN_PLACE and verdict.stops_ranks:
+            return RecoveryVerdict(layout, CheckOutcome.RETRIED, verdict.reason)
+        return verdict
 
     def record_step(self, trained: StepTrained) -> None:
         """Record the latest plan's report of a step between two snapshots."""

@@ -79,6 +79,14 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     return f"with {what} and activations, the full replicas need {_above_gpu(peak, usable)}"
 
 
+def has_margin(shape: JobShape, plan: Plan) -> bool:
+    """Return whether the full replicas of `plan` fit even by the estimate that guests must pass."""
+    profile = _profile(shape)
+    whole = len(plan.full_tp_replicas)
+    peak = _peak_with(shape, whole, len(plan.guests), plan.megatron.recomputed)
+    return whole >= (profile.replicas or inf) or peak <= profile.usable
+
+
 def _lowest_peak(shape: JobShape, whole: int, recomputed: Recomputed) -> int:
     """Return a low estimate of the peak without guests, or 0 if so many replicas are known to fit.
 

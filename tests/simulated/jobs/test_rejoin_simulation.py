@@ -24,7 +24,8 @@ SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEED
 def any_gain_is_clear(monkeypatch):
     """A simulated start takes a few seconds, for which no job would shrink."""
     for module in waiting, training_on:
-        monkeypatch.setattr(module, "CLEAR_GAIN_SECONDS", -math.inf)
+        monkeypatch.setattr(module, "SHORT_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(waiting, "CLEAR_GAIN", -math.inf)
 
 
 def test_all_invariants_hold_through_rejoins_for_all_seeds():

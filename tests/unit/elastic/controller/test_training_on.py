@@ -3,11 +3,19 @@
 from dataclasses import replace
 
 import pytest
+from builders import step_done
 from megatron_stage import LIMITS, MegatronStage, shape_of
+from small_model import small_model
 
 from everstep.elastic.controller.base.phases import Phase
+from everstep.elastic.planning.costs.memory import whole_bytes
 from everstep.elastic.planning.shape.job_shape import GuestRules
-from everstep.elastic.protocol.messages import Origin, WarmedUp, WarmSpares
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.gpu_memory import MemoryReading
+from everstep.elastic.protocol.messages import Anomaly, Origin, WarmedUp, WarmSpares
+from everstep.elastic.protocol.recovery_checks import StepResult
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 
 GPU, PARTNER, OTHER = DeviceId(3, 0), DeviceId(3, 1), DeviceId(1, 0)
@@ -65,7 +73,7 @@ def test_the_replica_is_dropped_and_returns_warm_without_repeating_a_step(succes
     stage = training(successors, **rules)
     lost = kill(stage)
     assert (len(stage.ranks), stage.plan.is_in_place) == (6, True)
-    assert "loses about 180 s, and training on while they warm up 108 s" in stage.plan.reason
+    assert "so the job trains on" in stage.plan.reason
     train(stage)
     assert not is_pausing(stage)
     stage.replace(lost)
@@ -107,8 +115,7 @@ def test_a_successor_warms_up_only_for_the_stage_that_it_gets_back(successors, d
     warm_up(stage, device)
     answer(stage)
     (place,) = (place for place, member in stage.plan.placement if member.device == device)
-    # A new leader does not know the earlier plan, and has it warm up for any stage.
-    assert ordered == (None if successors else place.stage)
+    assert ordered == place.stage
 
 
 def test_a_successor_that_is_ready_before_the_plan_is_still_cold(successors):
@@ -119,7 +126,7 @@ def test_a_successor_that_is_ready_before_the_plan_is_still_cold(successors):
 
 
 @pytest.mark.parametrize(
-    "options", [{"may_train_on": False}, {"fewest_replicas": 4}, {"start": 40}], ids=str
+    "options", [{"may_train_on": False}, {"fewest_replicas": 4}, {"start": 25}], ids=str
 )
 def test_a_job_that_is_deterministic_cannot_shrink_or_starts_quickly_waits(successors, options):
     stage = training(successors, **options)
@@ -182,12 +189,27 @@ def rejoined(successors, pause=20, why_not=""):
     return stage
 
 
-@pytest.mark.parametrize(("pause", "trains_on"), [(20, True), (70, False)])
+@pytest.mark.parametrize(("pause", "trains_on"), [(20, True), (100, False)])
 def test_the_measured_pauses_decide_the_next_time(successors, pause, trains_on):
     stage = rejoined(successors, pause)
     stage.replace(kill(stage))
     assert len(stage.ranks) == (6 if trains_on else 8)
     assert ("so the job trains on" if trains_on else "the job waits") in stage.plan.reason
+
+
+def test_the_forecast_has_each_measured_time_without_its_step(successors):
+    stage = training(False)
+    stage.replace(kill(stage))
+    train(stage, pause=11)
+    warm_up(stage)
+    answer(stage)
+    train(stage, pause=31)
+    if successors:
+        stage.succeed()
+        stage.commit(stage.plan.resume_step + 4)
+    kill(stage, OTHER)
+    # The successor was warm 111 s after the plan, and a quarter of 101 s was lost meanwhile.
+    assert "loses about 141 s, and training on while they warm up 65 s" in stage.plan.reason
 
 
 def test_a_successor_joins_cold_if_its_warm_up_fails_and_the_job_waits_next_time(successors):
@@ -202,6 +224,77 @@ def test_a_successor_whose_warm_up_never_ends_joins_cold(successors):
     train(stage)
     stage.wait(4 * 180)
     stage.wait()
-    stage.successors = False
     answer(stage)
     assert len(stage.ranks) == 8
+
+
+def test_a_rank_that_never_keeps_its_process_does_not_make_the_job_pause_for_ever(successors):
+    stage = training(successors)
+    stage.replace(kill(stage))
+    train(stage)
+    warm_up(stage)
+    stage.processes[stage.ranks[0]] = Origin.NEW, "it is inside a with", False, False, True
+    stage.answer()
+    assert len(stage.ranks) == 8 and not stage.plan.megatron.awaited
+
+
+def test_a_degraded_gpu_that_gets_no_warm_up_joins_at_its_first_pause(successors):
+    stage = training(successors)
+    lost = kill(stage)
+    train(stage)
+    stage.ready[GPU] = Member(GPU, lost.incarnation + 1)
+    stage.record(GPU.node, degraded=(GPU,))
+    stage.wait()
+    stage.report(GPU.node, WarmedUp(2, stage.ready[PARTNER]))
+    answer(stage)
+    assert len(stage.ranks) == 8
+
+
+def test_a_node_that_returns_shortly_before_the_end_joins_at_its_first_pause(successors):
+    stage = training(successors, steps=200)
+    stage.lose_node(3)
+    answer(stage)
+    train(stage)
+    stage.successors = False
+    stage.node_returns(3)
+    stage.wait()
+    answer(stage)
+    assert len(stage.ranks) == 8
+
+
+@pytest.mark.parametrize(("spare", "trains_on"), [(0.04, True), (0.01, False)])
+def test_a_job_waits_if_fewer_replicas_might_not_fit(successors, spare, trains_on):
+    stage = training(successors, model=small_model(2, 4))
+    resting, more = (whole_bytes(stage.shape, replicas) for replicas in (4, 3))
+    reading = MemoryReading(1, 24, round(more / (1 - spare)), 0, resting, peak=resting)
+    stage.report(0, step_done(1, stage.ranks[0], 4, stage.now, memory=reading))
+    stage.replace(kill(stage))
+    assert len(stage.ranks) == (6 if trains_on else 8)
+
+
+def test_a_wrong_result_on_fewer_replicas_ends_training_on_but_not_recovery_in_place(successors):
+    stage = training(successors)
+    known = StepResult(6, 5.0, 2.0, 24)
+    for step in 5, 6:
+        stage.snapshot(step)
+    stage.results[SnapshotId(1, 6)] = (known,)
+    stage.replace(kill(stage))
+    stage.run()
+    assert stage.check(StepResult(6, 5.0, 3.0, 24))
+    stage.processes = {}
+    stage.answer()
+    assert (len(stage.ranks), stage.plan.is_in_place) == (8, False)
+    train(stage, pause=180)
+    assert not stage.check(known)
+    stage.replace(kill(stage, OTHER))
+    assert (len(stage.ranks), stage.plan.is_in_place) == (8, True)
+
+
+def test_a_rerun_that_a_kill_interrupts_keeps_its_layout(successors):
+    stage = training(successors)
+    first, found = stage.ranks[0], (AnomalyKind.SPIKE, Diagnosis.UNDECIDED, Remedy.REDO)
+    stage.report(0, Anomaly(1, first, 5, 0, *found, (), "the loss was high", 0.0, 0.0, 5, True))
+    answer(stage)
+    stage.run()
+    stage.replace(kill(stage))
+    assert (stage.plan.generation, stage.plan.pending_rerun.step, len(stage.ranks)) == (3, 5, 8)
