@@ -31,9 +31,9 @@ time that the scenario's slowest launcher needs. The others go on at their last 
   and the restart in which it would get the third is not counted, which favors it.
 - NVRx 0.7.1's `ft_launcher` runs as a job array with replicated local checkpoints, whose disks have
   no limit on their rate. It replaces the node without a requeue, but cannot shrink.
-- everstep sees the lost node's connections close, whereas a power failure would take it a timeout.
-  The peers' ranks hang in the emulated NCCL until NVRx's timeout, or until Slurm misses the node
-  after about 25 s.
+- everstep sees the lost node's connections close, whereas a power failure would take it 15 s. It
+  does wait that long if the node happens to have the leading controller. The peers' ranks hang in
+  the emulated NCCL until NVRx's timeout, or until Slurm misses the node after about 25 s.
 - The first node never fails, and no replica runs at reduced TP.
 
 The simulator forecasts the slow repair from the costs of the idle replacement, which does not check

@@ -154,6 +154,8 @@ class _Run:
         while not condition():
             if self._now() > deadline:
                 raise RunError(f"The job has not {done} in time. See {self._job.folder}.")
+            if not self._slurm("squeue", "-h"):
+                raise RunError(f"The job has ended before it had {done}. See {self._job.folder}.")
             self._watch_until(self._now() + 1)
 
     def _await_recovery(self, since: float, ranks: int) -> None:

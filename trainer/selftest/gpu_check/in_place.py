@@ -17,6 +17,7 @@ from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryCheckedEntry
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.megatron_loop.communicators import detour
 from everstep.trainer.megatron_loop.worker.succession import KEPT_CONTEXT
 from everstep.trainer.selftest.gpu_check import launchers, remedies
@@ -27,7 +28,6 @@ from everstep.trainer.selftest.gpu_check.verified import LARGE
 STEPS_APART = 12
 MAX_GROWTH_MIB = 32
 """Less than the buffers of one communicator."""
-EXITED_UNSAVED = 130
 SHORT_WAITS = (
     launchers.NO_BURN_IN,
     "health.quarantine_seconds=0.1",
@@ -209,7 +209,7 @@ def _train(
     ]
     if saving:
         flags += [saving, shlex.join(["--save", f"{folder}/checkpoints"])]
-    code = EXITED_UNSAVED if rejoins else 0
+    code = ExitCode.INTERRUPTED if rejoins else 0
     records = launchers.run(
         launcher, folder, ranks, *flags, limit_seconds=session.limit_for(2), expected_code=code
     )
