@@ -28,15 +28,16 @@ from typing import Any
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.controller_node import ControllerNode
 from everstep.elastic.allocation.launch_facts import LaunchFacts
 from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
 from everstep.elastic.allocation.removals import ANSWER_SECONDS, QUESTION_SECONDS, QUESTIONS
-from everstep.elastic.allocation.replacing import Replacing
+from everstep.elastic.allocation.replacing import replace_lost_nodes
 from everstep.elastic.allocation.slurm import follow_drains, report_broken
 from everstep.elastic.allocation.slurm_job import SlurmJob
-from everstep.elastic.allocation.slurm_stops import SlurmStops
+from everstep.elastic.allocation.slurm_stops import on_sigterm, stop_at_time_limit, stop_to_grow
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.changes.draining import SIGNAL_SKEW_SECONDS
@@ -369,15 +370,14 @@ class _Node:
             workers = work.run.shape.workers
             follow = partial(follow_drains, store, self._job, name, names, workers, work.slurm)
             self._start_side_job("Watching Slurm's drains", follow)
-            stops = SlurmStops(work.slurm_job, work.run, work.slurm, store, name, self._notify)
-            self._start_side_job("Watching the time limit", stops.at_time_limit)
-            replacing = Replacing(work.slurm_job, work.run, work.slurm, store, name, self._notify)
-            self._start_side_job("Replacing lost nodes", replacing.follow)
+            own = ControllerNode(work.slurm_job, work.run, work.slurm, store, name, self._notify)
+            self._start_side_job("Watching the time limit", partial(stop_at_time_limit, own))
+            self._start_side_job("Replacing lost nodes", partial(replace_lost_nodes, own))
             if not work.allocation.is_single:
-                on_sigterm = partial(stops.on_sigterm, self._is_terminated)
-                self._start_side_job("Watching the batch script", on_sigterm)
+                watch = partial(on_sigterm, own, self._is_terminated)
+                self._start_side_job("Watching the batch script", watch)
             if work.forecast is not None:
-                grow = partial(stops.to_grow, work.has_trained, work.forecast)
+                grow = partial(stop_to_grow, own, work.has_trained, work.forecast)
                 self._start_side_job("Watching the nodes", grow)
 
     # Signals.

@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Set
-from dataclasses import dataclass
 
+from everstep.elastic.allocation.controller_node import ControllerNode
 from everstep.elastic.allocation.single_nodes import STEADY_SECONDS, SingleNodes
-from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.allocation.time_limit import MARGIN_SECONDS
-from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.controller.workers.start import REGISTRATION_SECONDS
-from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.launch.stored_job import Notify, is_leader, latest_stop_request, read_agents
+from everstep.elastic.launch.stored_job import latest_stop_request, read_agents
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import PLANS, job_prefix, stop_key
-from everstep.elastic.store.port import Store
 
 LOOK_SECONDS = 1.0
 """The time between two looks at a small job's agents. Slurm is asked only if there is a reason."""
@@ -24,82 +20,77 @@ AGAIN_SECONDS = 5.0
 """The time after a submission at which Slurm is asked about it, or gets the next try."""
 
 
-@dataclass(frozen=True, slots=True)
-class Replacing:
-    """The node whose controller is named `controller`. It acts while that leads, else watches."""
+async def replace_lost_nodes(own: ControllerNode) -> None:
+    """Keep a job in Slurm's queue for each node that has no agent. Only the leader's node acts."""
+    job = own.slurm_job
+    job.single_nodes = None
+    if not await in_thread(job.replaces_nodes, own.settings):
+        return
+    await _until_started(own)
+    nodes = job.single_nodes = SingleNodes(own.run.health.spawn_timeout_seconds)
+    before = None
+    due_at = 0.0
+    while True:
+        missing = await _missing(own)
+        leads = await own.leads()
+        if (missing, leads) != before or job.limit.used >= due_at:
+            before = missing, leads
+            due_at = job.limit.used + await _look(own, nodes, missing, leads=leads)
+        await asyncio.sleep(LOOK_SECONDS * (1 + own.run.cluster.nodes / 200))
 
-    slurm_job: SlurmJob
-    run: RunSpec
-    settings: SlurmConfig
-    store: Store
-    controller: str
-    notify: Notify
 
-    async def follow(self) -> None:
-        """Keep a job in Slurm's queue for each node that has no agent."""
-        job = self.slurm_job
-        if not await in_thread(job.replaces_nodes, self.settings):
-            return
-        nodes = job.single_nodes = SingleNodes(self.run.health.spawn_timeout_seconds)
-        await self._until_started()
-        before = None
-        due_at = 0.0
-        while True:
-            missing = await self._missing()
-            leads = await is_leader(self.store, self.run.job, self.controller)
-            if (missing, leads) != before or job.limit.used >= due_at:
-                before = missing, leads
-                due_at = job.limit.used + await self._look(nodes, missing, leads=leads)
-            await asyncio.sleep(LOOK_SECONDS * (1 + self.run.cluster.nodes / 200))
+async def _until_started(own: ControllerNode) -> None:
+    """Wait for the first plan, before which a node without an agent may only be slow."""
+    limit = own.slurm_job.limit
+    overdue_at = limit.used + 2 * REGISTRATION_SECONDS
+    plans = job_prefix(own.run.job) + PLANS
+    while limit.used < overdue_at and not (await own.store.get_prefix(plans)).values:
+        await asyncio.sleep(LOOK_SECONDS)
 
-    async def _until_started(self) -> None:
-        """Wait for the first plan, before which a node without an agent may only be slow."""
-        overdue_at = self.slurm_job.limit.used + 2 * REGISTRATION_SECONDS
-        while self.slurm_job.limit.used < overdue_at:
-            if (await self.store.get_prefix(job_prefix(self.run.job) + PLANS)).values:
-                return
-            await asyncio.sleep(LOOK_SECONDS)
 
-    async def _missing(self) -> Set[int]:
-        """Return the numbers that have no agent, and that a single node could usefully take."""
-        run = self.run
-        agents = await read_agents(self.store, run.job)
-        missing = {*range(run.cluster.nodes)} - {agent.node for agent in agents}
-        # Another job may get another rack, and no NVLink to this one's nodes.
-        if not missing or any(agent.fabric for agent in agents):
-            return set()
-        limit = self.slurm_job.limit
-        is_ending = (
-            limit.left < limit.notice(run.checkpoint.grace_seconds) + STEADY_SECONDS
-            or await latest_stop_request(self.store, run.job) is not None
-            or await self.store.get(stop_key(run.job)) is not None
-        )
-        return set() if is_ending else missing
+async def _missing(own: ControllerNode) -> Set[int]:
+    """Return the numbers that have no agent, and that a single node could usefully take."""
+    run = own.run
+    agents = await read_agents(own.store, run.job)
+    missing = {*range(run.cluster.nodes)} - {agent.node for agent in agents}
+    # Another job may get another rack, and no NVLink to this one's nodes.
+    if not missing or any(agent.fabric for agent in agents):
+        return set()
+    limit = own.slurm_job.limit
+    is_ending = (
+        limit.left < limit.notice(run.checkpoint.grace_seconds) + STEADY_SECONDS
+        or await latest_stop_request(own.store, run.job) is not None
+        or await own.store.get(stop_key(run.job)) is not None
+    )
+    return set() if is_ending else missing
 
-    async def _look(self, nodes: SingleNodes, missing: Set[int], *, leads: bool) -> float:
-        """Compare Slurm's queue with the `missing` nodes. Return the seconds to the next look."""
-        job = self.slurm_job
-        usual_seconds = self.settings.sinfo_seconds or math.inf
-        queue = await in_thread(job.singles.queue)
-        if queue is None:
-            return usual_seconds
-        nodes.observe(queue.singles, missing, job.limit.used)
-        if not leads:
-            return math.inf
-        await in_thread(job.singles.cancel, [*queue.leftovers, *nodes.to_cancel()])
-        wanted = nodes.to_submit() if queue.is_running else []
-        if not wanted or await in_thread(job.is_scaled):
-            return usual_seconds
-        bad_hosts = await in_thread(job.bad_hosts, self.run) | nodes.unfit_hosts
-        for node in wanted:
-            if not await is_leader(self.store, self.run.job, self.controller):
-                break
-            tries_left = nodes.count_try(node)
-            seconds = job.limit.left - MARGIN_SECONDS
-            number = await in_thread(job.singles.submit, node, seconds, bad_hosts)
-            says = f"sbatch has refused a job to replace node{node}. Its error is in this log."
-            if number:
-                output = job.singles.output(node)
-                says = f"Slurm job {number} will replace node{node}, and logs to {output}."
-            self.notify(says if tries_left else f"{says} This was the last try.")
-        return min(AGAIN_SECONDS, usual_seconds)
+
+async def _look(
+    own: ControllerNode, nodes: SingleNodes, missing: Set[int], *, leads: bool
+) -> float:
+    """Compare Slurm's queue with the `missing` nodes. Return the seconds to the next look."""
+    job = own.slurm_job
+    usual_seconds = own.settings.sinfo_seconds or math.inf
+    queue = await in_thread(job.singles.queue)
+    if queue is None:
+        return usual_seconds
+    nodes.observe(queue.singles, missing, job.limit.used)
+    if not leads:
+        return math.inf
+    await in_thread(job.singles.cancel, [*queue.leftovers, *nodes.to_cancel()])
+    wanted = nodes.to_submit() if queue.is_running else []
+    if not wanted or await in_thread(job.is_scaled):
+        return usual_seconds
+    bad_hosts = await in_thread(job.bad_hosts, own.run) | nodes.unfit_hosts
+    for node in wanted:
+        if not await own.leads():
+            break
+        tries_left = nodes.count_try(node)
+        seconds = job.limit.left - MARGIN_SECONDS
+        number = await in_thread(job.singles.submit, node, seconds, bad_hosts)
+        says = f"sbatch has refused a job to replace node{node}. Its error is in this log."
+        if number:
+            output = job.singles.output(node)
+            says = f"Slurm job {number} will replace node{node}, and logs to {output}."
+        own.notify(says if tries_left else f"{says} This was the last try.")
+    return min(AGAIN_SECONDS, usual_seconds)

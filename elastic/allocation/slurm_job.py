@@ -225,8 +225,8 @@ class SlurmJob:
     def look(self, run: RunSpec, settings: SlurmConfig, forecast: Callable[[int], float]) -> str:
         """Check on a job that has trained. Return why it should requeue now, or ""."""
         stats, health = self._note_health(self._reader, run.cluster.devices_per_node)
-        if self._waits_in_vain(run, stats):
-            return "too few GPUs are left to train, and no single node is coming"
+        if stats.waits_until:
+            return self.why_not_wait(run)
         if self.single_nodes is not None and self.single_nodes.spares_a_requeue:
             return ""
         may_grow = settings.requeue_to_grow and self.can_requeue and stats.asked is None
@@ -265,15 +265,16 @@ class SlurmJob:
         # An attempt that is not counted would be repeated without a back-off.
         return reason if self._store(attempt) else ""
 
-    def _waits_in_vain(self, run: RunSpec, stats: JobStats) -> bool:
-        """Return whether the controller waits for GPUs only because single nodes could come."""
+    def why_not_wait(self, run: RunSpec) -> str:
+        """Return why to requeue a job that waits only because single nodes could come, or ""."""
         nodes = self.single_nodes
-        if nodes is None or nodes.may_bring_gpus or not (stats.waits_until and self.can_requeue):
-            return False
+        if nodes is None or nodes.may_bring_gpus or run.shape.return_seconds is not None:
+            return ""
+        waits_until = self._reader.read(self._clock.now()).waits_until
         # A node that was cut off for a moment may register again.
-        since = stats.waits_until - run.health.spawn_timeout_seconds
-        has_waited = self._clock.now() > since + run.health.lease_seconds
-        return has_waited and run.shape.return_seconds is None
+        due_at = waits_until - run.health.spawn_timeout_seconds + run.health.lease_seconds
+        is_due = waits_until and self._clock.now() > due_at and self.can_requeue
+        return "too few GPUs are left to train, and no single node is coming" if is_due else ""
 
     def expects_kill(self, partition: Partition) -> bool:
         """Return whether Slurm may yet kill the job on a removed node that has just returned."""

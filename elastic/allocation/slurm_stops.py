@@ -5,21 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import partial
 
 from msgspec.structs import replace
 
-from everstep.elastic.allocation.slurm_job import SlurmJob
-from everstep.elastic.config.slurm import SlurmConfig
-from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.launch.stored_job import Notify, is_leader, is_stopped_by_user, request_stop
+from everstep.elastic.allocation.controller_node import ControllerNode
+from everstep.elastic.launch.stored_job import is_stopped_by_user, request_stop
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import encode, key_of, stop_key
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.polling import Changes
 from everstep.elastic.run_files.run_dir import JOURNAL
-from everstep.elastic.store.port import AlreadyExists, Store, StoreUnavailable
+from everstep.elastic.store.port import AlreadyExists, StoreUnavailable
 
 LOOK_SECONDS = 5.0
 """The time between two looks at the journal, on the leader's node."""
@@ -33,72 +29,64 @@ STORE_SECONDS = 5.0
 """How long a requeue waits for etcd, which SIGTERM has restarted, or left without a quorum."""
 
 
-@dataclass(frozen=True, slots=True)
-class SlurmStops:
-    """The side jobs of the node whose controller is named `controller`."""
+async def stop_at_time_limit(node: ControllerNode) -> None:
+    """Have the job save and stop shortly before its time limit."""
+    run = node.run
+    store = node.store
+    limit = node.slurm_job.limit
+    can_requeue = await in_thread(lambda: node.slurm_job.can_requeue)
+    # Without hooks, a stop may lose what the command would save later, and only buys a requeue.
+    if not (run.checkpoint.is_on or (run.may_save and can_requeue)):
+        return
+    grace_seconds = run.checkpoint.grace_seconds
+    await in_thread(limit.refresh)
+    await limit.until_notice(grace_seconds, node.settings.sinfo_seconds, node.leads)
+    request = StopRequested("the allocation is close to its time limit", save=True)
+    await _request(node, request)
+    await asyncio.sleep(limit.left - URGENT_FRACTION * limit.notice(grace_seconds))
+    by_user = await is_stopped_by_user(store, run.job)
+    await request_stop(store, run.job, replace(request, by_user=by_user, is_urgent=True))
+    await asyncio.sleep(limit.left - LAST_SECONDS)
+    is_saving = await store.get(stop_key(run.job)) is None
+    if is_saving and not by_user and await node.leads():
+        await in_thread(node.slurm_job.requeue_before_timeout)
 
-    slurm_job: SlurmJob
-    run: RunSpec
-    settings: SlurmConfig
-    store: Store
-    controller: str
-    notify: Notify
 
-    async def at_time_limit(self) -> None:
-        """Have the job save and stop shortly before its time limit."""
-        run = self.run
-        limit = self.slurm_job.limit
-        can_requeue = await in_thread(lambda: self.slurm_job.can_requeue)
-        # Without hooks, a stop may lose what the command would save later, and only buys a requeue.
-        if not (run.checkpoint.is_on or (run.may_save and can_requeue)):
-            return
-        grace_seconds = run.checkpoint.grace_seconds
-        await in_thread(limit.refresh)
-        await limit.until_notice(grace_seconds, self.settings.sinfo_seconds, self._leads)
-        request = StopRequested("the allocation is close to its time limit", save=True)
-        await self._request(request)
-        await asyncio.sleep(limit.left - URGENT_FRACTION * limit.notice(grace_seconds))
-        by_user = await is_stopped_by_user(self.store, run.job)
-        await request_stop(self.store, run.job, replace(request, by_user=by_user, is_urgent=True))
-        await asyncio.sleep(limit.left - LAST_SECONDS)
-        is_saving = await self.store.get(stop_key(run.job)) is None
-        if is_saving and not by_user and await self._leads():
-            await in_thread(self.slurm_job.requeue_before_timeout)
+async def on_sigterm(node: ControllerNode, is_terminated: asyncio.Event) -> None:
+    """Requeue a job that has failed with its first node. The save may outlast KillWait."""
+    await is_terminated.wait()
+    # Slurm may kill this node before the job's end, and give the pending ones its host.
+    closing = in_thread(node.slurm_job.close_singles)
+    with suppress(TimeoutError, StoreUnavailable):
+        async with asyncio.timeout(STORE_SECONDS):
+            if await is_stopped_by_user(node.store, node.run.job):
+                return
+    await in_thread(node.slurm_job.requeue_if_script_was_killed)
+    await closing
 
-    async def on_sigterm(self, is_terminated: asyncio.Event) -> None:
-        """Requeue a job that has failed with its first node. The save may outlast KillWait."""
-        await is_terminated.wait()
-        # Slurm may kill this node before the job's end, and give the pending ones its host.
-        closing = in_thread(self.slurm_job.close_singles)
-        with suppress(TimeoutError, StoreUnavailable):
-            async with asyncio.timeout(STORE_SECONDS):
-                if await is_stopped_by_user(self.store, self.run.job):
-                    return
-        await in_thread(self.slurm_job.requeue_if_script_was_killed)
-        await closing
 
-    async def to_grow(
-        self, has_trained: Callable[[], bool], forecast: Callable[[int], float]
-    ) -> None:
-        """Keep track of broken nodes, and have the job save and stop once a requeue pays."""
-        while not await in_thread(has_trained):
-            await asyncio.sleep(LOOK_SECONDS)
-        self.slurm_job.note_first_step()
-        look = partial(self.slurm_job.look, self.run, self.settings, forecast)
-        seconds = self.settings.sinfo_seconds or QUIET_SECONDS
-        changes = Changes([self.run.run_dir / JOURNAL], seconds)
-        reason = ""
-        while not reason:
-            await asyncio.sleep(LOOK_SECONDS)
-            if await self._leads() and await in_thread(changes.are_likely):
-                reason = await in_thread(look)
-        await self._request(StopRequested(reason, save=True))
+async def stop_to_grow(
+    node: ControllerNode, has_trained: Callable[[], bool], forecast: Callable[[int], float]
+) -> None:
+    """Keep track of broken nodes, and have the job save and stop once a requeue pays."""
+    job = node.slurm_job
+    seconds = node.settings.sinfo_seconds or QUIET_SECONDS
+    changes = Changes([node.run.run_dir / JOURNAL], seconds)
+    reason = ""
+    while not reason and not await in_thread(has_trained):
+        await asyncio.sleep(LOOK_SECONDS)
+        if await node.leads():
+            reason = await in_thread(job.why_not_wait, node.run)
+    job.note_first_step()
+    while not reason:
+        await asyncio.sleep(LOOK_SECONDS)
+        if await node.leads() and await in_thread(changes.are_likely):
+            reason = await in_thread(job.look, node.run, node.settings, forecast)
+    await _request(node, StopRequested(reason, save=True))
 
-    async def _leads(self) -> bool:
-        return await is_leader(self.store, self.run.job, self.controller)
 
-    async def _request(self, request: StopRequested) -> None:
-        # An earlier request may be the user's, after which the job must not be requeued.
-        with suppress(AlreadyExists):
-            await self.store.create(key_of(self.run.job, request), encode(request))
-            self.notify(f"The job will {self.run.at_stop}, because {request.reason}.")
+async def _request(node: ControllerNode, request: StopRequested) -> None:
+    # An earlier request may be the user's, after which the job must not be requeued.
+    with suppress(AlreadyExists):
+        await node.store.create(key_of(node.run.job, request), encode(request))
+        node.notify(f"The job will {node.run.at_stop}, because {request.reason}.")

@@ -122,6 +122,19 @@ def test_job_that_cannot_shrink_requeues_and_then_waits_in_the_queue_for_its_siz
 
 
 @pytest.mark.chaos
+def test_gpu_that_breaks_before_the_first_iteration_costs_no_wait_for_single_nodes(slurm, job):
+    (job.folder / "hold-0").touch()
+    number = submit(slurm, job, settings=["parallel.min_replicas=2"])
+    until((job.folder / "reached-0").exists, job.logs, 600)
+    (job.folder / "n1.broken").touch()
+    until(lambda: job.entries("failure"), job.logs)
+    (job.folder / "hold-0").unlink()
+    assert start_next(slurm, job, number) == "n[0,2]"
+    (finish,) = job.entries("finish")
+    assert "no single node is coming" in finish["reason"]
+
+
+@pytest.mark.chaos
 def test_saved_run_resumes_on_one_node_after_losing_the_node_with_its_script_and_etcd(slurm, job):
     slurm("scontrol", "update", "NodeName=n2", "State=DRAIN", "Reason=repair")
     number = submit(slurm, job, "--nodes=1-2")
