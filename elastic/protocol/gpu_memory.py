@@ -34,8 +34,6 @@ class MemoryReading(msgspec.Struct, frozen=True, array_like=True):
     """What is allocated between two steps."""
     peak: int
     """The most that was ever allocated. torch's cache is left out, because it yields on demand."""
-    idle: int | None = None
-    """What not even that cache holds, or None if no standby can start CUDA as the script does."""
 
     @property
     def free(self) -> int:

@@ -29,6 +29,8 @@ from everstep.elastic.protocol.messages import (
     FaultFiredNotice,
     HealRequested,
     NewFault,
+    PeakAhead,
+    PeakSettled,
     Quiesce,
     RankMessage,
     SaveRequested,
@@ -41,6 +43,8 @@ from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.updates import CheckUpdate
 from everstep.elastic.run_files.redaction import with_redacted_errors
 
+ANSWER_SECONDS = 10.0
+"""How long training waits for a worker that something holds up."""
 Received = (
     Quiesce
     | Adopt
@@ -72,8 +76,9 @@ class AgentLink:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._sending = threading.Lock()
-        self._kept: deque[RankMessage] = deque()
-        self._decoder = msgspec.msgpack.Decoder(AgentMessage | Assigned)
+        self._kept: deque[RankMessage | PeakSettled | PeakAhead] = deque()
+        self._decoder = msgspec.msgpack.Decoder(AgentMessage | Assigned | PeakAhead)
+        self._answered = threading.Event()
         self._plans = PlanHistory()
         self.on_check: Callable[[CheckUpdate], None] = lambda _: None
         self.on_profile: Callable[[ProfileRequested], None] = lambda _: None
@@ -86,7 +91,7 @@ class AgentLink:
         )
         reader.start()
 
-    def send(self, message: RankMessage) -> None:
+    def send(self, message: RankMessage | PeakSettled | PeakAhead) -> None:
         """Send all buffered messages, followed by `message`.
 
         The call returns once the kernel has the bytes, so they arrive even if this process dies.
@@ -99,6 +104,12 @@ class AgentLink:
     def send_later(self, message: RankMessage) -> None:
         """Buffer a message for the next `send`. The message is lost if the process exits first."""
         self._kept.append(with_redacted_errors(message))
+
+    def announce_peak(self) -> None:
+        """Wait until no other process of the worker takes GPU memory."""
+        self._answered.clear()
+        self.send(PeakAhead())
+        self._answered.wait(ANSWER_SECONDS)
 
     def _read(self, on_message: Callable[[Received], None]) -> None:
         while True:
@@ -115,6 +126,9 @@ class AgentLink:
                     continue
                 if isinstance(message, Assigned):
                     self.on_assigned(message)
+                    continue
+                if isinstance(message, PeakAhead):
+                    self._answered.set()
                     continue
                 received = self._whole(message)
                 on_message(received)

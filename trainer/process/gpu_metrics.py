@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -89,13 +88,11 @@ class MemoryGauge:
 
     Only the driver knows what is in use outside torch's allocator. Asking it waits for no kernel,
     but takes a lock. So the gauge asks when the peak has grown, and after 2, 4, 8, ... steps to
-    notice the communicators that NCCL creates late. `suits_standby` says whether a standby could
-    start CUDA as this process has.
+    notice the communicators that NCCL creates late.
     """
 
-    def __init__(self, generation: int, suits_standby: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, generation: int) -> None:
         self._generation = generation
-        self._suits_standby = suits_standby
         self._steps = self._peak = self._samples = 0
 
     def after_step(self, device: torch.device, peak: int, samples: int) -> MemoryReading | None:
@@ -112,7 +109,4 @@ class MemoryGauge:
         free, total = torch.cuda.mem_get_info(device)
         outside = max(0, total - free - torch.cuda.memory_reserved(device))
         resting = min(self._peak, torch.cuda.memory_allocated(device))
-        idle = free if self._suits_standby() else None
-        return MemoryReading(
-            self._generation, self._samples, total, outside, resting, self._peak, idle
-        )
+        return MemoryReading(self._generation, self._samples, total, outside, resting, self._peak)

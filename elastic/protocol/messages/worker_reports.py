@@ -384,6 +384,19 @@ class HandlesSigterm(msgspec.Struct, frozen=True, tag="HandlesSigterm", array_li
     """A rank's notice to its worker that the script has its own handler of SIGTERM."""
 
 
+class PeakSettled(msgspec.Struct, frozen=True, tag="PeakSettled", array_like=True):
+    """A rank's notice to its worker that it knows its peak, and that a standby may start CUDA."""
+
+    total: int
+    peak: int
+    free: int
+    """The bytes of the GPU that neither the peak nor torch's cache takes."""
+
+
+class PeakAhead(msgspec.Struct, frozen=True, tag="PeakAhead", array_like=True):
+    """A rank's request for all of its GPU's memory. Its worker returns it once that is free."""
+
+
 class GpuDraining(msgspec.Struct, frozen=True, tag="GpuDraining", array_like=True):
     """A leaving rank's notice to its worker that it waits for its GPU's kernels, or has done so."""
 

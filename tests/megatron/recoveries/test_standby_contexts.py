@@ -1,14 +1,17 @@
 """A standby outlives its rank, and holds a CUDA context while the rank can spare the memory."""
 
+import os
 from functools import partial
+from pathlib import Path
 
 import psutil
 import pytest
 
 from everstep.elastic.protocol.bans import STANDBY_CONTEXTS
 from everstep.trainer.emulator import memory, start_costs
-from everstep.trainer.megatron_loop.worker.succession import KEPT_CONTEXT
+from everstep.trainer.megatron_loop.worker.standby_context import KEPT_CONTEXT
 from tests.e2e.torchrun.jobs import until
+from tests.gpu.stock_megatron.oracle import FOCAL
 from tests.megatron.support.jobs import EVERY_STEP, TINY, check_same_bits, kill, run_job
 
 FLAGS = *TINY, "--train-iters 16"
@@ -22,14 +25,16 @@ MARGIN = 4 * CONTEXT
 @pytest.fixture
 def run(tmp_path, monkeypatch, stock):
     """Run a job that must end with stock's bits. Rank 1 calls `acts[step]` before these steps."""
-    expected = stock(*FLAGS, ranks=2)
 
-    def running(acts, faults=()):
+    def running(acts, faults=(), flags=FLAGS, extra="", patch=None, **options):
+        expected = stock(*flags, ranks=2, **options)
         monkeypatch.setenv(start_costs.LEDGER, str(tmp_path / "ledger"))
         monkeypatch.setenv(memory.SIZE, str(512 * MIB))
         monkeypatch.setenv(memory.CONTEXT_SIZE, str(CONTEXT))
-        patches = [partial(act_before_steps, acts)]
-        job = run_job(tmp_path, *FLAGS, faults=faults, settings=SETTINGS, patches=patches)
+        patches = [partial(act_before_steps, acts), *filter(None, [patch])]
+        job = run_job(
+            tmp_path, *flags, extra, faults=faults, settings=SETTINGS, patches=patches, **options
+        )
         check_same_bits(job, expected)
         return job
 
@@ -49,7 +54,7 @@ def act_before_steps(acts):
         begin(steps, number)
 
     StepCoordinator.step_begins = beginning
-    context_policy.CONTEXT_BYTES = CONTEXT
+    context_policy.MIN_MARGIN_BYTES = MARGIN
 
 
 def await_context(steps):
@@ -109,13 +114,95 @@ def test_a_standby_gives_way_for_good_to_memory_that_grows_late(run):
     assert len(contexts_since(job, 0)) == 1
 
 
-def jump(steps):
-    """Fill the GPU between two looks of the standby."""
+def allow_one_context():
+    """A patch: the GPUs are in exclusive-process mode."""
+    create = memory.create_context
+
+    def creating():
+        if os.getpid() not in memory._reported and memory._used_by_others():
+            start_costs.record("refused")
+            raise RuntimeError("CUDA error: CUDA-capable device(s) is/are busy or unavailable")
+        create()
+
+    memory.create_context = creating
+
+
+def await_refusals(_steps):
+    until(lambda: Path(os.environ[start_costs.LEDGER]).read_text().count("refused") >= 2)
+
+
+@pytest.mark.chaos
+def test_a_gpu_that_allows_one_context_recovers_from_a_kill(run):
+    job = run({6: await_refusals}, [KILL], patch=allow_one_context)
+    (failure,) = job.entries("failure")
+    assert "killed by SIGKILL" in failure["evidence"]
+    assert not job.entries("bans")
+    assert job.processes[0][0] == job.processes[-1][0]
+
+
+def blind_standby(steps):
+    """What follows comes between two of the standby's looks at the free memory."""
     await_context(steps)
     if steps._assignment.plan.generation == 1:
         siblings = psutil.Process().parent().children()
         next(it for it in siblings if "standby" in " ".join(it.cmdline())).suspend()
+
+
+def jump(steps):
+    blind_standby(steps)
     fill_up(steps)
+
+
+def peak_in(event, after):
+    """A patch: from step `after` on, the first such event needs all of rank 1's GPU."""
+    import torch
+
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+
+    plain = getattr(StepCoordinator, event)
+
+    def peaking(steps, *arguments, **options):
+        result = plain(steps, *arguments, **options)
+        if steps._assignment.rank == 1 and steps.done + 1 >= after and not hasattr(steps, "peaked"):
+            steps.peaked = True
+            start_costs.record("peak")
+            fill_up(steps)
+            torch.nn.Identity()(steps.ballast.pop())
+            torch.cuda.empty_cache()
+        return result
+
+    setattr(StepCoordinator, event, peaking)
+
+
+def check_peak_fits(run, event, **options):
+    job = run({7: blind_standby}, patch=partial(peak_in, event, 8), **options)
+    assert "peak" in (job.folder / "ledger").read_text()
+    assert len(job.entries("plan")) == 1
+
+
+def test_a_first_evaluation_may_fill_the_gpu(run):
+    check_peak_fits(run, "evaluated", flags=(*FLAGS, "--eval-iters 1 --eval-interval 8"))
+
+
+@pytest.mark.chaos
+def test_a_first_save_may_fill_the_gpu(run):
+    check_peak_fits(run, "vouch_for_save", extra="--save saved --save-interval 8")
+
+
+@pytest.mark.chaos
+def test_a_larger_batch_may_fill_the_gpu(run, tmp_path_factory):
+    # Megatron sizes the data set for the first batch size.
+    script = tmp_path_factory.mktemp("script") / "pretrain_ramp.py"
+    script.write_text(FOCAL.read_text().replace("Strides(size,", "Strides(2 * size,"))
+    flags = " ".join(FLAGS).replace("--global-batch-size 8", "")
+    flags = flags.replace("--global-batch-size 4", "--step-batch-size-schedule 0:4,512:8")
+    check_peak_fits(run, "update_begins", flags=[flags], script=script)
+
+
+@pytest.mark.chaos
+def test_a_context_returns_after_a_save_that_has_left_the_margin(run):
+    job = run({3: await_context, 11: await_context}, extra="--save saved --save-interval 4")
+    assert len(contexts_since(job, 0)) == 2
 
 
 @pytest.mark.chaos

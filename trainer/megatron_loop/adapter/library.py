@@ -93,6 +93,14 @@ class Library:
         # Up to 0.20, the counters are `args`, whose `iteration` stays as it was loaded.
         return int(getattr(self.counters(), "curr_iteration", self.first_iteration()))
 
+    def step_size(self) -> tuple[int, ...]:
+        """Return the coming step's batch size, microbatch size and sequence length."""
+        from megatron.core.num_microbatches_calculator import get_current_global_batch_size
+
+        args = self.parsed_arguments()
+        sizes = (getattr(args, name, None) or 0 for name in ("micro_batch_size", "seq_length"))
+        return get_current_global_batch_size(), *sizes
+
     def forget(self) -> None:
         """Let go of the objects of a call of `pretrain` that has ended."""
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone, StepMetrics, StepTrained
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.worker.link import AgentLink
-from everstep.trainer.megatron_loop.adapter import cuda_variables, library
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
@@ -57,7 +57,7 @@ class StepReports:
         self._announced = -1
         self.peak_memory = 0
         self._committed_at: float | None = None
-        self._gauge = MemoryGauge(assignment.plan.generation, cuda_variables.are_unchanged)
+        self._gauge = MemoryGauge(assignment.plan.generation)
         self._valid_loss: Tensor | None = None
         self._valid_seconds = self.save_seconds = 0.0
 

@@ -68,6 +68,7 @@ from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
 from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
 from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, readings_in
+from everstep.trainer.megatron_loop.rank.peaks import Peaks
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.reruns.gate import RerunGate
@@ -162,6 +163,7 @@ class StepCoordinator:
         self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
         self._reports = StepReports(assignment, link)
         resources.callback(self._reports.close)
+        self._peaks = Peaks(link, may_stay=self._may_stay)
         self._state: TrainingState
         self._snapshots: Snapshots | None = None
         self.votes = votes
@@ -405,6 +407,7 @@ class StepCoordinator:
         """Start a step."""
         self._is_between_steps = False
         self._before_step()
+        self._peaks.before_step(library.current().step_size())
         self._files.step_begins(step + 1)
         self._watch.profile(step)
         self.step_began = self._assignment.spec.clock.now()
@@ -426,6 +429,9 @@ class StepCoordinator:
         self._replica_states.step_computed(self._state.position)
         self.done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
+        # The optimizer allocates its state in the first update, which overflows may postpone.
+        if not logged.is_skipped:
+            self._peaks.after_update(self._reports.peak_memory)
         self._schedule.cost.add_step(done.compute_seconds)
         self._first_iteration.add(done.compute_seconds)
         self._check.step_computed(
@@ -440,6 +446,7 @@ class StepCoordinator:
     def evaluating(self) -> Iterator[None]:
         """Report the `with` block as an evaluation, which has its own hang timeouts."""
         self._confirm_resume()
+        self._peaks.before("an evaluation")
         self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
             if self._gate.before_evaluation():
@@ -454,6 +461,7 @@ class StepCoordinator:
     def saving(self, step: int) -> AbstractContextManager[None]:
         """Return the context for a checkpoint save."""
         self._confirm_resume()
+        self._peaks.before("a save")
         return self._saves.saving(step)
 
     def vouch_for_save(self, step: int, *, is_extra: bool) -> None:
@@ -466,6 +474,7 @@ class StepCoordinator:
     @contextmanager
     def saving_non_persistent(self, step: int) -> Iterator[None]:
         """Watch the `with` block for the script's own files."""
+        self._peaks.before("a non-persistent save")
         self._gate.before_non_persistent_save()
         with sigterm.postponed(), self._files.saving(step + 1):
             yield
@@ -692,6 +701,7 @@ class StepCoordinator:
 
         A CUDA call from another thread would break the capture.
         """
+        self._peaks.before("a graph's capture")
         if self._snapshots is not None:
             self._snapshots.wait_for_gpu()
             self._snapshots.before_update()
@@ -719,6 +729,7 @@ class StepCoordinator:
         self._loop_begins()
         self._saves.save_if_owed()
         self.loop_exits()
+        self._peaks.before("the rest of the script")
         self.has_loop_ended = True
 
     def report_last_save(self) -> None:

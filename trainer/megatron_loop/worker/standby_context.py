@@ -16,7 +16,7 @@ from multiprocessing.connection import Connection
 from queue import Empty, SimpleQueue
 from typing import Final, NoReturn, TypeAlias
 
-from setproctitle import setproctitle
+from setproctitle import getproctitle, setproctitle
 
 from everstep.elastic.agent.fork_server import receive_output
 from everstep.elastic.agent.processes import WorkerSpec
@@ -29,6 +29,7 @@ from everstep.trainer.megatron_loop.worker.context_policy import margin_of
 from everstep.trainer.script.code_archive import Import
 
 WATCH_SECONDS: Final = 0.2
+KEPT_CONTEXT: Final = "The standby process has outlived the last rank, with its CUDA context."
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,7 @@ class Orders:
 
     def __init__(self, worker: Connection) -> None:
         self._worker = worker
+        self._has_context = False
         self._arrived: SimpleQueue[TakeContext | NewWorker | Start] = SimpleQueue()
         threading.Thread(target=self._read, name="orders", daemon=True).start()
 
@@ -74,12 +76,16 @@ class Orders:
         order = self._arrived.get()
         try:
             while not isinstance(order, tuple):
-                if isinstance(order, TakeContext):
+                # An order that another has followed is stale, and must not end the next rank.
+                if isinstance(order, TakeContext) and self._arrived.empty():
                     _take_context(order.gpu, imports)
+                    self._has_context = True
+                    setproctitle(f"{getproctitle()} with context")
                     order = self._watch_memory(order.gpu)
-                else:
+                    continue
+                if isinstance(order, NewWorker):
                     self._join(order, imports)
-                    order = self._arrived.get()
+                order = self._arrived.get()
         except Exception as error:
             _end(f"it has raised {error!r}")
         return order
@@ -106,6 +112,8 @@ class Orders:
         with torch.random.fork_rng([new.gpu_to_test]):
             result = run_burn_in(new.spec, new.config, torch.device("cuda", new.gpu_to_test))
         torch.cuda.empty_cache()
+        if self._has_context and not result.defect:
+            say(KEPT_CONTEXT)
         self._worker.send(result)
 
 

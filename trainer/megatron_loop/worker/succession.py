@@ -14,7 +14,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import Final
 
 import msgspec
 
@@ -29,8 +28,6 @@ from everstep.trainer.megatron_loop.worker.context_policy import ContextPolicy
 from everstep.trainer.megatron_loop.worker.gpu_check import CheckedGpu
 from everstep.trainer.megatron_loop.worker.standby_context import NewWorker
 
-KEPT_CONTEXT: Final = "The standby process has outlived the last rank, with its CUDA context."
-
 
 @dataclass(frozen=True, slots=True)
 class Legacy:
@@ -40,19 +37,15 @@ class Legacy:
     gpu: CheckedGpu
     contexts: ContextPolicy
 
-    def introduce(self, spec: WorkerSpec, config: RunConfig, *, tests_gpu: bool) -> None:
-        """Tell the standby who its worker is now, and whether to run the burn-in."""
+    def introduce(self, spec: WorkerSpec, config: RunConfig) -> CheckedGpu | None:
+        """Tell the standby who its worker is now, and return the GPU if it can test that."""
         connection = self.standby.connection
+        gpu = self.gpu.index_on_host if self.contexts.can_start_cuda else None
         # A standby that has died is replaced when it is needed.
-        with suppress(OSError):
-            connection.send(NewWorker(spec, config, self.gpu.index_on_host if tests_gpu else None))
-            send_output(connection, STDOUT)
-
-    def await_test(self, spec: WorkerSpec, config: RunConfig) -> CheckedGpu | None:
-        """Return the GPU as the standby has found it, or None if a new process must test it."""
-        connection = self.standby.connection
         with suppress(EOFError, OSError):
-            if connection.poll(time_limit(spec, config) / 2):
+            connection.send(NewWorker(spec, config, gpu))
+            send_output(connection, STDOUT)
+            if gpu is not None and connection.poll(time_limit(spec, config) / 2):
                 result: BurnInResult = connection.recv()
                 # A wrong result counts, since a second test may miss it.
                 if result.kind is FaultKind.SDC:

@@ -47,6 +47,8 @@ from everstep.elastic.protocol.messages import (
     HealRequested,
     Left,
     NewFault,
+    PeakAhead,
+    PeakSettled,
     PhaseDone,
     Quiesce,
     RankMessage,
@@ -66,7 +68,6 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.elastic.run_files.output import say
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit
@@ -101,8 +102,8 @@ from everstep.trainer.megatron_loop.worker.kernel_keeper import KernelKeeper
 from everstep.trainer.megatron_loop.worker.pair_tester import PairTester
 from everstep.trainer.megatron_loop.worker.stand_in import StandIn
 from everstep.trainer.megatron_loop.worker.standby import Standby
-from everstep.trainer.megatron_loop.worker.standby_context import TakeContext
-from everstep.trainer.megatron_loop.worker.succession import KEPT_CONTEXT, Legacy, outlive
+from everstep.trainer.megatron_loop.worker.standby_keeper import StandbyKeeper
+from everstep.trainer.megatron_loop.worker.succession import Legacy, outlive
 from everstep.trainer.megatron_loop.worker.update_checker import UpdateChecker
 from everstep.trainer.script import code_archive
 
@@ -126,7 +127,8 @@ class Supervisor:
         grace_seconds = min(GRACE_SECONDS, spec.health.quiesce_timeout_seconds / 2)
         self._has_hooks = self._may_preload = not config.megatron.why_no_hooks
         self._legacy = legacy
-        self._contexts = legacy.contexts if legacy else ContextPolicy(spec.member.device)
+        contexts = legacy.contexts if legacy else ContextPolicy(spec.member.device)
+        self._standby = StandbyKeeper(contexts, self._fork_standby, self._discard)
         self._failure: int | None = None
         """The exit status of the rank whose death has ended this worker."""
         self._restarts = restarts.Restarts(
@@ -144,7 +146,6 @@ class Supervisor:
         self._lasting_faults: tuple[Fault, ...] = ()
         self._save_request: SaveRequested | None = None
         self._rank: Child | None = None
-        self._standby: Child | None = None
         self._store: Child | None = None
         self._next_store: Child | None = None
         """The store's successor, which is forked while the ranks leave their step."""
@@ -165,7 +166,7 @@ class Supervisor:
         self._log = ActivityLog(*spec.member, time.monotonic())
         self._gpu = self._output_begins = self._step = 0
         self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
-        self._from_rank = msgspec.msgpack.Decoder(list[RankMessage])
+        self._from_rank = msgspec.msgpack.Decoder(list[RankMessage | PeakSettled | PeakAhead])
 
     def run(self) -> Supervisor | None:
         """Work until the job is over or the agent is gone, or return the worker that follows."""
@@ -175,15 +176,17 @@ class Supervisor:
         first = early.standbys.pop() if early.standbys else None
         if first is not None:
             first.introduce(self._config.job, spec)
-            self._standby = first.child
-        tested = self._inherit(self._legacy) if self._legacy else None
+            self._standby.child = first.child
+        tested = None
+        if (legacy := self._legacy) is not None:
+            tested = legacy.introduce(spec, self._config)
+            self._standby.inherit(legacy.standby, has_tested_gpu=tested is not None)
         gpu = tested or check_gpu(spec, self._config, self._connections)
         if gpu.dying is not None:
             self._dying.append(gpu.dying)
         self._gpu = gpu.index_on_host
         if first is not None and first.gpu != self._gpu:
-            self._discard(first.child)
-            self._standby = None
+            self._standby.end()
         if self._config.script.numa_binding:
             os.sched_setaffinity(0, gpu.cpus)
         early.set_gpu_variables(self._gpu)
@@ -201,12 +204,12 @@ class Supervisor:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
                 self._check_store()
-                self._check_standby()
+                self._standby.check()
                 self._reap_dying()
                 self._kernels.reap()
                 self._watch_command(now)
                 if now >= standby_at and self._rank is None:
-                    self._fork_standby()
+                    self._standby.ensure()
                 if self._rank is None or not (self._is_running and self._is_rank_beating):
                     self._send(WorkerHeartbeat(self._log.heartbeat(now)))
                 else:
@@ -215,29 +218,16 @@ class Supervisor:
                         self._send(WorkerHeartbeat(heartbeat))
         return None if self._failure is None else self._hand_over(self._failure, gpu)
 
-    def _inherit(self, legacy: Legacy) -> CheckedGpu | None:
-        """Take over the last worker's standby, and return the GPU if that has tested it."""
-        self._standby = legacy.standby
-        tests_gpu = self._contexts.can_start_cuda
-        legacy.introduce(self._spec, self._config, tests_gpu=tests_gpu)
-        gpu = legacy.await_test(self._spec, self._config) if tests_gpu else None
-        if gpu is not None:
-            if self._contexts.is_held:
-                say(KEPT_CONTEXT)
-            self._contexts.is_held = True
-        elif tests_gpu or self._contexts.is_held:
-            self._end_standby()
-        return gpu
-
     def _hand_over(self, status: int, gpu: CheckedGpu) -> Supervisor:
         """Fail as the rank has, but keep this process for the sake of a standby with imports."""
-        standby = self._standby
+        standby = self._standby.child
         has_imports = self._may_preload and not self._config.script.wrapper
         if standby is None or standby.has_ended or not has_imports:
             exit_like_child(status)
         others = [child for child in self._children if child is not standby]
         spec = outlive(self._agent, status, standby, others)
-        return Supervisor(self._agent, spec, self._config, Legacy(standby, gpu, self._contexts))
+        legacy = Legacy(standby, gpu, self._standby.policy)
+        return Supervisor(self._agent, spec, self._config, legacy)
 
     @property
     def _is_running(self) -> bool:
@@ -288,8 +278,7 @@ class Supervisor:
                 plan = self._plans.newest()
                 assert plan is not None, "a plan was just added"
                 has_rank = self._rank is not None and not self._rank.is_killed
-                if self._contexts.must_give_way(plan, has_rank=has_rank):
-                    self._end_standby()
+                self._standby.prepare_for(plan, has_rank=has_rank)
                 self._decide(Adopt(plan))
                 return True
             case CheckUpdate():
@@ -330,8 +319,12 @@ class Supervisor:
                 self._end_reader()
             if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
                 # Forking sooner would make the standby's imports compete with the recovery.
-                self._fork_standby()
-            if any(isinstance(message, StepDone) for message in messages):
+                self._standby.ensure()
+            if steps := [message.step for message in messages if isinstance(message, StepDone)]:
+                self._step = steps[-1] + 1
+                # One that has given way is replaced, unless the node is too short of memory.
+                with suppress(OSError):
+                    self._standby.ensure()
                 self._kernels.step_done(self._assignment)
             fired = {message.fault for message in messages if isinstance(message, FaultFired)}
             self._lasting_faults += tuple(f for f in self._faults if f.id in fired and f.lasts)
@@ -339,42 +332,19 @@ class Supervisor:
             if isinstance(last, Left):
                 # The script's next run would start its daemons a second time.
                 self._end_orphans()
-            self._decide(*map(self._note_memory, messages))
-
-    def _note_memory(self, message: RankMessage) -> RankMessage:
-        """Give the standby a context if enough memory is free, and hide it from the planner."""
-        if not isinstance(message, StepDone):
-            return message
-        self._step = message.step + 1
-        if message.memory is None:
-            return message
-        reading = self._contexts.for_planner(message.memory)
-        # Like a rank that stays, the standby keeps its context whichever rank it becomes.
-        may_stay = self._config.megatron.may_stay
-        if may_stay and self._contexts.observe(self._assignment.plan, reading):
-            with suppress(OSError):
-                self._fork_standby().connection.send(TakeContext(self._gpu))
-        return msgspec.structs.replace(message, memory=reading)
-
-    def _check_standby(self) -> None:
-        """Replace a standby that has given up its context by one that only imports."""
-        if self._contexts.is_held and self._standby is not None and self._standby.has_ended:
-            self._contexts.gave_way(time.monotonic())
-            self._end_standby()
-            self._fork_standby()
-
-    def _end_standby(self) -> None:
-        if self._standby is not None:
-            self._discard(self._standby)
-        self._standby = None
-        self._contexts.is_held = False
+            if isinstance(last, PeakSettled) and self._is_running:
+                self._standby.offer_context(self._gpu, self._assignment.plan, last)
+            if isinstance(last, PeakAhead):
+                self._standby.give_way()
+                self._tell_rank(msgspec.msgpack.encode(last))
+            self._decide(*(it for it in messages if not isinstance(it, PeakSettled | PeakAhead)))
 
     def _rank_ended(self, rank: Child) -> None:
         code = rank.join()
         self._rank = None
         if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
             self._may_preload = False
-            self._end_standby()
+            self._standby.end()
             if self._is_running:
                 self._end_orphans()
                 self._assign()
@@ -399,10 +369,8 @@ class Supervisor:
         """Take the blame if the rank has run out of memory beside the standby's context."""
         spec = self._spec
         # Unlike the error file, the spool is not on storage that may hang.
-        output = output_since(spec.spool, self._output_begins)
-        if not self._contexts.takes_blame(output, time.monotonic()):
+        if not self._standby.takes_blame(output_since(spec.spool, self._output_begins)):
             return False
-        self._end_standby()
         why = "the rank ran out of GPU memory while its standby process held a CUDA context"
         sender = self._assignment.plan.generation, spec.member
         self._send(ScriptRaised(*sender, self._step, why, "", bug_in=STANDBY_CONTEXTS))
@@ -527,32 +495,23 @@ class Supervisor:
             self._assignment = self._context_of(then)
             self._serve_plan(self._assignment)
         # The warm-up may fail, or a plan may need this GPU before it is over.
-        self._fork_standby()
+        self._standby.ensure()
 
     def _wake_standby(self, start: bytes) -> None:
-        if self._standby is not None and self._standby.has_ended:
-            self._standby.join()
-            self._standby = None
-        self._rank = self._fork_standby()
-        self._standby = None
-        self._contexts.is_held = False
+        self._rank = self._standby.take()
         self._tell_rank(start)
 
     def _fork_standby(self) -> Child:
-        """Return the process that waits to become the next rank, and fork one if there is none."""
-        if self._standby is None:
-            main = self._next_standby().run if self._has_hooks else run_command
-            self._standby = Child(main, self._connections)
-        return self._standby
-
-    def _next_standby(self) -> Standby:
+        if not self._has_hooks:
+            return Child(run_command, self._connections)
         config = self._config
         plan = self._plans.newest()
         code = code_archive.current()
         assert code is not None, "Every script has a snapshot."
         files = b"" if plan is None else plan.megatron.changed_files
         wrapper = config.script.wrapper
-        return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
+        standby = Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
+        return Child(standby.run, self._connections)
 
     def _host_store(self, assignment: RankContext) -> None:
         """Replace the TCPStore. All ranks wait for the new one, so it comes first."""
@@ -617,7 +576,7 @@ class Supervisor:
     @property
     def _children(self) -> list[Child]:
         helpers = self._store, self._next_store, self._reader, self._kernels.child
-        children = self._rank, self._standby, *helpers
+        children = self._rank, self._standby.child, *helpers
         checks = self._checker, self._tester
         return [*filter(None, children), *self._dying, *(check.child for check in checks if check)]
 

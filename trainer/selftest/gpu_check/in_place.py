@@ -19,7 +19,8 @@ from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.megatron_loop.communicators import detour
-from everstep.trainer.megatron_loop.worker.succession import KEPT_CONTEXT
+from everstep.trainer.megatron_loop.worker.standby_context import KEPT_CONTEXT
+from everstep.trainer.megatron_loop.worker.standby_keeper import LATE_EXIT
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.records import Records
 from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
@@ -41,7 +42,7 @@ class _Job(NamedTuple):
     recoveries: list[RanksKeptEntry]
     checks: list[RecoveryCheckedEntry]
     saved_iterations: set[int]
-    kept_contexts: int
+    logs: str
 
 
 def repeated_aborts(session: Session) -> Iterator[Row]:
@@ -52,13 +53,15 @@ def repeated_aborts(session: Session) -> Iterator[Row]:
         return
     faults = [{"phase": phase, "heal_at_step": 0} for phase in ("optimizer", "forward", "backward")]
     faults.append({"phase": "backward", "kind": "sigstop", "heal_at_step": 0})
-    job = _train(session, "aborts", gpus, faults, "parallel.min_replicas=2")
+    job = _train(session, "aborts", gpus, faults, "parallel.min_replicas=2", awaits_standby=True)
     yield from _survival(job, [gpus - 1] * len(faults))
     yield promise(
         "a killed rank's standby takes over with its CUDA context",
-        job.kept_contexts > 0,
-        f"{job.kept_contexts} times",
+        KEPT_CONTEXT in job.logs,
+        f"{job.logs.count(KEPT_CONTEXT)} times",
     )
+    late = job.logs.count(LATE_EXIT)
+    yield promise("a standby that gives way frees its context in time", not late, f"{late} late")
     if gpus > 2:
         yield _kept_communicators("communicators work after others were aborted", job)
     else:
@@ -185,6 +188,7 @@ def _train(
     spares: int = 0,
     saving: str = "",
     rejoins: bool = False,
+    awaits_standby: bool = False,
 ) -> _Job:
     """Train some `replicas`, while `faults` hit rank 0 one after the other.
 
@@ -206,6 +210,7 @@ def _train(
         f"{NO_DROPOUT} --tensor-model-parallel-size {ranks // replicas}",
         f"--train-iters 100000 --exit-interval {2 * last}" if rejoins else f"--train-iters {last}",
         awaits_warm_up if spares or rejoins else "",
+        "--await-standby" if awaits_standby else "",
     ]
     if saving:
         flags += [saving, shlex.join(["--save", f"{folder}/checkpoints"])]
@@ -220,5 +225,5 @@ def _train(
         [it for it in journal if isinstance(it, RanksKeptEntry)],
         [it for it in checks if it.kind == RecoveryKind.IN_PLACE],
         {it.step + 1 for it in journal if isinstance(it, CheckpointEntry)},
-        sum(KEPT_CONTEXT in log.read_text() for log in (folder / "run/logs").glob("node*.log")),
+        "".join(log.read_text(errors="replace") for log in (folder / "run/logs").glob("node*.log")),
     )

@@ -1,11 +1,12 @@
 """When a standby may hold a CUDA context beside its rank."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from everstep.elastic.protocol.bans import STANDBY_CONTEXTS
-from everstep.elastic.protocol.gpu_memory import MemoryReading
+from everstep.elastic.protocol.messages import PeakSettled
 from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.health.events import DeviceId
 from everstep.trainer.megatron_loop.adapter import cuda_variables
@@ -27,33 +28,28 @@ def plan(replicas=8, stage=0, **setup):
     )
 
 
-def reading(peak, *, cached=0, outside=2, generation=1):
-    idle = int((80 - outside - peak - cached) * GIB)
-    return MemoryReading(generation, 8, 80 * GIB, int(outside * GIB), GIB, int(peak * GIB), idle)
+def settled(peak=60, free=18):
+    return PeakSettled(80 * GIB, peak * GIB, free * GIB)
 
 
-def holding(peak=60):
+def holding(memory=None):
     policy = ContextPolicy(GPU)
-    assert [policy.observe(plan(), reading(peak)) for _ in range(3)] == [False, True, False]
+    assert policy.observe(plan(), memory or settled())
     return policy
 
 
 @pytest.mark.parametrize(
-    ("second", "under"),
+    ("memory", "under"),
     [
-        pytest.param(reading(62), plan(), id="a growing peak"),
-        pytest.param(reading(60, cached=12), plan(), id="a large cache"),
-        pytest.param(reading(60, outside=14), plan(), id="another process"),
-        pytest.param(reading(60, generation=2), plan(), id="a new plan"),
-        pytest.param(MemoryReading(1, 8, 80 * GIB, 0, 0, GIB), plan(), id="other variables"),
-        pytest.param(reading(60), plan(guests=("a guest",)), id="guests"),
-        pytest.param(reading(60), plan(banned_features={STANDBY_CONTEXTS: ""}), id="a ban"),
+        pytest.param(settled(free=7), plan(), id="a narrow margin"),
+        pytest.param(settled(), plan(guests=("a guest",)), id="guests"),
+        pytest.param(settled(), plan(banned_features={STANDBY_CONTEXTS: ""}), id="a ban"),
     ],
 )
-def test_no_context_is_taken_after(second, under):
+def test_no_context_is_taken_with(memory, under):
     policy = ContextPolicy(GPU)
-    policy.observe(plan(), reading(60))
-    assert not policy.observe(under, second)
+    assert not policy.observe(under, memory)
+    assert policy.can_start_cuda
 
 
 @pytest.mark.parametrize(
@@ -76,25 +72,25 @@ def test_a_context_never_serves_another_command():
     assert holding().must_give_way(plan(update="new flags"), has_rank=False)
 
 
-def test_the_planner_sees_what_grows_outside_but_not_the_context():
-    policy = holding()
-    assert policy.for_planner(reading(60, outside=2.5)).outside == 2 * GIB
-    assert policy.for_planner(reading(60, outside=6)).outside == 5 * GIB
+def test_even_a_small_peak_says_nothing_about_another_stage():
+    assert holding(settled(peak=1, free=77)).must_give_way(plan(stage=1), has_rank=True)
 
 
-def test_no_context_follows_one_that_gave_way():
+def test_no_context_follows_one_that_ran_short():
     policy = holding()
-    policy.gave_way(100.0)
-    assert not policy.observe(plan(), reading(60))
+    policy.ran_short(100.0)
+    assert not policy.observe(plan(), settled())
 
 
 def test_a_context_takes_the_blame_once_and_only_for_a_lack_of_gpu_memory():
-    assert not ContextPolicy(GPU).takes_blame(OUT_OF_MEMORY, 100.0)
     policy = holding()
-    assert not policy.takes_blame(["MemoryError", "CUDA error: illegal memory access"], 100.0)
-    policy.gave_way(100.0)
-    assert not policy.takes_blame(OUT_OF_MEMORY, 101.0 + SUSPECT_SECONDS)
-    assert [policy.takes_blame(OUT_OF_MEMORY, 101.0) for _ in range(2)] == [True, False]
+    blames = partial(policy.takes_blame, OUT_OF_MEMORY, is_held=False)
+    assert not blames(100.0)
+    others = ["MemoryError", "CUDA error: illegal memory access"]
+    assert not policy.takes_blame(others, 100.0, is_held=True)
+    policy.ran_short(100.0)
+    assert not blames(101.0 + SUSPECT_SECONDS)
+    assert [blames(101.0), blames(101.0)] == [True, False]
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,14 @@ import signal
 import time
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial, wraps
 from inspect import signature
 from pathlib import Path, PosixPath
 from typing import Any
 
+import psutil
 import torch
 from megatron.core import parallel_state, safe_globals
 from megatron.core.datasets import utils as dataset_utils
@@ -31,6 +33,7 @@ from torch import Tensor
 
 SPARE_AWAITED_IN = 10
 """By this iteration a step is committed, after which everstep warms its spares up."""
+STANDBY_SECONDS = 120.0
 
 
 def _pickle_as_zip(storage: torch.TypedStorage) -> tuple[Any, ...]:
@@ -105,6 +108,8 @@ class Progress:
         if self._iteration == SPARE_AWAITED_IN and (journal := get_args().await_spare):
             while '"spare_warmed"' not in Path(journal).read_text():
                 time.sleep(0.5)
+        if self._iteration == SPARE_AWAITED_IN and get_args().await_standby:
+            _await_standby()
         self._began = time.monotonic()
         return call()
 
@@ -129,6 +134,17 @@ class Progress:
         ranks = get_args().world_size
         _record("step", iteration=self._iteration, began=self._began, loss=loss, ranks=ranks)
         return result
+
+
+def _await_standby() -> None:
+    """Give the standby time for its imports and its context, which a GPU may also refuse."""
+    deadline = time.monotonic() + STANDBY_SECONDS
+    while time.monotonic() < deadline:
+        siblings = psutil.Process(os.getppid()).children()
+        with suppress(psutil.NoSuchProcess):
+            if any("standby with context" in " ".join(it.cmdline()) for it in siblings):
+                return
+        time.sleep(0.5)
 
 
 def _record(event: str, **fields: float | str | None) -> None:
@@ -188,6 +204,7 @@ def _add_arguments(parser: ArgumentParser) -> ArgumentParser:
     parser.add_argument("--kill-in", type=int, help="Iteration in which the last rank dies.")
     parser.add_argument("--failure", choices=FAILURES, default="kill", help="How that rank fails.")
     parser.add_argument("--await-spare", help="Journal in which to wait for a spare's warm-up.")
+    parser.add_argument("--await-standby", action="store_true", help="Wait for its CUDA context.")
     parser.add_argument("--microbatch-seconds", type=float, help="Least time for a microbatch.")
     return parser
 
