@@ -137,6 +137,9 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     warm_up_seconds: float = 0.0
     """The time of the latest warm-up that succeeded, or 0."""
     has_warm_up_failed: bool = False
+    shrunk_at: int | None = None
+    """The first step of this launch that has run without some full replica, if the plan keeps it or
+    begins with it. From there on, the job's last bits are not those of torchrun."""
     awaited: tuple[DeviceId, ...] = ()
     """The GPUs that the plan does without only until their processes have warmed up."""
     rendezvous: dict[int, str] = msgspec.field(default_factory=dict)

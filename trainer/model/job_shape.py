@@ -78,7 +78,7 @@ def job_shape(config: RunConfig) -> JobShape:
             modules=module_grids(config),
             shares_save=_shares_save(config),
             why_new_processes=megatron.why_new_processes,
-            may_train_on=_may_train_on(config),
+            may_train_on=megatron.warm_up != "imports" and not is_deterministic(config),
             why_no_plain_resume=_why_no_plain_resume(config),
             loads_base_model=_loads_base_model(config),
             error_with_hooks=megatron.error_with_hooks or "",
@@ -94,10 +94,10 @@ def job_shape(config: RunConfig) -> JobShape:
     )
 
 
-def _may_train_on(config: RunConfig) -> bool:
+def is_deterministic(config: RunConfig) -> bool:
+    """Return whether the job would rather wait than change its last bits."""
     # A job file may have gained the flag after its facts were written.
-    is_exact = config.megatron.deterministic or "--deterministic-mode" in config.script.arguments
-    return config.megatron.warm_up != "imports" and not is_exact
+    return config.megatron.deterministic or "--deterministic-mode" in config.script.arguments
 
 
 def left_out(config: RunConfig) -> tuple[Range, ...]:

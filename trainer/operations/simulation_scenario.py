@@ -13,7 +13,7 @@ from everstep.elastic.planning.costs.memory import FRAGMENTATION, whole_memory_p
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.model.job_shape import is_deterministic, job_shape
 from everstep.trainer.operations.failure_traces.reader import decode_trace, read_trace
 from everstep.trainer.simulation.failures import DAY, PRESETS, Poisson, Trace
 from everstep.trainer.simulation.policies import why_not
@@ -94,6 +94,7 @@ def scenario_of(
         "spares": cluster.spare_devices if spare_nodes is None else spare_nodes * host,
         "snapshots": not config.megatron.without_snapshots,
         "in_place": config.megatron.may_stay,
+        "deterministic": is_deterministic(config),
         "snapshot_limit": config.megatron.max_snapshot_overhead,
         "warm_up": config.megatron.warm_up,
         "replace_nodes": config.slurm.replace_nodes,

@@ -44,8 +44,9 @@ The model has these limits:
   although a real one gives way to guests and to a rank that needs more.
 - When the job shrinks, its other replicas are assumed to keep their own communicators, which only
   real GPUs can confirm. The iterations that check the first recovery of each kind are not counted.
-- A shrunken job's largest communicator is taken to be the data-parallel one, although FP8 and
-  experts have one over all ranks of a stage.
+- Once a job has shrunk, its largest communicator is taken to be the data-parallel one, although FP8
+  and experts have one over all ranks of a stage. No launcher is charged for the two of Userbuffers,
+  or for the broadcast along an interleaved pipeline that megatron-core 0.21 adds.
 - The simulator ignores the order in which GPUs failed, and counts idle GPUs without tracking where
   they are.
 - Planned maintenance, stragglers, network contention and waits for other jobs are not simulated,

@@ -154,8 +154,8 @@ SOURCES = {
     "Megatron-LM's golden values",
     "read_ahead": "what everstep saves of a restart by reading its files while the ranks "
     f"start; assumed to be {_HIDDEN_LOAD:.0%} of what shared storage adds to a load",
-    "job_wide": "what a communicator takes longer if it spans all ranks; FT-HSDP. A shrunken job "
-    "does without it",
+    "job_wide": "what a communicator takes longer if it spans all ranks; FT-HSDP. A job that "
+    "has shrunk does without it",
 }
 UNITLESS = "fallback", "megatron_ratio", "eager_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}

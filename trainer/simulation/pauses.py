@@ -38,6 +38,7 @@ class Pauses:
     def __init__(self, scenario: Scenario) -> None:
         self._scenario = scenario
         self._shape = shape = scenario.shape
+        self._workers = shape.workers
         self._costs = costs = scenario.all_costs
         self._tried = _share_tried_in_place(scenario)
         self._unused_groups = max(0, RESTART_GROUPS - groups.at_start(shape))
@@ -53,13 +54,17 @@ class Pauses:
         """After a kill, the standby tests the GPU with the context in which it will train."""
         self._warmed = DATA_LOADER * costs.cold_rank
         self._spare = self._warmed if scenario.warms_up else costs.cold_rank
-        self._pause = cache(self._mean_pause)
+        self._known_pause = cache(self._mean_pause)
         self._trained = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
+        self._may_take_detour = groups.allows_detour(shape) and not scenario.deterministic
+        self._has_shrunk = False
+        """Whether this launch has trained without some full replica, and so has other bits."""
 
     def adopt(self, layout: Layout) -> None:
         """Record that the job now runs in this layout."""
         self._trained = max(self._trained, layout.gpus) if layout.gpus else 0
+        self._has_shrunk = bool(layout.gpus) and (self._has_shrunk or layout.gpus < self._workers)
 
     def after_failures(
         self, hits: Collection[Failure], before: Layout, after: Layout, *, trains_on: bool = False
@@ -98,16 +103,29 @@ class Pauses:
         drop = self._pause(whole, smaller, 0.0, True, True)
         rejoin = self._pause(smaller, whole, self._warmed, False, False)
         warm_up = self._gpu_test + self._successor - self._warmed + self._costs.step
-        return Timings(self._gpu_test + self._restart(whole), (drop + rejoin) / 2, warm_up)
+        return Timings(self._gpu_test + self._restart(whole), drop, warm_up, rejoin)
 
     def _newcomer(self, layout: Layout) -> float:
         return self._spare if layout.gpus > self._trained else 0.0
 
-    def _mean_pause(
+    def _pause(
         self, before: Layout, after: Layout, newcomer: float, only_shrinks: bool, may_hang: bool
     ) -> float:
+        has_other_bits = self._has_shrunk or min(before.gpus, after.gpus) < self._workers
+        takes_detour = self._may_take_detour and has_other_bits
+        return self._known_pause(before, after, newcomer, only_shrinks, may_hang, takes_detour)
+
+    def _mean_pause(
+        self,
+        before: Layout,
+        after: Layout,
+        newcomer: float,
+        only_shrinks: bool,
+        may_hang: bool,
+        takes_detour: bool,
+    ) -> float:
         costs = self._costs
-        in_place = self._in_place(before, after, newcomer)
+        in_place = self._in_place(before, after, newcomer, takes_detour)
         if may_hang:
             in_place += HANGS * costs.stuck_rank
         if only_shrinks:
@@ -118,28 +136,28 @@ class Pauses:
         attempt = in_place + costs.fallback * (costs.failed_attempt + restart - in_place)
         return self._tried * attempt + (1 - self._tried) * restart
 
-    def _in_place(self, before: Layout, after: Layout, newcomer: float) -> float:
+    def _in_place(
+        self, before: Layout, after: Layout, newcomer: float, takes_detour: bool
+    ) -> float:
         """Return the time of a successful attempt in which some rank connects all its groups."""
         costs = self._costs
         has_new_degree = any(it.degree < self._shape.tensor for it in _new_guests(before, after))
         if has_new_degree:
             newcomer = max(newcomer, min(newcomer, self._warmed) + COMPILING * costs.cold_rank)
-        among_trained = costs.in_place - self._spared(len(after.full_tp_replicas))
+        among_trained = costs.in_place - self._spared(len(after.full_tp_replicas), takes_detour)
         # A new process runs the script for the first time while the others run it again.
         most = costs.rank_restart - self._head_start - costs.later_stages
         seconds = max(among_trained, min(among_trained + newcomer, most))
         return self._link(after) + seconds + (costs.later_stages if has_new_degree else 0.0)
 
-    def _spared(self, replicas: int) -> float:
-        """Return how much sooner so many full replicas connect than all of them."""
+    def _spared(self, replicas: int, takes_detour: bool) -> float:
+        """Return how much sooner so many full replicas connect than all, without a detour."""
         shape = self._shape
         costs = self._costs
-        if replicas == shape.replicas:
-            return 0.0
         usual = groups.across_replicas(shape, shape.replicas)
-        fewer = usual - groups.across_replicas(shape, replicas)
-        # The data-parallel group is then the largest.
-        remains = slower_among(replicas) / (slower_among(shape.workers) or 1)
+        fewer = usual - groups.across_replicas(shape, replicas, takes_detour=takes_detour)
+        # With the detour, the data-parallel group is the largest.
+        remains = slower_among(replicas) / (slower_among(self._workers) or 1) if takes_detour else 1
         return fewer * costs.communicator + (1 - remains) * costs.job_wide
 
     def _kept_groups(self, before: Layout, after: Layout) -> int:
@@ -147,7 +165,7 @@ class Pauses:
         shape = self._shape
         if not 0 < (full := len(after.full_tp_replicas)) < len(before.full_tp_replicas):
             return 0  # The GPUs of a guest may have filled the gap.
-        connected = across = groups.across_replicas(shape, full)
+        connected = across = groups.across_replicas(shape, full, takes_detour=self._may_take_detour)
         for guest in _new_guests(before, after):
             connected = max(connected, groups.inside_replica(shape, guest.degree, guest.stages))
         return across + groups.inside_replica(shape, shape.tensor, shape.stages) - connected

@@ -82,6 +82,7 @@ class Scenario:
     batch: Batch = Batch.SHRINK
     snapshots: bool = True  # whether everstep keeps snapshots in host memory
     in_place: bool = True  # whether its healthy ranks keep their processes
+    deterministic: bool = False  # whether the script has --deterministic-mode
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
     snapshot_limit: Limit = "auto"  # megatron.max_snapshot_overhead
     warm_up: str = "model"  # megatron.warm_up

@@ -168,13 +168,22 @@ class InPlace:
         return (*known, self._pauses.latest)[-RECENT_PAUSES:]
 
     def annotate_plan(self, plan: Plan) -> Plan:
-        """Write these measured times into the next `plan`, so that new leaders know them."""
+        """Write what earlier plans have shown into the next `plan`, so that new leaders know it."""
         if self._job.shape.megatron.why_new_processes:
             return plan
         megatron_part = replace(
-            plan.megatron, start_seconds=self.start_seconds, warm_pauses=self.warm_pauses
+            plan.megatron,
+            start_seconds=self.start_seconds,
+            warm_pauses=self.warm_pauses,
+            shrunk_at=self._shrunk_at(plan),
         )
         return replace(plan, megatron=megatron_part)
+
+    def _shrunk_at(self, plan: Plan) -> int | None:
+        earlier = self._job.plan.megatron.shrunk_at if self._job.plan else None
+        if earlier is not None and earlier < plan.resume_step:
+            return earlier
+        return plan.resume_step if len(plan.full_tp_replicas) < self._job.shape.replicas else None
 
 
 def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:

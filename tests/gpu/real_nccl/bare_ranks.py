@@ -98,11 +98,11 @@ class Job:
         self._agent = loop.run_until_complete(RendezvousServer(TOKEN).start(HOST))
         threading.Thread(target=loop.run_forever, daemon=True).start()
 
-    def begin(self, world, groups, full_size=0):
+    def begin(self, world, groups, shrunk_at=None):
         """Let the processes `world` create `groups`. Returns how many are kept and connected."""
         self._generation += 1
         self._store, members = serve_store(HOST), [it.member for it in world]
-        arguments = self._generation, members, self._agent, self._store.port, groups, full_size
+        arguments = self._generation, members, self._agent, self._store.port, groups, shrunk_at
         counts = together(world, _begin, *arguments)
         self.reasons = {it.why_not_more for it in counts} - {""}
         return sum(it.kept for it in counts), sum(it.new for it in counts)
@@ -133,12 +133,12 @@ def _listen(link):
         link.send(keeper.stop(link.recv()))
 
 
-def _begin(generation, members, agent, port, groups, full_size):
+def _begin(generation, members, agent, port, groups, shrunk_at):
     rank = [it.device.index for it in members].index(torch.cuda.current_device())
     plan = SimpleNamespace(
         generation=generation,
         rendezvous=agent,
-        full_replicas=full_size or len(members),
+        megatron=SimpleNamespace(shrunk_at=shrunk_at),
         full_tp_replicas=range(len(members)),
         rows=[[(Coordinate(replica, 0, 0), it)] for replica, it in enumerate(members)],
         rank_in_world=lambda place: place.replica,
@@ -147,6 +147,9 @@ def _begin(generation, members, agent, port, groups, full_size):
         plan=plan,
         place=Coordinate(rank, 0, 0),
         guest=None,
+        config=SimpleNamespace(
+            megatron=SimpleNamespace(deterministic=False), script=SimpleNamespace(arguments=())
+        ),
         spec=SimpleNamespace(token=TOKEN, rendezvous=agent),
         megatron=SimpleNamespace(in_place=generation > 1, rendezvous={0: agent}),
     )

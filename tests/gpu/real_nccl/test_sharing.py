@@ -36,7 +36,7 @@ def small_collectives():
     largest, sent = torch.full([], rank, device="cuda"), torch.full([2], rank, device="cuda")
     dist.all_reduce(largest, dist.ReduceOp.MAX)
     dist.broadcast(sent, 2)
-    gathered = torch.full([4], rank, device="cuda")
+    gathered = torch.full([4], rank / 3 - 1, device="cuda")
     dist.all_gather_into_tensor(gathered, gathered[rank : rank + 1])
     dist.all_gather_object(objects := [None] * 4, "x" * rank)
     dist.gather_object(rank, plans := [None] * 4 if rank == 3 else None, dst=3)
@@ -86,17 +86,17 @@ def groups_of_the_same_ranks_share_a_communicator_through_two_kills(job):
     assert together(world[:2], sums, "world", TENSOR, REPLICA) == [[3, 3, 3]] * 2
 
 
-def a_job_that_lacks_replicas_connects_all_ranks_only_if_it_must(job):
+def a_job_that_has_shrunk_connects_all_ranks_only_if_it_must(job):
     job.begin(world := job.processes[:4], GRID)
     together(world, sums, *IN_A_STEP)
     before = together(world, small_collectives)
     together(world, settle)
     world[0] = job.processes[4]
-    job.begin(world, GRID, full_size=6)
+    job.begin(world, GRID, shrunk_at=3)
     assert together(world, small_collectives) == before
     assert connected(world) == 4 + IS_EAGER
     together(world, settle)
-    job.begin(world, GRID, full_size=6)
+    job.begin(world, GRID, shrunk_at=3)
     assert together(world, sum_asynchronously) == [4] * 4
     assert connected(world) == 5 + IS_EAGER
 
@@ -110,6 +110,14 @@ def a_group_that_the_script_uses_for_messages_or_in_a_thread_stays_apart(job):
             job.begin(world, PAIRS)
             together(world, sums, "world", TENSOR, REPLICA)
             assert connected(world) == 2
+
+
+def two_members_of_a_larger_group_can_begin_with_a_message_after_a_recovery(job):
+    *world, spare = job.processes
+    for members in world, [*world[:3], spare]:
+        job.begin(members, {ACROSS_REPLICAS: [[0, 1, 2, 3]]})
+        assert together(members[:2], message, ACROSS_REPLICAS) == [7, 7]
+        together(members, settle)
 
 
 def a_shared_communicator_outlives_one_of_its_groups_and_names_what_is_unfinished(job):
@@ -128,8 +136,9 @@ def a_shared_communicator_outlives_one_of_its_groups_and_names_what_is_unfinishe
     "scenario",
     [
         groups_of_the_same_ranks_share_a_communicator_through_two_kills,
-        a_job_that_lacks_replicas_connects_all_ranks_only_if_it_must,
+        a_job_that_has_shrunk_connects_all_ranks_only_if_it_must,
         a_group_that_the_script_uses_for_messages_or_in_a_thread_stays_apart,
+        two_members_of_a_larger_group_can_begin_with_a_message_after_a_recovery,
         a_shared_communicator_outlives_one_of_its_groups_and_names_what_is_unfinished,
     ],
 )

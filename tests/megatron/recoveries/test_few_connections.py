@@ -46,9 +46,10 @@ def most_connections(ledger):
 @pytest.mark.parametrize(
     ("flags", "ranks", "expected"),
     [
-        pytest.param(f"{TP2} {OVERLAP} --num-layers 1", 6, [5, 1, 3], id="TP2"),
+        pytest.param(f"{TP2} {OVERLAP} --num-layers 1", 6, [5, 1, 2], id="TP2"),
         chaos("TP1", OVERLAP, 3, [3, 1, 1]),
-        chaos("PP2", PP2, 6, [6, 1, 4]),
+        chaos("PP2", PP2, 6, [6, 1, 3]),
+        chaos("deterministic", f"{TP2} --num-layers 1 --deterministic-mode", 6, [5, 2, 3]),
     ],
 )
 def test_a_recovery_connects_fewer_communicators_than_a_start(

@@ -1,8 +1,8 @@
-"""Spares a job that lacks replicas the communicator of all its ranks, the slowest one to connect.
+"""Spares a recovery the communicator of all ranks, which is the slowest one to connect.
 
 Megatron needs it for barriers, the gradient norm, a few small values and a save's plans. These go
 through a `Grid` instead, whose communicators a step needs anyway. A sum then rounds differently,
-which is why a job at its full size takes no detour.
+so only a job whose bits have already changed on fewer replicas takes the detour.
 
 Any other operation connects the job-wide communicator after all. Each rank decides alone, but only
 by what is the same on all of them.
@@ -90,7 +90,7 @@ class Detour:
             case "allgather", [[outputs], [given], _] if len({it.shape for it in outputs}) == 1:
                 grid.all_gather(outputs, given)
             case "_allgather_base" | "all_gather_single", [output, given, _] if given.numel():
-                grid.all_gather(output.detach().view(self._size, -1).unbind(), given.reshape(-1))
+                grid.all_gather_into(output, given)
             case "gather", [outputs, [given], options]:
                 grid.gather(outputs[0] if outputs else [], given, options.rootRank)
             case "scatter", [[output], given, options]:

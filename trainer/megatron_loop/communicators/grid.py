@@ -57,8 +57,16 @@ class Grid:
         for piece, owners in zip(pieces, self._owners, strict=True):
             dist.all_gather([outputs[it] for it in owners], piece, self._column)
 
+    def all_gather_into(self, output: Tensor, given: Tensor) -> None:
+        """Fill one tensor, as Megatron's timers ask, without a kernel for each rank's part."""
+        own = given.detach().flatten().clone()  # It may be a part of `output`.
+        parts = output.detach().view(-1, own.numel()).zero_()
+        parts[self._rank] = own
+        # Adding zero bytes keeps every bit.
+        self.all_reduce(parts.view(torch.uint8), dist.ReduceOp.SUM)
+
     def gather(self, outputs: Sequence[Tensor], given: Tensor, root: int) -> None:
-        """Do the same for `root` alone. The others have no `outputs`."""
+        """Fill the `outputs` of `root` with what each rank has `given`. The others have none."""
         if (relay := self._relay_to(root)) != self._rank:
             dist.gather(given, None, relay, self._row)
             return

@@ -25,6 +25,7 @@ from everstep.trainer.megatron_loop.communicators.gate import Gate
 from everstep.trainer.megatron_loop.communicators.graphs import Graphs
 from everstep.trainer.megatron_loop.communicators.pool import Pool
 from everstep.trainer.megatron_loop.communicators.private_group import PrivateGroup
+from everstep.trainer.model.job_shape import is_deterministic
 
 NEW_MEMBER: Final = "some communicators have a new member"
 
@@ -146,14 +147,10 @@ class Groups:
         pool.evict(broken, "some communicators were not kept by all of their members")
         if agreed.has_trained:
             self._may_share = sharing.MAY_SHARE - agreed.apart
-        if detour.IS_POSSIBLE and sharing.WORLD in self._may_share and self._lacks_replicas():
+        may_round = plan.megatron.shrunk_at is not None and not is_deterministic(assignment.config)
+        if detour.IS_POSSIBLE and sharing.WORLD in self._may_share and may_round:
             self._detour = detour.Detour(self.gate, rank, size)
             self.launch = self._detour.launch
-
-    def _lacks_replicas(self) -> bool:
-        plan = self._assignment.plan
-        full_size = plan.full_replicas or self._assignment.config.parallel.replicas
-        return len(plan.full_tp_replicas) < full_size
 
     def _create_on_nccl(self, call: Call, ranks: Sequence[int]) -> Any:
         description = str(call.arguments.get("group_desc"))
@@ -200,12 +197,19 @@ class Groups:
         return communicator
 
     def _take(self, key: Key, request: backends.Request) -> Communicator:
-        is_avoided = self._detour and key.description == sharing.WORLD
-        if is_avoided or (self._may_share and sharing.may_connect_late(key.description)):
+        if self._may_connect_late(key.description):
             request.postpone()
         communicator = self._pool.take(key, self._assignment.plan.generation, request)
         communicator.serve(request)
         return communicator
+
+    def _may_connect_late(self, description: str) -> bool:
+        """Return whether a group may wait for its first operation, which all members must join."""
+        agreed = self._agreed
+        if not (agreed and agreed.has_trained) or description in agreed.apart:
+            return False
+        is_avoided = self._detour is not None and description == sharing.WORLD
+        return is_avoided or sharing.may_connect_late(description)
 
     @cached_property
     def _world(self) -> list[tuple[Coordinate, Member]]:

@@ -148,7 +148,7 @@ def test_job_trains_without_a_killed_ranks_replica_until_its_successor_is_warm()
         pytest.param({"shape": job(32)}, 150, id="deterministic"),
         pytest.param({"shape": TRAINS_ON.with_megatron(fewest_replicas=4)}, 150, id="fixed size"),
         pytest.param({"shape": TRAINS_ON, **COLD}, 150, id="no warm-up"),
-        pytest.param({"shape": TRAINS_ON}, 50, id="too little gain"),
+        pytest.param({"shape": TRAINS_ON}, 40, id="too little gain"),
     ],
 )
 def test_job_waits_for_a_killed_ranks_successor(fields, cold_rank):
@@ -156,11 +156,26 @@ def test_job_waits_for_a_killed_ranks_successor(fields, cold_rank):
     assert (lost["recovery"], lost["rejoin"], lost["degraded"]) == (30 + cold_rank, 0, 0)
 
 
-def test_shrunken_job_does_without_the_communicator_of_all_ranks():
-    costs = FREE | {"in_place": 100, "job_wide": 80}
-    lost = pauses(NODE_OUT, costs=costs)
-    assert (lost["recovery"], lost["rejoin"]) == (20, 100)
-    assert pauses(NODE_OUT, costs=costs, spares=8)["recovery"] == 100
+JOB_WIDE = FREE | {"in_place": 100, "job_wide": 80}
+
+
+@pytest.mark.parametrize(
+    ("fields", "seconds"),
+    [
+        pytest.param({}, 20, id="defaults"),
+        pytest.param({"deterministic": True}, 100, id="deterministic"),
+        pytest.param({"shape": replace(job(512, stages=2), chunks=2)}, 100, id="messages"),
+    ],
+)
+def test_shrunken_job_does_without_the_communicator_of_all_ranks(fields, seconds):
+    lost = pauses(NODE_OUT, costs=JOB_WIDE, **fields)
+    assert (lost["recovery"], lost["rejoin"]) == (seconds, seconds)
+
+
+def test_swap_connects_all_ranks_unless_the_job_has_shrunk_before():
+    two_nodes, later = NODE_OUT._replace(gpus=16), NODE_OUT._replace(at=20_000)
+    assert pauses(later, costs=JOB_WIDE, spares=8)["recovery"] == 100
+    assert pauses(two_nodes, later, costs=JOB_WIDE, spares=8)["recovery"] == 20 + 20
 
 
 def test_data_parallel_group_of_single_gpus_is_as_slow_as_one_of_all_ranks():
@@ -248,7 +263,7 @@ def test_attempts_that_fall_back_lengthen_the_mean_pause():
 
 @pytest.mark.parametrize(
     ("warm_up", "later", "seconds"),
-    [("imports", 0, 220), ("model", 150 * (1 - CONTEXT) - LOADER, 70 + LOADER)],
+    [("imports", 0, 210), ("model", 150 * (1 - CONTEXT) - LOADER, 60 + LOADER)],
 )
 def test_repaired_node_warms_up_before_it_joins(warm_up, later, seconds):
     scenario = replace(JOB, costs=PAUSES, warm_up=warm_up)
