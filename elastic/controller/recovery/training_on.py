@@ -93,9 +93,8 @@ class TrainingOn:
         if not rules.may_train_on or self._in_place.start_seconds < SHORT_WAIT_SECONDS:
             return False
         # A rerun or a new size needs its own layout, and a warm-up needs a job that has trained.
-        return (
-            job.may_resize and not situation.is_resized and job.step_in_flight() > rules.first_step
-        )
+        is_free = job.may_resize and not situation.is_resized
+        return is_free and job.step_in_flight() > rules.first_step
 
     def _would_pause_again(
         self, before: Plan, plan: Plan, cold: Set[Member], can_warm_up: bool

@@ -13,7 +13,9 @@ from dataclasses import replace
 
 from clock import Clock
 from guest_world import GuestWorld
-from in_place_world import KeepingWorker, Staying
+from in_place_world import InPlaceOutageWorld, KeepingWorker, Staying
+from scaling_world import ScaledWorld
+from spike_world import SpikeWorld
 from update_world import UpdateWorld
 from world import World
 
@@ -70,6 +72,23 @@ class RejoinOracle:
                 self._clock.check(not (note.lost_steps or note.redone), "a rejoin repeats a step")
 
 
+class LosesAWorker:
+    """Adds a kill in the fourth step to a world's own faults, which then meet a smaller job."""
+
+    _has_lost = False
+
+    def reached(self, worker, point):
+        super().reached(worker, point)
+        if worker.step == 3 and point == "voted" and not self._has_lost:
+            self._has_lost = True
+            self._lose(worker)
+
+    def _lose(self, worker):
+        self.injector.last_fault_at = max(self.injector.last_fault_at, self.clock.now)
+        self.oracle.avoidance.is_calm = False
+        self.kill(worker, returns=("at once",))
+
+
 class TrainingOn(Staying):
     """Lets a world train on. `rejoins` are the generations that take an awaited GPU back."""
 
@@ -116,7 +135,25 @@ class WithUpdatesWorld(TrainingOn, UpdateWorld):
     """A job whose command is updated."""
 
 
-class RejoinWorld(AnyFaultsWorld):
+class WithSpikesWorld(LosesAWorker, TrainingOn, SpikeWorld):
+    """A job with reruns and rollbacks."""
+
+
+class WithScalingWorld(TrainingOn, ScaledWorld):
+    """A job that changes its size."""
+
+    more_steps = 0
+
+
+class WithOutagesWorld(LosesAWorker, InPlaceOutageWorld):
+    """One start of a run that is stopped, saves and resumes."""
+
+    def draw_shape(self):
+        self._has_lost = self.is_calm
+        return super().draw_shape().with_megatron(may_train_on=True)
+
+
+class RejoinWorld(LosesAWorker, AnyFaultsWorld):
     """A job that loses a worker, and then another or its leader in the warm-up or the rejoin."""
 
     is_orderly = only_loses_gpus = True
@@ -125,14 +162,8 @@ class RejoinWorld(AnyFaultsWorld):
         super().__init__(seed)
         self.injector._faults, self.script.trouble, self.script.step = [], "", 1
         self.kept_flaw, self.mishap_rate, self.warms_new_ranks = "", 0.0, False
-        self._has_lost = False
         self._moment = ("warm-up", "rejoin")[seed % 2]
         self._victim = ("that worker", "a rank", "the leader")[seed % 3]
-
-    def reached(self, worker, point):
-        if worker.step == 3 and point == "voted" and not self._has_lost:
-            self._has_lost = True
-            self._lose(worker)
 
     def disturb_in(self, moment, worker):
         if moment == self._moment and self._has_lost:
@@ -149,10 +180,8 @@ class RejoinWorld(AnyFaultsWorld):
         else:
             self._lose(worker)
 
-    def _lose(self, worker):
-        self.injector.last_fault_at = self.clock.now
-        self.oracle.avoidance.is_calm = False
-        self.kill(worker, returns=("at once",))
 
-
-WORLDS = RejoinWorld, AnyFaultsWorld, WithGuestsWorld, RejoinWorld, WithUpdatesWorld
+WORLDS = (
+    *(RejoinWorld, AnyFaultsWorld, WithGuestsWorld, RejoinWorld, WithUpdatesWorld),
+    *(WithSpikesWorld, WithScalingWorld),
+)

@@ -10,7 +10,8 @@ from collections import Counter
 
 import pytest
 from clock import Violation
-from rejoin_world import WORLDS, RejoinWorld
+from outage_run import OutageRun
+from rejoin_world import TEST, WORLDS, RejoinWorld, WithOutagesWorld
 
 from everstep.elastic.controller.recovery import training_on
 from everstep.elastic.controller.recovery.warm_ups import WarmUps
@@ -37,6 +38,12 @@ def test_all_invariants_hold_through_rejoins_for_all_seeds():
     if len(SEEDS) >= 48:
         assert seen["trained_on"] and seen["joined_warm"], seen
         assert len([key for key in seen if isinstance(key, tuple)]) == 6, seen
+
+
+def test_no_state_is_lost_on_fewer_replicas_for_all_seeds(monkeypatch):
+    monkeypatch.setattr("outage_run.OutageWorld", WithOutagesWorld)
+    for seed in SEEDS if CHOSEN else SEEDS[: len(SEEDS) // 3]:
+        OutageRun(seed, TEST).run()
 
 
 def test_the_simulation_notices_a_rejoin_before_the_warm_up(monkeypatch):
