@@ -100,11 +100,10 @@ class SingleNodes:
         """The hosts that the jobs hold."""
         return {it.host for it in self._alive if it.host}
 
-    @property
-    def spares_a_requeue(self) -> bool:
-        """Whether a job that can train should wait for single nodes, rather than requeue."""
+    def spares_a_requeue(self, idle_seconds: float) -> bool:
+        """Return whether to wait for single nodes, while a requeue could have had idle ones."""
         return bool(self.to_submit()) or any(
-            not it.is_pending or self._age(it) < PENDING_SECONDS
+            not it.is_pending or min(self._age(it), idle_seconds) < PENDING_SECONDS
             for it in self._under_way().values()
         )
 

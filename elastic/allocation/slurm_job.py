@@ -115,6 +115,7 @@ class SlurmJob:
         self._path = run_dir / "allocations" / "requeues.json"
         self._clock = JobClock(clocks, clocks.wall() - clocks.monotonic())
         self._asked_at = -math.inf
+        self._pays_since = math.inf
         self._start_seconds = 0.0
         self._back_at: dict[str, float] = {}
         """When each node that Slurm has removed from this allocation was first seen up again."""
@@ -227,8 +228,6 @@ class SlurmJob:
         stats, health = self._note_health(self._reader, run.cluster.devices_per_node)
         if stats.waits_until:
             return self.why_not_wait(run)
-        if self.single_nodes is not None and self.single_nodes.spares_a_requeue:
-            return ""
         may_grow = settings.requeue_to_grow and self.can_requeue and stats.asked is None
         is_short = stats.condition is Condition.DEGRADED and _is_training(stats)
         if not (may_grow and is_short and settings.sinfo_seconds and stats.plan):
@@ -241,16 +240,15 @@ class SlurmJob:
         # The answer behind `can_requeue` may have been lost, or may have changed.
         if partition is None or slurm.forbids_requeue(self._id):
             return ""
-        if self.single_nodes is not None:
+        if self.expects_kill(partition):
+            return ""
+        if (singles := self.single_nodes) is not None:
             # Their jobs end with this allocation, and so free their nodes for the next.
-            held = partition.held | self.single_nodes.hosts
-            partition = dataclasses.replace(partition, held=held)
+            partition = dataclasses.replace(partition, held=partition.held | singles.hosts)
         for host in health.silent.keys() & partition.held & partition.up:
             if self._clock.now() < health.silent[host] + 2 * self._node_timeout():
                 # Slurm may not have noticed yet that it is dead, and a requeue would wait for it.
                 return ""
-        if self.expects_kill(partition):
-            return ""
         job = Training(
             healthy=frozenset(health.healthy),
             throughput=stats.plan.throughput,
@@ -259,6 +257,10 @@ class SlurmJob:
         )
         known = self._with_site_file(record, run)
         reason = requeues.reason_to_grow(job, partition, known, forecast)
+        # A node that has only just become idle is about to go to a pending single node.
+        self._pays_since = min(self._pays_since, self._asked_at) if reason else math.inf
+        if singles is not None and singles.spares_a_requeue(self._asked_at - self._pays_since):
+            return ""
         if not reason or stats.failed_save or not _is_writable(run.save):
             return ""
         attempt = replace(record, attempts=record.attempts + 1, throughput=job.throughput)

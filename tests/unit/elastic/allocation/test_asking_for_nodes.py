@@ -77,17 +77,17 @@ def test_many_lost_nodes_do_not_flood_the_queue():
 
 
 def test_requeue_follows_only_if_single_nodes_do_not_come():
-    assert after((0, [1])).spares_a_requeue
-    assert after((0, [1], RUNNING), (200, [1], RUNNING)).spares_a_requeue
-    assert not after((0, [])).spares_a_requeue
+    assert after((0, [1])).spares_a_requeue(200)
+    assert after((0, [1], RUNNING), (200, [1], RUNNING)).spares_a_requeue(200)
+    assert not after((0, [])).spares_a_requeue(0)
 
     queued = after((0, [1], PENDING), (200, [1], PENDING))
-    assert queued.may_bring_gpus and not queued.spares_a_requeue
+    assert queued.may_bring_gpus and not queued.spares_a_requeue(200)
     assert after((0, [1], RUNNING), (30, [], RUNNING)).may_bring_gpus
 
     refused = after((0, [1]), (30, []), (60, [1]))
     assert [refused.count_try(1) for _ in range(3)] == [2, 1, 0]
-    assert not (refused.may_bring_gpus or refused.spares_a_requeue)
+    assert not (refused.may_bring_gpus or refused.spares_a_requeue(0))
 
 
 def test_single_node_ends_with_the_main_job_and_gets_its_gpus_once():

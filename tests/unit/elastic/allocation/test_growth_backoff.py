@@ -1,19 +1,35 @@
-"""When a Slurm job forgets its attempts to grow, and so may try again at once."""
+"""How long a Slurm job waits before it requeues to grow."""
 
 import json
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
-from everstep.elastic.allocation.requeues import RequeueRecord
-from everstep.elastic.allocation.slurm_job import SlurmJob
+from everstep.elastic.allocation import requeues, slurm
+from everstep.elastic.allocation.requeues import Partition, RequeueRecord
+from everstep.elastic.allocation.single_nodes import Single, SingleNodes
+from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.store.job_clock import HostClocks
 from tests.unit.elastic.run_files.scripted_run import Run
 
 ENVIRONMENT = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_NODES": "4"}
 TRIED_ONCE = RequeueRecord(slurm_job="7", fewest_nodes=3, attempts=1, throughput=0.75)
+SIZES = {
+    "cluster.devices_per_node": 1,
+    "checkpoint.grace_seconds": 600,
+    "health.bad_nodes_file": None,
+    "shape.steps": 1000,
+    "shape.workers": 4,
+}
+
+
+def write(run, tmp_path):
+    for name, entries in ("journal.jsonl", run.journal), ("steps.jsonl", run.lines):
+        (tmp_path / name).write_text("".join(json.dumps(each) + "\n" for each in entries))
+    (tmp_path / "allocations").mkdir()
 
 
 @pytest.mark.parametrize(
@@ -24,9 +40,7 @@ def test_requeue_has_paid_if_the_job_trained_faster_before_the_first_look(
 ):
     run = Run(throughput=throughput).steps(steps, 1.0).fail().plan(throughput=0.75)
     run.entry("running", generation=run.generation).steps(2, 1.0)
-    for name, entries in ("journal.jsonl", run.journal), ("steps.jsonl", run.lines):
-        (tmp_path / name).write_text("".join(json.dumps(each) + "\n" for each in entries))
-    (tmp_path / "allocations").mkdir()
+    write(run, tmp_path)
     (tmp_path / "allocations/requeues.json").write_bytes(msgspec.json.encode(TRIED_ONCE))
     job = SlurmJob(ENVIRONMENT, tmp_path, HostClocks(""))
 
@@ -34,3 +48,29 @@ def test_requeue_has_paid_if_the_job_trained_faster_before_the_first_look(
     job.look(spec, SlurmConfig(), forecast=lambda nodes: nodes / 4)
 
     assert job.record().attempts == attempts
+
+
+@pytest.mark.parametrize(("single_starts", "requeued_at"), [(True, None), (False, 420)])
+def test_pending_single_node_gets_time_to_take_a_node_that_has_become_idle(
+    tmp_path, monkeypatch, single_starts, requeued_at
+):
+    run = Run().steps(2, 1.0).fail().plan(throughput=0.75)
+    write(run.entry("running", generation=run.generation).steps(2, 1.0), tmp_path)
+    now = 0
+    clocks = HostClocks("")
+    monkeypatch.setattr(HostClocks, "monotonic", lambda _: now)
+    job = SlurmJob(ENVIRONMENT | {END_FILE: "end", "SLURM_STEP_NODELIST": ""}, tmp_path, clocks)
+    job.single_nodes = SingleNodes(start_seconds=600)
+    monkeypatch.setattr(slurm, "ask", lambda *_: "")
+    monkeypatch.setattr(slurm, "read_partition", lambda *_: Partition(*[frozenset()] * 3))
+    monkeypatch.setattr(requeues, "reason_to_grow", lambda *_: "n5 is idle" if now >= 300 else "")
+    spec = Mock(save=str(tmp_path), **SIZES)
+
+    def requeues_at(seconds):
+        nonlocal now
+        now = seconds
+        state = "RUNNING" if single_starts and now >= 360 else "PENDING"
+        job.single_nodes.observe([Single(8, 1, state)], {1}, now)
+        return job.look(spec, SlurmConfig(requeue_to_grow=True), forecast=None)
+
+    assert next(filter(requeues_at, range(0, 600, 30)), None) == requeued_at
