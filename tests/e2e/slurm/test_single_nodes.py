@@ -159,3 +159,74 @@ def test_host_that_cannot_start_is_avoided_and_a_replaced_node_leaves_when_it_wa
     until(lambda: not slurm.tasks(1), job.logs)
     trains_with(job, 2)
     assert len(job.entries("plan")) == plans
+
+
+@pytest.mark.chaos
+def test_single_nodes_preemption_and_time_limit_cost_only_that_node(slurm, job):
+    job.write(health=HEALTH)
+    main = submit(slurm, job, "-N2")
+    trains_with(job, 2)
+    slurm.lose(1)
+    first = the_single(slurm, job, main, "RUNNING")
+    trains_with(job, 1)
+    trains_with(job, 2)
+
+    urgent = "--partition=urgent", "--exclusive", "--nodelist=n2", "--wrap=tail -f /dev/null"
+    other = slurm("sbatch", "--parsable", *urgent)
+    trains_with(job, 1)
+    trains_with(job, 2)
+    (second,) = {*singles(slurm, main, "RUNNING")} - {other}
+    assert (slurm.job(first)["JobState"], slurm.job(second)["NodeList"]) == ("PREEMPTED", "n3")
+
+    drain(slurm, "n3")
+    slurm("scontrol", "update", f"JobId={second}", "EndTime=now+1")
+    third = the_single(slurm, job, main, "PENDING")
+    trains_with(job, 1)
+    until(lambda: slurm.job(second)["JobState"] == "TIMEOUT", job.logs)
+    assert not job.entries("restart") and not job.entries("finish")
+    assert not any(each["steps"] for each in job.entries("taken_back"))
+    assert [each["host"] for each in job.entries("failure")] == ["n1"], "A single has not drained."
+
+    slurm("scancel", main)
+    until(lambda: slurm.job(third)["JobState"] == "CANCELLED", job.logs)
+
+
+@pytest.mark.chaos
+def test_single_node_that_starts_after_its_job_was_killed_leaves_the_run_alone(slurm, job):
+    job.write(health=HEALTH, cluster={"start_timeout_seconds": 60})
+    drain(slurm, "n[1-3]")
+    main = submit(slurm, job, "-N1")
+    single = the_single(slurm, job, main, "PENDING")
+    kill(slurm.tasks(0))
+    launches = [*job.run_dir.glob("allocations/*/")]
+    journal = (job.run_dir / "journal.jsonl").read_bytes()
+
+    until(lambda: slurm.job(single)["JobState"] == "FAILED", job.logs)
+    (output,) = job.run_dir.glob("allocations/single-*.out")
+    assert "The allocation that has asked for this node is over." in output.read_text()
+    assert [*job.run_dir.glob("allocations/*/")] == launches
+    assert (job.run_dir / "journal.jsonl").read_bytes() == journal
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("node_count", [5])
+def test_last_task_of_a_sweep_replaces_its_node_and_requeues_without_its_sibling(slurm, job):
+    job.write(health=HEALTH)
+    sweep = '#SBATCH --array=0-1\n[ "$SLURM_ARRAY_TASK_ID" = 1 ] || exec tail -f /dev/null'
+    array = submit(slurm, job, "-N2", first_line=sweep)
+    trains_with(job, 2)
+    task = f"{array}_1"
+    assert (slurm.job(task)["JobId"], slurm.job(task)["NodeList"]) == (array, "n[2-3]")
+
+    slurm.lose(3)
+    trains_with(job, 1)
+    trains_with(job, 2)
+    (single,) = {*singles(slurm, task, "all")} - {f"{array}_0"}
+    assert single.isdecimal()
+
+    slurm("scancel", "--signal=USR1", task)
+    until(lambda: singles(slurm, single, "PENDING") == [task], job.logs)
+    until(lambda: slurm.job(single)["JobState"] == "FAILED", job.logs)
+    sibling = slurm.job(f"{array}_0")
+    assert (sibling["JobState"], sibling["Restarts"]) == ("RUNNING", "0")
+    assert [each["outcome"] for each in job.entries("finish")] == ["saved"]
