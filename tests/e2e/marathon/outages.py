@@ -63,9 +63,12 @@ def cut_off_in_save(course, rng):
     course.until("a complete save", lambda: int(tracker.read_text() or 0) >= iteration)
     course.until(f"Slurm to miss n{node}", lambda: cluster.slurm.state(node).startswith("down"))
     course.job.set_pace(LONG_PACE_SECONDS)
+    journal = cluster.follow_journal()
     cluster.storage.reconnect(node)
     course.say(f"  Reconnected n{node}.")
     course.until("the job's growth", lambda: course.ranks >= ranks)
+    ends = [each["reason"] for each in journal.read() if each["event"] == "finish"]
+    assert "a requeue can add" not in str(ends), f"The job has not waited for n{node}: {ends}"
     course.dropped.clear()
     course.job.set_pace(SLOW_PACE_SECONDS)
 

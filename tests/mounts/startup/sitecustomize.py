@@ -2,18 +2,22 @@
 
 import os
 import runpy
+import sys
 import threading
 from pathlib import Path
 
 FOLDER = Path(os.environ["MOUNTS_FOLDER"])
 
 
-def note_name(thread, plain=threading.Thread._bootstrap_inner):
-    """The kernel knows only the ids of Python's threads."""
+def note_name(*_):
+    """The kernel knows only the ids of Python's threads.
+
+    A wrapper would stay on their stacks, where a warm-up takes it for a library that runs on.
+    """
+    sys.setprofile(None)
     pid, _, tid = Path(os.environ.get("MACHINE_PROC", "/proc"), "thread-self").readlink().parts
     with (FOLDER / "threads.txt").open("a") as file:
-        file.write(f"{pid}\t{tid}\t{thread.name}\n")
-    plain(thread)
+        file.write(f"{pid}\t{tid}\t{threading.current_thread().name}\n")
 
 
 def span_networks(links):
@@ -21,7 +25,7 @@ def span_networks(links):
     links.Links._address = lambda self, rank: f"{FOLDER}/{self.name[:12]}-{rank}"
 
 
-threading.Thread._bootstrap_inner = note_name
+threading.setprofile(note_name)
 runpy.run_path(str(Path(__file__).parents[2] / "emulator/startup/sitecustomize.py"))
 if {"MOUNTS_HAVE_NETWORK", "EMULATED_GPUS"} <= os.environ.keys():
     from everstep.trainer.emulator.imports import after_import
