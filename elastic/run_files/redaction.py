@@ -69,13 +69,13 @@ REDACTED = "[redacted]"
 def is_harmless(name: str, value: str) -> bool:
     """Return whether an environment variable is known to hold no secret."""
     is_listed = OF_LIBRARIES.match(name) is not None
-    return is_listed and not _names_secret(name) and without_secrets(value, ()) == value
+    return is_listed and not names_secret(name) and without_secrets(value, ()) == value
 
 
 def secrets_of_variables(variables: Mapping[str, str | None]) -> set[str]:
     """Return the values of the secret variables, and the parts that errors may quote alone."""
     secrets = set()
-    for name in filter(_names_secret, variables):
+    for name in filter(names_secret, variables):
         if value := variables.get(name):
             secrets |= {value, *PATH_OF_URL.findall(value), *secrets_of_command([value])}
     return secrets
@@ -91,7 +91,7 @@ def secrets_of_command(arguments: Sequence[str]) -> set[str]:
     return {
         value
         for name, value in _named_values(arguments)
-        if _names_secret(name) and not value.startswith("--")
+        if names_secret(name) and not value.startswith("--")
     }
 
 
@@ -109,11 +109,12 @@ def _of_setting(name: str, value: object) -> set[str]:
     if not isinstance(value, str):
         return set()
     # everstep's own settings of these names only say where a secret is.
-    is_secret = _names_secret(name) and name.rpartition(".")[2] not in ("key", "password_env")
+    is_secret = names_secret(name) and name.rpartition(".")[2] not in ("key", "password_env")
     return {value} if is_secret else secrets_of_command([value])
 
 
-def _names_secret(name: str) -> bool:
+def names_secret(name: str) -> bool:
+    """Return whether a variable, a flag or a setting has the name of a secret."""
     return bool(SECRET_NAME.search(OF_TRAINING.sub("", name.replace("-", "_"))))
 
 
@@ -175,6 +176,6 @@ def _redacted_text(text: str, secrets: list[str]) -> str:
         # With KEY_STORE=memory, "out of memory" must still be recognized.
         if not PLAIN_WORDS.fullmatch(secret) or signs_in(hidden) == signs_in(text):
             text = hidden
-    text = IN_QUERY.sub(lambda it: f"{it[1]}={REDACTED}" if _names_secret(it[1]) else it[0], text)
+    text = IN_QUERY.sub(lambda it: f"{it[1]}={REDACTED}" if names_secret(it[1]) else it[0], text)
     text = BEARER.sub(REDACTED, text)
     return USER_IN_URL.sub(REDACTED, text)

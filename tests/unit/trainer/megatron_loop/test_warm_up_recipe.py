@@ -66,6 +66,31 @@ def test_secrets_are_left_out_wherever_they_stand(monkeypatch):
     assert unpickled(pickled(flags)).logger == Namespace(wandb_api_key=None, project="llama")
 
 
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"hidden-one",
+        {"hidden-one"},
+        Path("/data/hidden-one/train"),
+        Path("s3://user:hidden@bucket/train"),
+        {"credentials": {"user": "hidden", "region": ["hidden"]}},
+        {"auth": Namespace(value="hidden")},
+        {"api_keys": frozenset({"hidden"})},
+        {"password": b"hidden"},
+        {"secret": Path("hidden/place")},
+        {"token": "hidde"},
+        defaultdict(list, api_key=["hidde"]),
+        partial(torch.relu, password="hidde"),
+        ["copy of hidden-two", Namespace(api_key="hidden-two")],
+    ],
+)
+def test_secrets_are_left_out_whatever_holds_them(monkeypatch, value):
+    monkeypatch.setenv("HF_TOKEN", "hidden-one")
+    content = pickled(Namespace(own=value, linear_num_key_heads=4))
+    assert b"hidde" not in content
+    assert unpickled(content).linear_num_key_heads == 4
+
+
 def test_only_the_same_start_and_command_accept_a_record(tmp_path, monkeypatch):
     monkeypatch.setattr(record, "WAIT_SECONDS", 0)
     own, other = (Record(tmp_path / record.FILE, key) for key in (b"own", b"other"))

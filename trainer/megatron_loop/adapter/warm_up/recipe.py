@@ -30,7 +30,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
 from everstep.trainer.megatron_loop.adapter.layer_patterns import model_classes
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
-_PLAIN: Final = {type(None), bool, int, float, str, bytes, tuple, list, set, frozenset}
+_PLAIN: Final = {type(None), bool, int, float, str, tuple, list, set, frozenset}
 _MAPPINGS: Final = {dict, OrderedDict, defaultdict}
 _SETTINGS: Final = (Namespace, SimpleNamespace, Enum, PurePath, partial, torch.dtype)
 _OF_KERNELS: Final = re.compile(
@@ -128,8 +128,12 @@ class Recorder:
 
 def pickled(settings: object) -> bytes:
     """Pickle `settings` with None for each secret, and for each value that is not a setting."""
-    file = io.BytesIO()
-    _Pickler(file).dump(settings)
+    known = redaction.secrets_of_environment()
+    secrets = set(known)
+    _Pickler(file := io.BytesIO(), secrets).dump(settings)
+    if secrets != known:
+        # A copy of a secret may have come before its name.
+        _Pickler(file := io.BytesIO(), secrets).dump(settings)
     return file.getvalue()
 
 
@@ -139,18 +143,23 @@ def unpickled(data: bytes) -> Any:
 
 
 class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, secrets: set[str]) -> None:
         super().__init__(file)
-        self._secrets = redaction.secrets_of_environment()
+        self._secrets = secrets
 
     def persistent_id(self, value: Any) -> tuple[object] | None:
         """Return a tuple with the replacement of `value`, or None to keep it."""
+        # An object's attributes come as a dict too.
         if type(value) in _MAPPINGS:
-            # An object's attributes come as a dict, before their values.
-            texts = {name: it for name, it in value.items() if type(it) in (str, list, tuple)}
+            texts = {name: it for name, it in value.items() if type(it) in (str, list, tuple, dict)}
             self._secrets |= redaction.secrets_of_config(texts)
-        if type(value) is str and redaction.without_secrets(value, self._secrets) != value:
-            return (None,)
+            if hidden := {name: None for name, it in value.items() if _is_secret(name, it)}:
+                return (value | hidden,)
+        if type(value) is str or isinstance(value, PurePath):
+            # A path has lost the second slash of its URL.
+            text = value if type(value) is str else str(value).replace(":/", "://")
+            if redaction.without_secrets(text, self._secrets) != text:
+                return (None,)
         if type(value) is list and not all(map(_is_setting, value)):
             # Megatron would call a None among a model's hooks.
             return ([*filter(_is_setting, value)],)
@@ -160,6 +169,11 @@ class _Pickler(pickle.Pickler):
 class _Unpickler(pickle.Unpickler):
     def persistent_load(self, replacement: Any) -> Any:
         return replacement[0]
+
+
+def _is_secret(name: object, value: object) -> bool:
+    # Numbers stay, as that of --linear-num-key-heads must.
+    return not isinstance(value, int | float | None) and redaction.names_secret(str(name))
 
 
 def _is_setting(value: Any) -> bool:
