@@ -12,11 +12,19 @@ from __future__ import annotations
 
 import getpass
 import io
+import json
 import os
+import platform
+import re
+import shutil
+import sys
+import tempfile
 import zlib
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
+from importlib.metadata import version
 from pathlib import Path
+from stat import S_ISREG
 from typing import Final
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
@@ -25,15 +33,25 @@ from everstep.elastic.run_files.lines import replace_file
 
 MAX_BYTES: Final = 256 << 20
 """The most that one archive holds, since every node reads it."""
+SHARE_OF_FREE_SPACE: Final = 0.1
+"""The most that kernels may take of what a disk has left, which the job may need."""
+_ARCHIVES: Final = ("kernels-first.zip", "kernels-middle.zip", "kernels-last.zip")
 _NOT_KERNELS: Final = {"locks", "precompiled_headers"}
+_LOST: Final = (FileNotFoundError, BadZipFile, EOFError, zlib.error)
+_GROUP: Final = "/__grp__"
+"""Marks the file in which Triton lists the absolute paths of a kernel's other files."""
 
 
 def default_folders() -> dict[str, Path]:
     """Return the caches that end with this node's allocation, unless the user has chosen them."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):
+        # That is torch's name for a container's user without an account.
+        user = f"uid_{os.getuid()}"
     home = Path.home()
-    temporary = Path(os.environ.get("TMPDIR", "/tmp"))
     defaults = {
-        "TORCHINDUCTOR_CACHE_DIR": temporary / f"torchinductor_{getpass.getuser()}",
+        "TORCHINDUCTOR_CACHE_DIR": Path(tempfile.gettempdir(), f"torchinductor_{user}"),
         "TRITON_CACHE_DIR": Path(os.environ.get("TRITON_HOME", home), ".triton/cache"),
         "CUDA_CACHE_PATH": home / ".nv/ComputeCache",
     }
@@ -44,60 +62,98 @@ def default_folders() -> dict[str, Path]:
 
 def archive_of(logs: Path, stage: int, stages: int) -> Path | None:
     """Return the archive for a pipeline stage, or None if another stage has the same kernels."""
-    return logs / f"kernels-of-stage{stage}.zip" if stage in (0, stages // 2, stages - 1) else None
+    kinds = 0, stages // 2, stages - 1
+    return logs / _ARCHIVES[kinds.index(stage)] if stage in kinds else None
 
 
 def pack(archive: Path, folders: Mapping[str, Path], since: float, until: float) -> None:
     """Add the files that were written between two times. A later one may be incomplete."""
-    old = _read(archive)
-    new = {}
-    bytes_left = MAX_BYTES
-    for name, file in _files(folders):
-        with suppress(OSError):
-            status = file.stat()
-            if (
-                name not in old
-                and since <= status.st_mtime <= until
-                and status.st_size <= bytes_left
-            ):
-                new[name] = file.read_bytes()
-                bytes_left -= status.st_size
-    if not new:
-        return
-    # The old kernels may be of code that the job no longer has.
-    files = old | new if sum(map(len, old.values())) <= bytes_left else new
-    content = io.BytesIO()
-    with ZipFile(content, "w", ZIP_DEFLATED, compresslevel=1) as packed:
-        for name, data in files.items():
-            packed.writestr(name, data)
-    replace_file(archive, content.getvalue())
+    with _opened(archive.parent) as kept:
+        new = {name: file for name, file in _written(folders, since, until) if name not in kept}
+        if not new:
+            return
+        old = [name for name, packed in kept.items() if packed.filename == str(archive)]
+        content = io.BytesIO()
+        bytes_left = MAX_BYTES
+        with ZipFile(content, "w", ZIP_DEFLATED, compresslevel=1) as packed:
+            packed.comment = _platform()
+            # The oldest give way, since they may be of code that the job no longer has.
+            for name in *new, *old:
+                with suppress(*_LOST):
+                    data = new[name].read_bytes() if name in new else kept[name].read(name)
+                    if len(data) <= bytes_left:
+                        packed.writestr(name, data)
+                        bytes_left -= len(data)
+    if _has_space(archive, content.tell()):
+        replace_file(archive, content.getvalue())
 
 
 def unpack(logs: Path, folders: Mapping[str, Path]) -> None:
-    """Give the caches the files that they lack. Each appears whole, since a compiler may look."""
-    for archive in logs.glob("kernels-of-stage*.zip"):
-        files = _read(archive)
-        # Triton takes the file of a group as the sign that its members exist.
-        for name in sorted(files, key=lambda name: "__grp__" in name):
+    """Give the caches the files that they lack, and read no others from shared storage."""
+    with _opened(logs) as kept:
+        lacking = {}
+        for name in kept:
             variable, _, path = name.partition("/")
-            if variable not in folders or ".." in Path(path).parts or Path(path).is_absolute():
-                continue
-            if not (file := folders[variable] / path).exists():
-                replace_file(file, files[name])
+            is_inside = ".." not in Path(path).parts and not Path(path).is_absolute()
+            if variable in folders and is_inside and not (folders[variable] / path).exists():
+                lacking[name] = folders[variable] / path
+        size = sum(kept[name].getinfo(name).file_size for name in lacking)
+        if not all(_has_space(folder, size) for folder in folders.values()):
+            return
+        for name in sorted(lacking, key=lambda name: _GROUP in name):
+            with suppress(FileExistsError, *_LOST):
+                file = lacking[name]
+                data = kept[name].read(name)
+                _create(file, _moved_group(data, file.parent) if _GROUP in name else data)
 
 
-def _files(folders: Mapping[str, Path]) -> Iterator[tuple[str, Path]]:
+def _moved_group(group: bytes, folder: Path) -> bytes:
+    """Point a group to `folder`. Raises FileNotFoundError, since Triton may fail on a part."""
+    members = json.loads(group)["child_paths"]
+    paths = {name: str((folder / name).resolve(strict=True)) for name in members}
+    return json.dumps({"child_paths": paths}).encode()
+
+
+def _create(file: Path, data: bytes) -> None:
+    """Make a file appear whole, and replace none: compilers and other jobs share the folder."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.NamedTemporaryFile(dir=file.parent, prefix=".") as hidden:
+        hidden.write(data)
+        hidden.flush()
+        file.hardlink_to(hidden.name)
+
+
+def _written(folders: Mapping[str, Path], since: float, until: float) -> Iterator[tuple[str, Path]]:
     for variable, folder in folders.items():
-        for file in folder.rglob("*"):
+        for file in folder.rglob("[!.]*"):
             path = file.relative_to(folder)
-            if file.is_file() and not file.is_symlink() and _NOT_KERNELS.isdisjoint(path.parts):
-                yield f"{variable}/{path}", file
+            with suppress(FileNotFoundError):
+                status = file.lstat()
+                is_kernel = S_ISREG(status.st_mode) and _NOT_KERNELS.isdisjoint(path.parts)
+                if is_kernel and since <= status.st_mtime <= until and status.st_size <= MAX_BYTES:
+                    yield f"{variable}/{path}", file
 
 
-def _read(archive: Path) -> dict[str, bytes]:
-    """Return an archive's files, or none if it is damaged or another user's: kernels are code."""
-    with suppress(FileNotFoundError, BadZipFile, zlib.error), archive.open("rb") as file:
-        if os.fstat(file.fileno()).st_uid == os.getuid():
-            with ZipFile(io.BytesIO(file.read())) as packed:
-                return {name: packed.read(name) for name in packed.namelist()}
-    return {}
+@contextmanager
+def _opened(logs: Path) -> Iterator[dict[str, ZipFile]]:
+    """Yield the archive of each kept file. Kernels are code, so another user's do not count."""
+    kept: dict[str, ZipFile] = {}
+    with ExitStack() as files:
+        for name in _ARCHIVES:
+            with suppress(*_LOST):
+                file = files.enter_context((logs / name).open("rb", buffering=1 << 20))
+                is_own = os.fstat(file.fileno()).st_uid == os.getuid()
+                if is_own and (packed := ZipFile(file)).comment == _platform():
+                    kept |= dict.fromkeys(packed.namelist(), packed)
+        yield kept
+
+
+def _platform() -> bytes:
+    """Describe what the caches' host code depends on. Their own keys tell GPUs apart."""
+    processor = re.findall("(?:model name|CPU part).*", Path("/proc/cpuinfo").read_text())[:1]
+    return ascii((processor, platform.libc_ver(), sys.version, version("torch"))).encode()
+
+
+def _has_space(path: Path, size: int) -> bool:
+    existing = next(filter(Path.exists, (path, *path.parents)))
+    return size <= SHARE_OF_FREE_SPACE * shutil.disk_usage(existing).free

@@ -37,7 +37,7 @@ class KernelKeeper:
 
     def step_done(self, assignment: RankContext) -> None:
         """Pack what the node has compiled, once in each plan, if this rank is to do that."""
-        if self._packed == assignment.plan.generation:
+        if self._packed == assignment.plan.generation or self.child is not None:
             return
         self._packed = assignment.plan.generation
         place = assignment.place
@@ -57,10 +57,8 @@ class KernelKeeper:
             with suppress(OSError):
                 Threads().submit(work).result()
 
-        self.reap()
-        if self.child is None:
-            with suppress(OSError):
-                self.child = Child(main, self._connections())
+        with suppress(OSError):
+            self.child = Child(main, self._connections())
 
 
 def _pack_later(archive: Path) -> None:
