@@ -72,7 +72,7 @@ from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit
 from everstep.health.command_watch import CommandWatch
-from everstep.health.heartbeat import DEFAULT_TIMEOUT_SECONDS, Activity, ActivityLog
+from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.health.probes.process import read_error
 from everstep.trainer.burn_in.admission import in_training
 from everstep.trainer.config.run import RunConfig
@@ -136,7 +136,7 @@ class Supervisor:
             spec.health,
             may_stay=config.megatron.may_stay,
             grace_seconds=0.0 if self._has_hooks else grace_seconds,
-            warm_up_seconds=_warm_up_seconds(spec, config),
+            warm_up_seconds=payoff.seconds_at_start(config, spec.error_file.parent),
         )
         self._assignment: RankContext
         self._pause: bytes | None = None
@@ -607,14 +607,6 @@ class Supervisor:
             # A rank that died meanwhile is noticed by its sentinel.
             with suppress(OSError):
                 self._rank.connection.send_bytes(data)
-
-
-def _warm_up_seconds(spec: WorkerSpec, config: RunConfig) -> float:
-    """Return the time in which the job's first ranks must warm up, or 0 if they should not."""
-    if not payoff.may_pay(config, spec.error_file.parent) or code_archive.is_guessed():
-        return 0.0
-    # Ranks that are ready wait under Megatron's timeout, also for the plain start that may follow.
-    return max(spec.health.progress_initial_seconds, 0.75 * DEFAULT_TIMEOUT_SECONDS)
 
 
 def _take_error(record: Path) -> str:
