@@ -426,7 +426,7 @@ class Rank:
         if assignment.rank == 0 and assignment.config.megatron.warm_up == "model":
             # On fewer replicas, everstep may have changed the flags, as to recompute more.
             keep = partial(Record.of(assignment).write_soon, replaces=assignment.has_all_replicas)
-            hooks.attach(Recorder(keep, self._runs.obstacle))
+            hooks.attach(Recorder(keep, self._runs))
 
     def _look_for_handler(self, order: RankContext | WarmUp) -> None:
         """Ask for time to handle SIGTERM, in the ranks that torchrun would have too."""

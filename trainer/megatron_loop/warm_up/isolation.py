@@ -72,7 +72,7 @@ class Isolation:
     It names the script as `actor`.
     """
 
-    def __init__(self, actor: str = "the script") -> None:
+    def __init__(self, actor: str) -> None:
         self._actor = actor
         self.refusal = ""
         self.is_active = True

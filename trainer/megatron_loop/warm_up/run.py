@@ -46,21 +46,14 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript, stage: int | Non
     After a failure the process stays isolated, since the script's threads may still be running. It
     must then be killed.
     """
-    isolation = Isolation()
-    try:
-        isolation.check_imports([*sys.modules])
-        when_imported("torch", lambda: _isolate_torch(isolation))
-        for rank in ranks_to_play(config, stage):
-            began = time.monotonic()
-            steps: list[float] = []
-            with _playing(rank, config, gpu):
-                run_script(partial(_attach_hooks, isolation, steps, is_spare=stage is None))
-            payoff.plays.append(payoff.Play(time.monotonic() - began, sum(steps)))
-        _forget_peak_memory()
-        isolation.end()
-    except BaseException as error:
-        return isolation.refusal or _describe(error, "the script")
-    return ""
+
+    def play(isolation: Isolation) -> None:
+        began = time.monotonic()
+        steps: list[float] = []
+        run_script(partial(_attach_hooks, isolation, steps, is_spare=stage is None))
+        payoff.plays.append(payoff.Play(time.monotonic() - began, sum(steps)))
+
+    return _play_all(ranks_to_play(config, stage), config, gpu, "the script", play)
 
 
 def warm_up_model(order: WarmUp, gpu: int, run_alone: RunAlone) -> str:
@@ -70,30 +63,39 @@ def warm_up_model(order: WarmUp, gpu: int, run_alone: RunAlone) -> str:
     record = Record.of(order)
     if not (content := record.await_content()):
         return f"{record.path} lacks this start's flags; keep the run directory on shared storage"
-    isolation = Isolation("Megatron")
+    if isinstance(found := recipe.unpickled(content), str):
+        return found
+    world_size, settings = found
 
-    def pretrain() -> None:
+    def pretrain(isolation: Isolation) -> None:
         _attach_hooks(isolation, [], is_spare=True)
-        # Megatron changes its settings, so each stage needs its own.
-        made_up.pretrain(recipe.unpickled(content))
+        # Megatron changes its settings, so each stage needs its own. They may import modules.
+        made_up.pretrain(recipe.unpickled(settings))
 
+    # A job may have had fewer replicas since its start.
+    parallel = order.config.parallel
+    replicas = world_size // (parallel.tensor * parallel.pipeline)
+    parallel = parallel.model_copy(update={"replicas": replicas})
+    config = order.config.model_copy(update={"parallel": parallel})
+    ranks = ranks_to_play(config, order.stage)
+    ranks = ranks if order.stage is None else ranks[-1:]
+    return _play_all(ranks, config, gpu, "Megatron", lambda it: run_alone(partial(pretrain, it)))
+
+
+def _play_all(
+    ranks: list[int], config: RunConfig, gpu: int, actor: str, play: Callable[[Isolation], None]
+) -> str:
+    isolation = Isolation(actor)
     try:
-        if isinstance(found := recipe.unpickled(content), str):
-            return found
-        # A job may have had fewer replicas since its start.
-        parallel = order.config.parallel
-        replicas = found.world_size // (parallel.tensor * parallel.pipeline)
-        parallel = parallel.model_copy(update={"replicas": replicas})
-        config = order.config.model_copy(update={"parallel": parallel})
-        ranks = ranks_to_play(config, order.stage)
-        _isolate_torch(isolation)
-        for rank in ranks if order.stage is None else ranks[-1:]:
+        isolation.check_imports([*sys.modules])
+        when_imported("torch", lambda: _isolate_torch(isolation))
+        for rank in ranks:
             with _playing(rank, config, gpu):
-                run_alone(pretrain)
+                play(isolation)
         _forget_peak_memory()
         isolation.end()
     except BaseException as error:
-        return isolation.refusal or _describe(error, "an iteration without the script")
+        return isolation.refusal or _describe(error, actor)
     return ""
 
 

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 import sys
 from textwrap import dedent
 
@@ -29,7 +30,9 @@ FILES = {
         def cached_args(): return ARGS
     """,
     "site-packages/modelopt/lazy.py": """
+        import os
         from modelopt import REGISTRY, loss
+        FUSES, ROUTER = os.getenv("NVTE_FUSES"), os.getenv("ROUTER")
         REGISTRY["layers"].append("lazy")
     """,
     "site-packages/patch_library.py": """
@@ -66,7 +69,7 @@ FILES = {
 }
 
 
-def run_twice(folder, script):
+def run_twice(folder, script, after_run=lambda runs: None):
     """Run `script` as ranks 0 and 1 in one process, and return why that could not stay, or ""."""
     for name, text in (
         FILES | {"script.py": "import os, sys, torch, modelopt\n" + dedent(script)}
@@ -88,6 +91,7 @@ def run_twice(folder, script):
                 os.environ["RANK"] = rank
                 runs.begin(None)
                 code_archive.run_script(path)
+                after_run(runs)
                 runs.undo()
         except CannotStay as error:
             parent.send(str(error))
@@ -177,6 +181,26 @@ def test_a_compiled_function_is_not_compiled_again(tmp_path):
 )
 def test_a_run_that_cannot_be_undone_says_why(tmp_path, script, reason):
     assert reason in run_twice(tmp_path, script)
+
+
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ("modelopt.loss = modelopt.fused", "only the script sets modelopt.loss"),
+        ("modelopt.ARGS = False", "only the script sets modelopt.ARGS"),
+        ("import patches_on_import", "only the script sets modelopt.loss"),
+        ("os.environ['ROUTER'] = 'new'", "only the script sets ROUTER"),
+        ("os.environ.update(NVTE_FUSES='1', OTHER='1'); modelopt.fused = lambda: 0", ""),
+    ],
+)
+def test_megatron_runs_ahead_only_if_its_imports_need_nothing_of_the_script(
+    tmp_path, script, reason
+):
+    def check(runs):
+        if why := runs.why_not_ahead(passed_on=re.compile("NVTE_")):
+            raise CannotStay(why)
+
+    assert run_twice(tmp_path, f"{script}; import modelopt.lazy", check).split(";")[0] == reason
 
 
 @pytest.mark.parametrize("is_flipped_back", [True, False])

@@ -111,7 +111,6 @@ def test_a_warm_up_unpickles_no_altered_unsigned_or_other_jobs_file(tmp_path, mo
     load = Mock(wraps=unpickled)
     monkeypatch.setattr(recipe, "unpickled", load)
     monkeypatch.setattr(record, "WAIT_SECONDS", 0)
-    monkeypatch.setattr(run, "Isolation", Mock())
     path = tmp_path / record.FILE
     content = pickled("rank 0's reason")
 

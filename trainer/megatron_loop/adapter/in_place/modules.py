@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter import origins
 from everstep.trainer.megatron_loop.adapter.imports import is_library
+from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
 from everstep.trainer.megatron_loop.adapter.in_place.owners import (
     OF_KERNELS,
     Owners,
@@ -62,6 +63,7 @@ class Modules:
         """The path, value and version of each global whose changes can be seen, but not undone."""
         self._caches: list[Any] = []
         self._seen: dict[int, object] = {}
+        self._patched_by_import = ""
 
     def record(self, names: Iterable[str], *, follows_script: bool = False) -> None:
         """Record modules that were just imported, perhaps after the script had begun."""
@@ -98,6 +100,8 @@ class Modules:
                     if value is not earlier:
                         if self._owners.is_scripts(earlier):
                             self._found_patch_before_import(f"{names.path}.{name}")
+                        if is_users(_module_of(value)) and self._owners.is_reset(names.path):
+                            self._patched_by_import = f"{names.path}.{name}"
                         names.accept(name, value)
             for items, earlier in added:
                 items.accept(but=earlier)
@@ -107,6 +111,16 @@ class Modules:
         for names in self._patchable:
             for name, value in names.changes().items():
                 names.accept(name, value)
+
+    def changed_global(self) -> str:
+        """Name a global that a plug-in has patched, or that the script has set like a switch."""
+        assigned = self._owners.assigned_names()
+        for names in self._reset:
+            for name, value in names.changes().items() if names.path in sys.modules else ():
+                # An import that takes the script's own code is an obstacle already.
+                if name in assigned and (is_library(_module_of(value)) or not callable(value)):
+                    return f"{names.path}.{name}"
+        return self._patched_by_import
 
     def undo(self) -> None:
         """Reset the globals, remove the script's patches, and forget the script's modules."""
@@ -269,6 +283,10 @@ class Modules:
             f"an import has built the script's code into {path}; import Megatron's modules "
             "before you patch them"
         )
+
+
+def _module_of(value: object) -> str:
+    return str(next(homes_of(value), {}).get("__name__"))
 
 
 def _version_of(value: Any) -> object:

@@ -10,6 +10,7 @@ import atexit
 import gc
 import importlib
 import os
+import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -48,6 +49,9 @@ class ScriptRuns:
         self._is_running = False
         self._degree: int | None = None
         self._tried: set[str] = set()
+        self._variables: dict[str, str] = {}
+        self._read_on_import: set[str] = set()
+        """The variables that a run had changed when one of Megatron's imports read them."""
         self._threads: list[threading.Thread] = []
         self._started: WeakSet[threading.Thread] = WeakSet()
         self._exit_handlers: list[Callable[..., object]] = []
@@ -63,6 +67,7 @@ class ScriptRuns:
             self._follow_threads()
             self._modules.record([*sys.modules])
         self._settings = Settings()
+        self._variables = dict(os.environ)
         self._threads = threading.enumerate()
         self._is_running = True
 
@@ -90,8 +95,15 @@ class ScriptRuns:
             torch.compiler.reset()
         self._degree = degree
 
-    def obstacle(self) -> str:
-        """Return a clause that says why no process can run the script again, or "" so far."""
+    def why_not_ahead(self, passed_on: re.Pattern[str]) -> str:
+        """Return why Megatron cannot run before the script in a process, or "" so far.
+
+        It would import modules for good, without the script's patches and with only those of its
+        variables that are `passed_on`.
+        """
+        read = (name for name in sorted(self._read_on_import) if not passed_on.match(name))
+        if dependency := next(read, "") or self._modules.changed_global():
+            return f"only the script sets {dependency}; try megatron.warm_up=script"
         return self._modules.obstacle
 
     def accept_patches(self) -> None:
@@ -188,13 +200,16 @@ class ScriptRuns:
             caller = sys._getframe(1)
             while caller.f_code.co_name in ("get", "getenv") and caller.f_back:
                 caller = caller.f_back
+            module = str(caller.f_globals.get("__name__"))
             if name in _OF_PLAN and name in caller.f_code.co_consts:
-                module = str(caller.f_globals.get("__name__"))
                 # Megatron's functions ask for the rank to decide who prints a warning.
                 is_global = package_of(module) == "megatron" and caller.f_code.co_name == "<module>"
                 if is_global or not is_library(module):
                     self._modules.obstacle = f"{module} reads {name} on import, and stays imported"
-            return plain(variables, name)
+            value = plain(variables, name)
+            if value != self._variables.get(name) and self._owners.is_reset(module):
+                self._read_on_import.add(name)
+            return value
 
         with patch.object(type(os.environ), "__getitem__", read):
             yield

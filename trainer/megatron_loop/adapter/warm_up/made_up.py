@@ -125,7 +125,7 @@ def _pretrain_with_megatron_lm(recipe: Recipe) -> None:
 
     given = {"model_provider": _build_gpt if recipe.has_provider else None}
     view = library.view_of(recipe.args, recipe.container)
-    changes = _changes(view, recipe.world_size)
+    changes = _changes(view)
     arguments.edit(recipe.args, lambda flags: vars(flags).update(changes))
     if recipe.container is not None:
         given["cfg_container"] = recipe.container
@@ -146,21 +146,18 @@ def _pretrain_with_megatron_lm(recipe: Recipe) -> None:
 def _pretrain_with_bridge(config: Any) -> None:
     from megatron.bridge.training.pretrain import pretrain
 
-    world_size = int(os.environ["WORLD_SIZE"])
-    bridge_config.set_flags(config, _changes(bridge_config.flags_of(config), world_size))
+    bridge_config.set_flags(config, _changes(bridge_config.flags_of(config)))
     # With these, Bridge itself would read the data set.
     config.train.num_epochs = None
     config.dataset.dataloader_type = "single"
     pretrain(config, _forward_step)
 
 
-def _changes(flags: Namespace, world_size: int) -> dict[str, object]:
+def _changes(flags: Namespace) -> dict[str, object]:
     """Return the flags that differ from rank 0's: a short iteration, and no peer's memory."""
     stages = flags.pipeline_model_parallel_size
-    replicas = world_size // (
-        flags.tensor_model_parallel_size * flags.context_parallel_size * stages
-    )
-    samples = flags.micro_batch_size * replicas
+    ranks = flags.tensor_model_parallel_size * flags.context_parallel_size * stages
+    samples = flags.micro_batch_size * (int(os.environ["WORLD_SIZE"]) // ranks)
     # Later microbatches use the kernels of the second. More than the job's might not fit.
     microbatches = min(2, max(1, flags.global_batch_size // samples))
     if flags.virtual_pipeline_model_parallel_size:

@@ -27,6 +27,7 @@ from everstep.elastic.run_files import redaction
 from everstep.trainer.megatron_loop.adapter import library, preloading
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
+from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
 from everstep.trainer.megatron_loop.adapter.layer_patterns import model_classes
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -48,22 +49,21 @@ class Recipe:
     """The config container, or None up to Megatron-LM 0.17."""
     has_provider: bool
     """Whether a function of the script builds the model."""
-    world_size: int
     variables: dict[str, str]
     """Those that the script has set after its imports, and that CUDA or a kernel may read."""
     is_deterministic: bool
 
 
 class Recorder:
-    """The hooks with which rank 0 passes a pickled `Recipe`, or why none would do, to `keep`.
+    """The hooks with which rank 0 passes its world size and a pickled `Recipe` to `keep`.
 
-    That happens after the first iteration, when `obstacle` knows whether a process in which
-    Megatron has run can still run the script.
+    That happens after the first iteration, when `runs` knows whether Megatron may run ahead of the
+    script. If not, `keep` gets the reason.
     """
 
-    def __init__(self, keep: Callable[[bytes], object], obstacle: Callable[[], str]) -> None:
+    def __init__(self, keep: Callable[[bytes], object], runs: ScriptRuns) -> None:
         self._keep = keep
-        self._obstacle = obstacle
+        self._runs = runs
         self._variables = dict(os.environ)
         self._given: Mapping[str, Any] = {}
         self._pickled = b""
@@ -85,7 +85,8 @@ class Recorder:
         result = call()
         if not self._is_kept:
             self._is_kept = True
-            why_not = self._obstacle() or self._unknown_part(call.arguments["model"])
+            why_not = self._unknown_part(call.arguments["model"])
+            why_not = why_not or self._runs.why_not_ahead(passed_on=_OF_KERNELS)
             self._keep(pickle.dumps(why_not) if why_not else self._pickled)
         return result
 
@@ -95,7 +96,6 @@ class Recorder:
             args,
             container,
             has_provider=self._given.get("model_provider") is not None,
-            world_size=torch.distributed.get_world_size(),
             variables={
                 name: value
                 for name, value in changes.items()
@@ -104,7 +104,7 @@ class Recorder:
             is_deterministic=torch.are_deterministic_algorithms_enabled(),
         )
         try:
-            self._pickled = pickled(recipe)
+            self._pickled = pickle.dumps((torch.distributed.get_world_size(), pickled(recipe)))
         # The job does not depend on this, whatever a fork keeps in its settings.
         except Exception as error:
             self._pickled = pickle.dumps(
