@@ -5,6 +5,7 @@ published price, and a pause is the longest chain of these that the ranks wait f
 """
 
 import os
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 
@@ -96,6 +97,9 @@ def simulated(job, *failures):
     """The seconds by cause that the simulator gives the job's own file for these failures."""
     config = load(job.run.directory / "config.yaml")
     scenario = scenario_of(config, costs=UNCHARGED, days=1, live_repairs=True)
+    # The real job has measured a start without costs, so it may wait where others would not.
+    if not any("so the job trains on" in plan["reason"] for plan in job.entries("plan")):
+        scenario = replace(scenario, shape=scenario.shape.with_megatron(may_train_on=False))
     return simulate(scenario, failures, [Policy.MEGATRON])[Policy.MEGATRON].seconds
 
 
