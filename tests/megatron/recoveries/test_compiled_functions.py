@@ -5,6 +5,8 @@ Megatron wraps its functions on import, so these jobs cannot share the imports o
 
 import json
 import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -17,6 +19,7 @@ from tests.megatron.support.spares import WITH_SCRIPT, chaos
 from tests.support.launcher import launch, wait_until_gone
 
 RELU = "--squared-relu --no-bias-gelu-fusion"
+ALLOCATED = *TINY, RELU, "--global-batch-size 2 --train-iters 8"
 PADDED_AT_TP2 = """--tensor-model-parallel-size 3 --sequence-parallel --num-attention-heads 3
 --hidden-size 24 --ffn-hidden-size 75 --seq-length 15 --num-layers 1 --eval-iters 0"""
 
@@ -53,10 +56,14 @@ def run_compiled(tmp_path, monkeypatch):
     return run
 
 
+def kernels_in(folder):
+    """The sources of the kernels that Inductor has generated and g++ has built."""
+    sources = (it.with_suffix(".cpp") for it in folder.rglob("*.so"))
+    return [it for it in sources if it.exists() and "kernel(" in it.read_text()]
+
+
 def built_kernels(job):
-    """The number of kernels that Inductor has generated and g++ has built."""
-    libraries = (job.folder / "inductor").rglob("*.so")
-    return sum("kernel(" in it.with_suffix(".cpp").read_text() for it in libraries)
+    return len(kernels_in(job.folder / "inductor"))
 
 
 def new_graphs(passes, gpu):
@@ -111,3 +118,33 @@ def test_guest_compiles_for_its_padded_shapes_and_the_other_ranks_do_not(stock, 
     assert [gpu for gpu in range(5) if new_graphs(passes, gpu)[-1]] == [3, 4]
     expected = stock(*flags, ranks=6, script=SCRIPT, **engine).losses
     assert losses(job) == pytest.approx(expected, abs=1e-5)
+
+
+def run_allocation():
+    """Train up to six iterations on a new node, and return how many kernels g++ has built there."""
+    line = ["megatron --nproc-per-node 1 --run-dir run", *(f"--set {it}" for it in SETTINGS)]
+    line += [str(PROGRAMS / "pretrain_compiled.py"), *ALLOCATED]
+    line += ["--save saved --load saved --save-interval 6 --exit-interval 6"]
+    unset = "TORCHDYNAMO_DISABLE", "TORCHINDUCTOR_CACHE_DIR"
+    with TemporaryDirectory() as node, emulated_gpus(1):
+        # Its path is part of a kernel's key.
+        compiler = Path("g++").absolute()
+        compiler.write_text(f'#!/bin/sh\necho "$@" >> {node}/commands\nexec g++ "$@"\n')
+        compiler.chmod(0o755)
+        env = ["env", *(f"--unset={name}" for name in unset), "CUDA_DEVICE_MAX_CONNECTIONS=1"]
+        env += [f"TMPDIR={node}", f"HOME={node}", f"CXX={compiler}"]
+        env += ["TORCHINDUCTOR_COMPILE_THREADS=2", "AWAITED_FILE=run/logs/kernels-first.zip"]
+        with launch(" ".join(line).split(), (*env, sys.executable, "-m", "everstep")) as host:
+            output = host.output.read()
+            assert host.process.wait() in (0, 18), output
+        commands = Path(node, "commands").read_text()
+        return sum(str(it) in commands for it in kernels_in(Path(node)))
+
+
+@pytest.mark.chaos
+def test_next_allocation_builds_no_kernel_again(stock, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert [run_allocation(), run_allocation()] == [1, 0]
+    passes = [*map(json.loads, (tmp_path / "compiled").read_text().splitlines())]
+    assert all(it["launches"] for it in passes)
+    assert losses(Job(tmp_path)) == stock(*ALLOCATED, script=SCRIPT).losses

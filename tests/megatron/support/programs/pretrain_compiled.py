@@ -18,10 +18,15 @@ STARTED_AT = time.monotonic()
 EARLIER_GRAPHS = inductor.COUNTS["graphs"]
 
 
+def has_awaited_come():
+    has_event = os.environ.get("AWAITED_EVENT", "") in Path("run/journal.jsonl").read_text()
+    return has_event and Path(os.environ.get("AWAITED_FILE", "")).exists()
+
+
 def forward(*args, plain=GPTModel.forward, **kwargs):
-    if next(PASSES) == 4 and not IS_WARM_UP and (event := os.environ.get("AWAITED_EVENT")):
+    if next(PASSES) == 4 and not IS_WARM_UP:
         deadline = time.monotonic() + 200
-        while event not in Path("run/journal.jsonl").read_text() and time.monotonic() < deadline:
+        while not has_awaited_come() and time.monotonic() < deadline:
             time.sleep(0.25)
     launches = inductor.COUNTS["launches"]
     output = plain(*args, **kwargs)
