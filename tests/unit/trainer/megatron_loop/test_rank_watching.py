@@ -49,7 +49,7 @@ def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
 
 
 def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline(monkeypatch):
-    config = Mock(megatron=Mock(why_no_hooks=None))
+    config = Mock(megatron=Mock(why_no_hooks=None), parallel=Mock(pipeline=1))
     worker = Supervisor(Mock(), Mock(member=OLD[0], health=HealthConfig(), faults=()), config)
     worker._spec.clock.now, worker._standby, worker._wake_standby = float, Mock(), Mock()
     plan = Mock(generation=1, is_in_place=False, placement=[(Mock(), OLD[0])])
