@@ -90,12 +90,13 @@ def test_stages_warm_up_only_with_data_indexes_and_while_it_pays(tmp_path):
     assert "has yet to build its data indexes" in first.run.output
     assert [*tmp_path.glob("job/indexes/*_index.npy")]
 
-    # The emulator compiles next to nothing.
+    second = start()
+    assert have_stages_warmed_up(second), second.run.output
+
     record = first.run.directory / "logs" / payoff.FILE
-    assert not have_stages_warmed_up(start())
-    record.write_text(json.dumps({"in_turn": 100, "side_by_side": 50}))
+    record.write_text(json.dumps({"in_turn": 50, "side_by_side": 100, "has_warmed_up": False}))
     third = start()
-    assert have_stages_warmed_up(third), third.run.output
+    assert not have_stages_warmed_up(third), third.run.output
     assert [line["step"] for line in third.run.steps] == [*range(9)]
 
 
