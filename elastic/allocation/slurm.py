@@ -13,6 +13,7 @@ import re
 import shutil
 import socket
 import subprocess
+import time
 from collections.abc import Collection, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from pathlib import PurePath
@@ -53,6 +54,7 @@ REPORTED = "everstep: "
 GPUs."""
 COMMANDS = ("scontrol", "scancel", "sinfo", "squeue")
 COMMAND_SECONDS = 20.0
+STEP_LOOK_SECONDS = 3.0
 SHELLS = ("sh", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "busybox")
 BUSY = ("allocated", "mixed", "completing", "planned")
 """The states of a healthy node that is not idle."""
@@ -329,6 +331,23 @@ def end_if_script_is_lost(
     is_orphaned = status.is_running and not (has_srun and status.has_script_node)
     if is_orphaned and not (again and requeue(job, changes)):
         ask("scancel", job)
+
+
+def is_abandoned(environment: Mapping[str, str]) -> bool:
+    """Return whether the job still runs, but has lost its batch script and all its tasks.
+
+    If it has only lost the script, this waits until its tasks have ended it, or are gone too.
+    """
+    step = f".{environment['SLURM_STEP_ID']}"
+    deadline = time.monotonic() + 2 * node_timeout()
+    while (status := job_status(environment)) and status.is_running and not status.has_script_node:
+        steps = ask("squeue", "--steps", "--noheader", "--format=%i", "-j", job_id(environment))
+        if steps is not None and not any(each.endswith(step) for each in steps.split()):
+            return True
+        if time.monotonic() > deadline:
+            break
+        time.sleep(STEP_LOOK_SECONDS)
+    return False
 
 
 def _reaches_srun(environment: Mapping[str, str]) -> bool:

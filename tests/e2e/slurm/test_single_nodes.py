@@ -7,7 +7,7 @@ import pytest
 
 from tests.e2e.slurm.batch_scripts import FLAGS, has_gpus, script_of_the_manual
 from tests.e2e.slurm.cluster import kill
-from tests.e2e.slurm.requeues import ends, with_hold
+from tests.e2e.slurm.requeues import ends, start_again, with_hold
 from tests.e2e.torchrun.endless import EndlessJob, node_variables
 from tests.e2e.torchrun.jobs import Job, until
 from tests.gpu.stock_megatron.oracle import words
@@ -97,6 +97,22 @@ def test_first_node_is_replaced_once_and_a_single_node_leaves_a_job_that_was_kil
     kill(slurm.tasks(1, 2))
     slurm("scancel", main)
     until(lambda: not singles(slurm, main, "RUNNING,PENDING"), job.logs, 90)
+
+
+@pytest.mark.chaos
+def test_single_node_requeues_a_job_that_has_lost_its_batch_script_and_all_its_tasks(slurm, job):
+    job.write(nodes=3, health=HEALTH)
+    main = submit(slurm, job, "-N3")
+    trains_with(job, 3)
+    slurm.lose(0)
+    trains_with(job, 2)
+    trains_with(job, 3)
+
+    kill(slurm.tasks(1, 2))
+    until(lambda: slurm.job(main)["Restarts"] == "1", job.logs, 600)
+    until(lambda: not singles(slurm, main, "RUNNING,PENDING"), job.logs)
+    start_again(slurm, main)
+    trains_with(job, 3)
 
 
 @pytest.mark.chaos

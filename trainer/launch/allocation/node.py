@@ -36,7 +36,7 @@ from everstep.elastic.allocation.node_numbers import NodeNumbers
 from everstep.elastic.allocation.node_rendezvous import StartFolder, current_start
 from everstep.elastic.allocation.removals import ANSWER_SECONDS
 from everstep.elastic.allocation.requeues import Requeue
-from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port
+from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port, is_abandoned
 from everstep.elastic.allocation.slurm_job import AllocationOutcome, SlurmJob
 from everstep.elastic.checkpoint.retries import retried
 from everstep.elastic.config.store import StoreConfig
@@ -228,9 +228,11 @@ class _Participant:
     def report(self, end: End, *, tells: bool) -> int:
         """Tell the user and Slurm how the job has ended, and return the exit code."""
         allocation = self._allocation
-        # The main job's batch script would not wait for a single node's word.
-        ends_job = tells and not isinstance(end, _NodeLeft) and not allocation.is_single
         self._ignore_signals()
+        ends_job = not isinstance(end, _NodeLeft) and (
+            self._stands_in() if allocation.is_single else tells
+        )
+        tells |= ends_job
         # The leader's node may have been submitting a job when another node decided on the end.
         has_controller = self._slurm is not None and self._slurm.single_nodes is not None
         if self._slurm and (ends_job or (has_controller and self._is_over())):
@@ -244,9 +246,17 @@ class _Participant:
                 os.write(self._stderr if tells else STDERR, line)
         flush_logs()  # A requeue ends the output.
         code = tell_batch_script(end, requeue, self._slurm) if ends_job else end.exit_code
-        if ends_job and allocation.node and allocation.is_slurm:
+        if ends_job and allocation.is_slurm and (allocation.node or allocation.is_single):
             end_if_script_is_lost(os.environ, again=end.again, changes=requeue.changes)
         return code
+
+    def _stands_in(self) -> bool:
+        """Return whether this single node must end the main job, since nothing in that one can.
+
+        Otherwise it leaves that to the job's own nodes, as the batch script waits only for them.
+        """
+        meetings = self._meetings
+        return bool(meetings) and is_abandoned(os.environ) and meetings[-1].folder.claim_report()
 
     def _is_over(self) -> bool:
         return self._meetings[-1].folder.read(End) is not None
@@ -503,7 +513,7 @@ def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tup
     if (end := work.folder.read(End)) is not None:
         return end, False
     if result is None or (work.is_late and isinstance(result, End)):
-        return result or End(ExitCode.UNDRAINED, f"{name} has left the job."), False
+        return result or _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job."), False
     end = result if isinstance(result, End) else _end_of_job(result, work.allocation)
     if work.allocation.is_single:
         return end, False

@@ -102,6 +102,27 @@ def test_another_node_ends_the_job_only_if_its_batch_script_cannot(
     assert requests == expected
 
 
+@pytest.mark.parametrize(
+    ("fields", "steps", "is_abandoned"),
+    [
+        ("", [], False),
+        (f"{WITHOUT_FIRST} Restarts=1", [], False),
+        (WITHOUT_FIRST, ["7.batch\n7.extern"], True),
+        (WITHOUT_FIRST, ["7.0\n7.batch", None, "7.10\n7.batch"], True),
+    ],
+)
+def test_job_is_abandoned_only_once_slurm_lists_neither_its_first_node_nor_its_step(
+    monkeypatch, fields, steps, is_abandoned
+):
+    answer(monkeypatch, fields)
+    show = slurm.ask
+    monkeypatch.setattr(slurm, "ask", lambda *it: steps.pop(0) if "--steps" in it else show(*it))
+    monkeypatch.setattr(slurm, "node_timeout", lambda: 300.0)
+    monkeypatch.setattr(slurm, "STEP_LOOK_SECONDS", 0)
+    assert slurm.is_abandoned(ENVIRONMENT | {"SLURM_STEP_ID": "0"}) == is_abandoned
+    assert not steps
+
+
 def test_job_grows_onto_a_returned_node_only_after_slurms_last_kill(monkeypatch, tmp_path):
     answer(monkeypatch, "")
     now = 0.0
