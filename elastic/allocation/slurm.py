@@ -341,7 +341,7 @@ def is_abandoned(environment: Mapping[str, str]) -> bool:
     step = f".{environment['SLURM_STEP_ID']}"
     deadline = time.monotonic() + 2 * node_timeout()
     while (status := job_status(environment)) and status.is_running and not status.has_script_node:
-        steps = ask("squeue", "--steps", "--noheader", "--format=%i", "-j", job_id(environment))
+        steps = ask("squeue", "--steps", "--all", "-h", "--format=%i", "-j", job_id(environment))
         if steps is not None and not any(each.endswith(step) for each in steps.split()):
             return True
         if time.monotonic() > deadline:

@@ -136,10 +136,13 @@ def _exit_as_replaced(allocation: Allocation) -> None:
     os._exit(ExitCode.UNDRAINED)
 
 
-def _exit_with_main_job(slurm: SlurmJob) -> None:
+def _exit_with_main_job(slurm: SlurmJob, is_standing_in: threading.Event) -> None:
     """Give back a single node, also if its main job was killed without a last word."""
     while (queue := slurm.singles.queue()) is None or not queue.is_over:
         time.sleep(MAIN_JOB_SECONDS)
+    if is_standing_in.is_set():
+        # This node has requeued the job, and has yet to change its nodes and start time.
+        return
     with suppress(OSError):
         say("The allocation that has asked for this node is over.")
     flush_logs(0.3)
@@ -181,6 +184,7 @@ class _Participant:
             lambda: self._slurm.limit.left if self._slurm else math.inf,
         )
         self._was_signaled = threading.Event()
+        self._is_standing_in = threading.Event()
         self._meetings: list[Meeting] = []
         self._has_trained = False
         self._has_journal = False
@@ -195,7 +199,8 @@ class _Participant:
         allocation = self._allocation
         watch = self._watch
         if allocation.is_single:
-            threading.Thread(target=_exit_with_main_job, args=[self._slurm], daemon=True).start()
+            arguments = self._slurm, self._is_standing_in
+            threading.Thread(target=_exit_with_main_job, args=arguments, daemon=True).start()
         with watch.watching():
             with suppress(OSError):
                 watch.seconds = retry_seconds(read_given())
@@ -255,8 +260,14 @@ class _Participant:
 
         Otherwise it leaves that to the job's own nodes, as the batch script waits only for them.
         """
-        meetings = self._meetings
-        return bool(meetings) and is_abandoned(os.environ) and meetings[-1].folder.claim_report()
+        if not (any(meeting.job for meeting in self._meetings) and is_abandoned(os.environ)):
+            return False
+        folder = self._meetings[-1].folder
+        with suppress(OSError):
+            # Other single nodes may still be training.
+            if not folder.lives() and folder.claim_report():
+                self._is_standing_in.set()
+        return self._is_standing_in.is_set()
 
     def _is_over(self) -> bool:
         return self._meetings[-1].folder.read(End) is not None
