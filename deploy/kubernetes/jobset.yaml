@@ -49,6 +49,9 @@ spec:
                     - name: EVERSTEP_HOST
                       valueFrom:
                         fieldRef: {fieldPath: status.podIP}
+                    - name: EVERSTEP_KUBE_MEMORY
+                      valueFrom:
+                        resourceFieldRef: {resource: limits.memory}
                     - {name: PET_NNODES, value: "4"}
                     - {name: PET_MASTER_ADDR, value: $(NAME)-node-0-0.$(NAME)}
                     - name: PET_NODE_RANK

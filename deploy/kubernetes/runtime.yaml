@@ -52,6 +52,9 @@ spec:
                         - name: EVERSTEP_HOST
                           valueFrom:
                             fieldRef: {fieldPath: status.podIP}
+                        - name: EVERSTEP_KUBE_MEMORY
+                          valueFrom:
+                            resourceFieldRef: {resource: limits.memory}
                       volumeMounts:
                         - {name: shared, mountPath: /shared}
                         - {name: shared-memory, mountPath: /dev/shm}

@@ -101,10 +101,11 @@ agent:
   pods: 0
   # -- Resource name of the GPUs. Leave it empty if agent.podTemplate claims them with DRA.
   deviceResource: nvidia.com/gpu
-  # -- Other resources of each agent pod, such as rdma/hca. The memory limit `auto` means none or, if
-  # `job` is the output of a dry run, 256Gi plus the size of the snapshots.
+  # -- Other resources of each agent pod, such as rdma/hca. The memory request `auto` is 64Gi plus the
+  # estimated size of the snapshots. The limit `auto` means none or, if `job` is the output of a dry
+  # run, 256Gi plus that size.
   resources:
-    requests: {cpu: "8", memory: 64Gi}
+    requests: {cpu: "8", memory: auto}
     limits: {memory: auto}
   # -- Size of /dev/shm, which counts toward the pod's memory.
   sharedMemory: 64Gi

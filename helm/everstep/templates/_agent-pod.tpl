@@ -114,6 +114,10 @@ spec:
         - name: EVERSTEP_KUBE_NODE
           valueFrom:
             fieldRef: {fieldPath: spec.nodeName}
+        # Without a limit, this is the memory that the node allows all of its pods.
+        - name: EVERSTEP_KUBE_MEMORY
+          valueFrom:
+            resourceFieldRef: {resource: limits.memory}
         {{- include "everstep.environment" . | nindent 8 }}
       ports:
         - {name: metrics, containerPort: 9401, protocol: TCP}

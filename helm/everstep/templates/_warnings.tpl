@@ -59,9 +59,13 @@ WARNING: The agents select their nodes, but the controllers pull the same image 
 WARNING: Snapshots and the job's password may cross the agents' secondary networks, which the NetworkPolicy does not cover. Set job.cluster.snapshot_network to an interface that you trust, such as eth0.
 {{- end -}}
 {{- $needed := include "everstep.snapshotGiB" . -}}
-{{- with (($agent.resources).limits).memory -}}
-{{- if lt (include "everstep.gibibytes" . | float64) (float64 $needed) }}
-WARNING: The agents' memory limit is {{ . }}, but each node's snapshots and saves need {{ $needed }}Gi. Raise agent.resources.limits.memory.
+{{- $isShort := false -}}
+{{- range $kind := list "limit" "request" -}}
+{{- with dig "resources" (print $kind "s") "memory" "" $agent -}}
+{{- if and (not $isShort) (lt (include "everstep.gibibytes" . | float64) (float64 $needed)) }}
+WARNING: The agents' memory {{ $kind }} is {{ . }}, but each node's snapshots and saves need {{ $needed }}Gi. Raise agent.resources.{{ $kind }}s.memory.
+{{- $isShort = true -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

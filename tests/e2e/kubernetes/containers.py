@@ -181,6 +181,8 @@ class Container:
             case {"configMapKeyRef": {"name": name, "key": key}}:
                 core = self._runtime.core
                 return core.read_namespaced_config_map(name, self._namespace).data[key]
+            case {"resourceFieldRef": {"resource": "limits.memory"}}:
+                return str(psutil.virtual_memory().total)
             case {"fieldRef": {"fieldPath": "status.podIP"}}:
                 return self.address
             case {"fieldRef": {"fieldPath": path}}:

@@ -91,6 +91,7 @@ def test_a_value_that_would_be_ignored_is_rejected(changes: Values, message: str
             | {"job": {"megatron": {"state_bytes": 480 << 30}}},
             "limit is 0.5Ti, but each node's snapshots and saves need 600Gi",
         ),
+        ({"job": {"megatron": {"state_bytes": 800 << 30}}}, "request is 896Gi, but each node's"),
     ],
 )
 def test_the_notes_warn_of_values_that_do_not_work(changes: Values, message: str) -> None:

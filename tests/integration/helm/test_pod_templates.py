@@ -120,6 +120,33 @@ def test_the_memory_limit_leaves_room_for_snapshots(values: Values, limit: str |
     assert pod(objects(values))["containers"][0]["resources"]["limits"].get("memory") == limit
 
 
+SIZES = "--num-layers 32 --hidden-size=4096 --ffn-hidden-size 16384"
+"""Its 60 GiB of large matrices make 75 GiB on each of four nodes."""
+LIMITED = {"name": "agent", "resources": {"limits": {"memory": "0.1Ti"}}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "request_"),
+    [
+        ({"args": SIZES}, "139Gi"),
+        ({"args": ["--num-layers", 32, *SIZES.split()[2:]]}, "139Gi"),
+        ({"args": f"{SIZES}\n# --num-layers 64\n"}, "139Gi"),
+        ({"args": f"{SIZES} --swiglu --num-experts 8 --moe-ffn-hidden-size 2048"}, "169Gi"),
+        ({"args": f"{SIZES} --use-precision-aware-optimizer"}, "89Gi"),
+        ({"args": f"{SIZES} --num-experts 256"}, "896Gi"),
+        ({"args": "--config model.yaml"}, "64Gi"),
+        ({"job": {"megatron": {"state_bytes": 200 << 30}}}, "314Gi"),
+        ({"job": {"megatron": {"snapshots": False}}}, "64Gi"),
+        ({"agent": {"resources": {"requests": {"memory": "8Gi"}}}}, "8Gi"),
+        ({"agent": {"resources": {"limits": {"memory": "100G"}}}}, "100G"),
+        ({"agent": {"podTemplate": {"spec": {"containers": [LIMITED]}}}}, "0.1Ti"),
+    ],
+)
+def test_the_memory_request_includes_the_snapshots(changes: Values, request_: str) -> None:
+    resources = pod(objects(merged(MEGATRON, changes)))["containers"][0]["resources"]
+    assert resources["requests"]["memory"] == request_
+
+
 @pytest.mark.parametrize(
     ("claim", "run_dir"),
     [

@@ -29,7 +29,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 6e36fb48318faa5beeb8602911cf0a004bc875d80a5982816e6fc871be631ca1
+    everstep/pods: dc73cb19b0c5da33f971190141eccae9f6ae61ab568df3cc2d33f29fe4f8c3c8
 spec:
   replicatedJobs:
     - name: nodes
@@ -129,6 +129,10 @@ spec:
                     - name: EVERSTEP_KUBE_NODE
                       valueFrom:
                         fieldRef: {fieldPath: spec.nodeName}
+                    # Without a limit, this is the memory that the node allows all of its pods.
+                    - name: EVERSTEP_KUBE_MEMORY
+                      valueFrom:
+                        resourceFieldRef: {resource: limits.memory}
                     - {name: HOME, value: /tmp}
                     - {name: EVERSTEP_JOIN, value: "1"}
                     - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
@@ -664,7 +668,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-f25c2f66
+  name: run1-upgrade-09de05de
   labels:
     helm.sh/chart: everstep-0.9.0
     app.kubernetes.io/version: "0.9.0"
@@ -707,7 +711,7 @@ spec:
         - --image=$(EVERSTEP_IMAGE)
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        - --checksum=99a88d4f8d41e6247ef80ba8e63ca968cc206a22bc6d22c907c34a590275f23b
+        - --checksum=d1be2310edbf4f578d4918c582cc9076cdde693f8a11bb02e6d47359e67a885e
         command:
         - everstep
         - upgrade

@@ -125,6 +125,10 @@ spec:
             - name: EVERSTEP_KUBE_NODE
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
+            # Without a limit, this is the memory that the node allows all of its pods.
+            - name: EVERSTEP_KUBE_MEMORY
+              valueFrom:
+                resourceFieldRef: {resource: limits.memory}
             - {name: HOME, value: /tmp}
             - {name: EVERSTEP_JOIN, value: "1"}
             - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
@@ -162,7 +166,7 @@ spec:
               nvidia.com/gpu: 8
             requests:
               cpu: "8"
-              memory: 64Gi
+              memory: 119Gi
           volumeMounts:
             - name: job
               mountPath: /etc/everstep
@@ -1074,7 +1078,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-27e8ecf9
+  name: run1-upgrade-eb59ab60
   labels:
     helm.sh/chart: everstep-0.9.0
     app.kubernetes.io/version: "0.9.0"
@@ -1118,7 +1122,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=1be56183000795b8cd28793d6c3634cc4ae6be31616d0829a0d86cc0bf139354
+        - --checksum=7055685d0200a0ec5bfdf06cd1442df65a6655a5b89a2995c1edd484d408ff78
         command:
         - everstep
         - upgrade

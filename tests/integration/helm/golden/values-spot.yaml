@@ -30,7 +30,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: e27e543cf9340961778f0a5508c045d1df7020ac493c26cad441ad546ef20e35
+    everstep/pods: fb5c9003808868b8d5e4ddb63a58741ddfc070a033c6a126648708bbc74f9bdf
 spec:
   completionMode: Indexed
   completions: 17
@@ -117,6 +117,10 @@ spec:
             - name: EVERSTEP_KUBE_NODE
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
+            # Without a limit, this is the memory that the node allows all of its pods.
+            - name: EVERSTEP_KUBE_MEMORY
+              valueFrom:
+                resourceFieldRef: {resource: limits.memory}
             - {name: HOME, value: /tmp}
             - {name: EVERSTEP_JOIN, value: "1"}
             - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
@@ -154,7 +158,7 @@ spec:
               nvidia.com/gpu: 8
             requests:
               cpu: "8"
-              memory: 64Gi
+              memory: 77Gi
           volumeMounts:
             - name: job
               mountPath: /etc/everstep
@@ -1096,7 +1100,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-cb745381
+  name: run1-upgrade-7322bd5f
   labels:
     helm.sh/chart: everstep-0.9.0
     app.kubernetes.io/version: "0.9.0"
@@ -1139,7 +1143,7 @@ spec:
         - --image=$(EVERSTEP_IMAGE)
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        - --checksum=cc5d2b2a647d1f4fac0c21e2cc79f0fed99eb773825a3921c54ca73c22165695
+        - --checksum=67ba7859a2009169c86943b0aba0c4987ae82911d06ecac22bdd9312cc4becdf
         command:
         - everstep
         - upgrade
