@@ -183,6 +183,14 @@ class ProbeNews:
 
 
 @dataclass(frozen=True, slots=True)
+class MemoryShort:
+    """Only `room` bytes are left under a `limit` at which Linux kills the agent too."""
+
+    room: int
+    limit: str
+
+
+@dataclass(frozen=True, slots=True)
 class StallChecked:
     """The result of checking whether all of the node's workers are waiting for other ranks.
 
@@ -219,6 +227,7 @@ Event: TypeAlias = (
     | WorkerEnded
     | HardwareSeen
     | ProbeNews
+    | MemoryShort
     | StallChecked
     | StorageNews
     | TimerExpired

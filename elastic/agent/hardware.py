@@ -13,6 +13,8 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Event
+from everstep.elastic.agent.memory_watch import MemoryWatch
+from everstep.elastic.agent.probe_process import ProbeProcess
 from everstep.elastic.agent.processes import NodeSpec
 from everstep.elastic.faults.hardware import signs_of
 from everstep.elastic.faults.schema import Fault
@@ -54,11 +56,19 @@ class NodeHardware:
         self._scripted: tuple[Scripted, Monitor] | None = None
         self._root = root
         self._monitor: Monitor | None = None
+        self._foreign: list[ProbeProcess] = []
         self._claim: socket.socket | None = None
 
     async def watch(self) -> None:
         """Run the probes until canceled, unless another process of this run watches the node."""
-        await keep_running("Probing the hardware", self._watch, self._spec.logs)
+        logs = self._spec.logs
+        await asyncio.gather(
+            keep_running("Probing the hardware", self._watch, logs),
+            keep_running("Watching the host's memory", self._watch_memory, logs),
+        )
+
+    async def _watch_memory(self) -> None:
+        await MemoryWatch(self._root).run(self._deliver)
 
     async def _watch(self) -> None:
         if self._monitor is None:
@@ -111,6 +121,9 @@ class NodeHardware:
 
     def close(self) -> None:
         """Stop the probe monitors without blocking."""
+        # The monitor cannot close a probe that hangs.
+        for probe in self._foreign:
+            probe.close()
         if self._monitor is not None:
             self._monitor.close()
         if self._scripted is not None:
@@ -126,16 +139,19 @@ class NodeHardware:
         seconds = health.probe_seconds
         probes: list[HardwareProbe] = []
         if health.probes:
-            nvml = Nvml(names)
             probes += [
-                NvmlEvents(nvml),
-                NvmlReadings(nvml, seconds),
+                self._apart(NvmlEvents(Nvml(names))),
+                self._apart(NvmlReadings(Nvml(names), seconds)),
                 KernelLog(names, root),
                 NetworkCards(names, root, seconds),
                 Host(names, root, seconds, [spec.logs], spec.clock.wall_ahead),
             ]
-        probes += [UserCheck(check, health.extra_check_seconds) for check in health.extra_checks]
-        return tuple(probes)
+        checks = (UserCheck(check, health.extra_check_seconds) for check in health.extra_checks)
+        return *probes, *map(self._apart, checks)
+
+    def _apart(self, probe: HardwareProbe) -> ProbeProcess:
+        self._foreign.append(ProbeProcess(probe, self._names))
+        return self._foreign[-1]
 
     def _hear(self, news: News) -> None:
         """Pass a reading or a probe's state change from the monitor's thread to the event loop."""

@@ -120,6 +120,7 @@ from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, Update
 from everstep.health.classify import Fenced
 from everstep.health.events import DeviceId, FaultKind, Scope
 from everstep.health.hardware import HardwareHealth
+from everstep.health.memory_margin import MemoryMargin
 from everstep.health.rules import NO_RULES, Rules
 from everstep.health.signals import HardwareSignal, Reading, is_bad_access
 
@@ -234,6 +235,7 @@ class AgentMachine:
         self._report_is_due = False
         self._lost_fork_servers = 0
         self._storage_hangs = False
+        self._memory_margin = MemoryMargin()
         self.fault_has_fired = False
         self.stop: Stop | None = None
 
@@ -379,6 +381,8 @@ class AgentMachine:
             case events.ProbeNews(change, at):
                 notice = ProbeChanged(self._node, change.probe, change.state, change.reason, at)
                 return self.notify(notice)
+            case events.MemoryShort():
+                return self._free_memory(event)
             case events.StallChecked():
                 at_once = self._progress.record_stall(event.stall)
                 return self._report_progress() if at_once else []
@@ -646,6 +650,19 @@ class AgentMachine:
         self._answers.awaited.discard(event.member)
         answers = self._report_if_complete()
         return [events.Write(failed), *answers, events.Write(self.record), *replacement]
+
+    def _free_memory(self, short: events.MemoryShort) -> list[Effect]:
+        """Kill all workers before Linux does. Killing one is too slow if the others leak too."""
+        workers = filter(None, map(self.devices.worker, self.devices.ready))
+        alive = [worker.member for worker in workers if worker.killed_for is None]
+        if not (alive and self._memory_margin.is_used_up(short.room, self.committed)):
+            return []
+        why = (
+            f"killed to keep the node's snapshots, with {short.room >> 20} MiB of host memory left "
+            f"({short.limit}); look for a leak, as in a data loader, or give the pod more memory"
+        )
+        kind = FaultKind.PROCESS_EXIT
+        return [it for each in alive for it in self.devices.kill(each, Fenced(*each, kind, why))]
 
     def _send_to_ready(self, message: AgentMessage) -> Effect:
         return events.SendToWorkers(message, self.devices.ready)

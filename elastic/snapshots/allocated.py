@@ -32,15 +32,15 @@ def allocated(server: str) -> Allocated:
         connection.connect(local_name(server))
         peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
     agent, _, _ = _PEER.unpack(peer)
-    held = _buffers_of(agent)
+    held = buffers_of(agent)
     others = dict[int, int]()
     with suppress(psutil.Error):
         for process in psutil.Process(agent).children(recursive=True):
-            others |= _buffers_of(process.pid)
+            others |= buffers_of(process.pid)
     return Allocated(sum(held.values()), sum(others[inode] for inode in others.keys() - held))
 
 
-def _buffers_of(pid: int) -> dict[int, int]:
+def buffers_of(pid: int) -> dict[int, int]:
     """Return the sizes of the buffers that a process has open, by inode."""
     sizes = {}
     # Processes end and files are closed meanwhile.

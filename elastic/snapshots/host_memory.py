@@ -149,19 +149,24 @@ def shortage(needed: int, root: Path = Path("/")) -> str | None:
 def _limits(root: Path) -> Iterator[Available]:
     """Yield the available memory under each host or cgroup limit that can be read."""
     with suppress(OSError, KeyError, ValueError):
-        kibibytes = _numbers(root / "proc/meminfo")
+        kibibytes = numbers_in(root / "proc/meminfo")
         total = (kibibytes["MemTotal:"] << 10) - _on_gpus(root, "MemTotal")
         on_gpus = _on_gpus(root, "MemFree", "Active(file)", "Inactive(file)")
         source = "MemAvailable in /proc/meminfo"
         source += f", without {_size(on_gpus)} of GPU memory" if on_gpus else ""
         yield Available((kibibytes["MemAvailable:"] << 10) - on_gpus, source, _HOST_REMEDY, total)
+    yield from cgroup_limits(root)
+
+
+def cgroup_limits(root: Path) -> Iterator[Available]:
+    """Yield the available memory under each limit of this process's cgroups that it can see."""
     with suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, group = line.split(":", 2)
             if not controllers:
-                yield from _cgroup_limits(root, group, *_CGROUP_V2)
+                yield from _limits_of(root, group, *_CGROUP_V2)
             elif "memory" in controllers.split(","):
-                yield from _cgroup_limits(root, group, *_CGROUP_V1)
+                yield from _limits_of(root, group, *_CGROUP_V1)
 
 
 def _on_gpus(root: Path, *kinds: str) -> int:
@@ -170,7 +175,7 @@ def _on_gpus(root: Path, *kinds: str) -> int:
     return sum(memory.get(kind, 0) << 10 for memory in nodes for kind in kinds)
 
 
-def _cgroup_limits(
+def _limits_of(
     root: Path, group: str, mount: str, limit_file: str, usage_file: str, prefix: str
 ) -> Iterator[Available]:
     # Slurm limits an ancestor of the process's group, and a container may see only the root.
@@ -179,14 +184,20 @@ def _cgroup_limits(
         # For a cgroup without a limit, the file is missing or contains "max".
         with suppress(OSError, KeyError, ValueError):
             limit = int((folder / limit_file).read_text())
-            stat = _numbers(folder / "memory.stat")
-            cached = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
+            cached = reclaimable(numbers_in(folder / "memory.stat"), prefix)
             used = int((folder / usage_file).read_text()) - cached
             source = f"the cgroup limit of {_size(limit)} in {folder / limit_file}"
             yield Available(limit - used, source, _CGROUP_REMEDY, limit)
 
 
-def _numbers(file: Path) -> dict[str, int]:
+def reclaimable(stat: dict[str, int], prefix: str = "") -> int:
+    """Return the bytes in a cgroup's memory.stat that Linux frees before it kills anything."""
+    files = stat[f"{prefix}active_file"] + stat[f"{prefix}inactive_file"]
+    return files + stat.get("slab_reclaimable", 0)
+
+
+def numbers_in(file: Path) -> dict[str, int]:
+    """Return the numbers of a file such as /proc/meminfo, by the first word of their lines."""
     rows = map(str.split, file.read_text().splitlines())
     return {name: int(value) for name, value, *_ in rows}
 

@@ -33,7 +33,8 @@ class DeviceNames:
         self.devices = tuple(sorted(devices))
         self.listed: Mapping[str, str] = {}
         """The PCI address of each GPU that the driver lists, by UUID."""
-        self._assigned: Mapping[DeviceId, str] = {}
+        self.assigned: Mapping[DeviceId, str] = {}
+        """The UUID that each device's worker has reported."""
 
     def learn(self, accelerators: Iterable[Accelerator]) -> None:
         """Record that these GPUs exist on the host."""
@@ -42,15 +43,15 @@ class DeviceNames:
     def assign(self, device: DeviceId, uuid: str) -> None:
         """Record that the worker on `device` uses the GPU with this UUID, or none if it is
         empty."""
-        assigned = self._assigned.items()
+        assigned = self.assigned.items()
         others = {known: gpu for known, gpu in assigned if known != device and gpu != uuid}
-        self._assigned = {**others, device: uuid} if uuid else others
+        self.assigned = {**others, device: uuid} if uuid else others
 
     @property
     def known(self) -> dict[DeviceId, str]:
         """The PCI address of each device whose GPU is known."""
         listed = self.listed
-        return {device: listed[uuid] for device, uuid in self._assigned.items() if uuid in listed}
+        return {device: listed[uuid] for device, uuid in self.assigned.items() if uuid in listed}
 
     def at(self, pci: str) -> DeviceId | None:
         """Return the device with this PCI address, or None."""

@@ -71,7 +71,7 @@ REGISTERED = 3
 
 
 class Nvml:
-    """An NVML session, shared by the probes of one thread.
+    """An NVML session. Its calls may crash or hang, so open it only in a process of its own.
 
     `handles` has the handle of each responding GPU, by PCI address. `missing` has the names of the
     calls that this driver does not support, and `denied` those that need more privileges.

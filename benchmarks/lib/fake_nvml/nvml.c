@@ -15,8 +15,11 @@
  *   event.0 1 8 79             the first event: board 1, type 8, data 79; only XIDs have data
  *   microseconds 50            how long a call takes
  *   hangs 1                    calls do not return while this line is there
+ *   hangs.nvmlDeviceGetUUID 1  the same for this call
+ *   crashes.nvmlDeviceGetUUID 1  this call raises SIGSEGV
  */
 
+#include <signal.h>
 #include <stdarg.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -126,7 +129,8 @@ static long board_of(const void *device) { return (long)(intptr_t)device - 1; }
 /* Wait for the configured duration of a call, and return its configured result. */
 static int begin(Script *script, const char *call, const void *device) {
     load(script);
-    while (find(script, "hangs") != NULL) {
+    if (find(script, "crashes.%s", call) != NULL) raise(SIGSEGV);
+    while (find(script, "hangs") != NULL || find(script, "hangs.%s", call) != NULL) {
         usleep(1000);
         load(script);
     }

@@ -6,14 +6,13 @@ The kill comes when the newest snapshot is ahead of the checkpoint, as in most r
 import os
 import re
 import runpy
+import shutil
 import signal
 import sys
 import threading
 import traceback
 from functools import partial
 from pathlib import Path, PosixPath
-
-import pytest
 
 from benchmarks.lib import fake_nvml
 from everstep.elastic.agent import spawn
@@ -90,9 +89,12 @@ def _plant(variables):
 
 
 def _use_nvml(library, answers):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.syspath_prepend(add_on("nvrx"))
-        use_fake_driver(library, answers)
+    # The rest of that folder would change what Megatron imports.
+    own = answers.with_name("pynvml")
+    own.mkdir(exist_ok=True)
+    shutil.copy(add_on("nvrx") / "pynvml.py", own)
+    sys.path.append(str(own))
+    use_fake_driver(library, answers)
 
 
 def _share_imports():

@@ -95,8 +95,7 @@ def _reach(place):
             return AttributeError(f"'planted' object has no attribute '{place.split()[-1]}'")
         case "CUDA error":
             return RuntimeError(CUDA_ERROR)
-        # The agent opens NVML with the same code, but in the launcher, which nothing restarts.
-        case "segfault" if _process() or not place.startswith("health.probes.nvml:"):
+        case "segfault":
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             signal.raise_signal(signal.SIGSEGV)
     return None

@@ -65,14 +65,14 @@ def plotted_iterations(folder):
 
 def count_buffers(*numbers):
     """A patch: before these steps, each rank lists its own snapshot buffers and its node's."""
-    from everstep.elastic.snapshots.allocated import _buffers_of, allocated
+    from everstep.elastic.snapshots.allocated import allocated, buffers_of
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     def begin(steps, number, plain=StepCoordinator.step_begins):
         if number + 1 in numbers and (freed := steps._snapshots._freed):
             freed.result()
         if number in numbers:
-            own = [*_buffers_of(os.getpid()).values()]
+            own = [*buffers_of(os.getpid()).values()]
             on_node = round(sum(allocated(steps._assignment.megatron.servers[0])) / own[0])
             with Path("buffers").open("a") as file:
                 print(steps._assignment.plan.generation, len(own), on_node, file=file)

@@ -165,4 +165,7 @@ def use_fake_driver(library, answers):
     import pynvml
 
     os.environ[fake_nvml.VARIABLE] = str(answers)
+    # The probes run in new interpreters.
+    folders = str(library.parent), os.environ.get("LD_LIBRARY_PATH")
+    os.environ["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, folders))
     pynvml.nvmlLib = ctypes.CDLL(library)

@@ -1,7 +1,7 @@
 """Finds and tests a new worker's GPU, in children, because any call of a driver may crash.
 
-Only a GPU on which CUDA does not start ends the worker. An error of NVML costs the NVLink domain,
-and any other counts as a failed burn-in, which the job ignores if all of its GPUs have one.
+Only a GPU on which CUDA does not start ends the worker. An error or hang of NVML costs the NVLink
+domain, and any other counts as a failed burn-in, which the job ignores if all of its GPUs have one.
 """
 
 from __future__ import annotations
@@ -21,11 +21,17 @@ from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE
 from everstep.elastic.run_files.output import say
 from everstep.health.classify import describe_exit
 from everstep.health.events import FaultKind
+from everstep.health.formatting import duration
 from everstep.trainer.burn_in.admission import accelerator_name
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.base.children import Child, exit_like_child
 from everstep.trainer.megatron_loop.worker import nvlink
-from everstep.trainer.megatron_loop.worker.burn_in import BurnInResult, await_burn_in, run_burn_in
+from everstep.trainer.megatron_loop.worker.burn_in import (
+    BurnInResult,
+    await_burn_in,
+    run_burn_in,
+    time_limit,
+)
 from everstep.trainer.megatron_loop.worker.numa import cpus_near
 from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.process.errors import recording_errors
@@ -38,14 +44,14 @@ _CONTROL: Final = (
 
 
 class CheckedGpu(NamedTuple):
-    """What a worker knows of its GPU. `dying` is a killed child that it must join later."""
+    """What a worker knows of its GPU. `dying` are killed children that it must join later."""
 
     index_on_host: int
     burn_in: BurnInResult
     cpus: set[int]
     uuid: str = ""
     fabric: str = ""
-    dying: Child | None = None
+    dying: tuple[Child, ...] = ()
 
 
 def check_gpu(spec: WorkerSpec, config: RunConfig, others: Collection[Connection]) -> CheckedGpu:
@@ -68,8 +74,12 @@ def check_gpu(spec: WorkerSpec, config: RunConfig, others: Collection[Connection
     with suppress(EOFError):
         uuid, cpus = child.connection.recv()
     burn_in = await_burn_in(child, spec, config)
-    fabric = _domain_of(uuid, others)
-    return CheckedGpu(index, burn_in, cpus, uuid, fabric, child if child.is_killed else None)
+    asker = Child(lambda worker: worker.send(nvlink.domain_of(uuid)), others)
+    fabric = _domain_from(
+        asker, min(spec.health.probe_timeout_seconds, time_limit(spec, config) / 2)
+    )
+    dying = tuple(it for it in (child, asker) if it.is_killed)
+    return CheckedGpu(index, burn_in, cpus, uuid, fabric, dying)
 
 
 def _start_cuda(spec: WorkerSpec, config: RunConfig) -> tuple[int, torch.device]:
@@ -110,12 +120,16 @@ def _run_control(spec: WorkerSpec, config: RunConfig) -> int | None:
     return None
 
 
-def _domain_of(uuid: str, others: Collection[Connection]) -> str:
-    child = Child(lambda worker: worker.send(nvlink.domain_of(uuid)), others)
+def _domain_from(asker: Child, seconds: float) -> str:
+    """Return the NVLink domain that a child sends in time, or "". The child is killed."""
     try:
-        return str(child.connection.recv())
-    except EOFError:
-        say(f"Asking NVML has failed. {nvlink.ADVICE}", err=True)
+        with suppress(EOFError):
+            if asker.connection.poll(seconds):
+                return str(asker.connection.recv())
+        say(
+            f"NVML has crashed, or not answered within {duration(seconds)}. {nvlink.ADVICE}",
+            err=True,
+        )
         return ""
     finally:
-        child.join()
+        asker.kill()

@@ -49,7 +49,7 @@ class Legacy:
                 result: BurnInResult = connection.recv()
                 # A wrong result counts, since a second test may miss it.
                 if result.kind is FaultKind.SDC:
-                    return self.gpu._replace(burn_in=result, dying=None)
+                    return self.gpu._replace(burn_in=result, dying=())
         return None
 
 

@@ -182,8 +182,7 @@ class Supervisor:
             tested = legacy.introduce(spec, self._config)
             self._standby.inherit(legacy.standby, has_tested_gpu=tested is not None)
         gpu = tested or check_gpu(spec, self._config, self._connections)
-        if gpu.dying is not None:
-            self._dying.append(gpu.dying)
+        self._dying += gpu.dying
         self._gpu = gpu.index_on_host
         if first is not None and first.gpu != self._gpu:
             self._standby.end()
