@@ -29,7 +29,7 @@ MARATHON_PYTEST = env EVERSTEP_SEED=$(or $(EVERSTEP_SEED),0) EVERSTEP_TROUBLES=$
 chaos-marathon-slurm: $(MEGATRON) $(VENV)/packages/engine $(VENV)/packages/nvrx
 	$(SUDO) $(call MARATHON_PYTEST,$(VENV)/packages/nvrx) $(MARATHON) --ignore $(MARATHON_ON_KUBERNETES)
 
-chaos-marathon-kubernetes: $(CLUSTER) $(VENV)/packages/engine
+chaos-marathon-kubernetes: $(CLUSTER) $(VENV)/packages/engine $(VENV)/packages/nvrx
 	$(if $(HAS_CGROUP_V1),$(APT_INSTALL) buildah debootstrap)
 	$(CLUSTER_SUDO) $(MARATHON_PYTEST) $(MARATHON_ON_KUBERNETES)
 

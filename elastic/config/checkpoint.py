@@ -31,8 +31,8 @@ class CheckpointConfig(Settings):
     """Seconds between checkpoints, on top of those of `--save-interval`. They need `--save`. `auto`
     means every 30 minutes, and null turns them off."""
     timeout_seconds: Seconds = 1800.0
-    """Seconds that writing a checkpoint may take before the save is abandoned. A job that cannot
-    resume or end without its storage also keeps retrying for this long."""
+    """Seconds that an asynchronous save may make no progress before its saver is replaced. A job
+    that cannot resume or end without its storage also keeps retrying for this long."""
     alarm_after: int = Field(default=3, ge=1, le=1_000_000)
     """Number of consecutive failed saves after which an alarm is written to the journal."""
     # The ranks agree on the step to save within two steps, and then Megatron saves.

@@ -39,6 +39,11 @@ class Gpus(Drivers):
         """The driver's mount, in the notation of runc. The emulated NCCL writes there."""
         return {"destination": MOUNT, "source": str(self._driver), "options": ["rbind", "rw"]}
 
+    def add_packages(self, folder, *patterns):
+        """Let the containers import these packages of `folder`, which their image lacks."""
+        for package in (it for pattern in patterns for it in folder.glob(pattern)):
+            shutil.copytree(package, self._driver / "engine" / package.name)
+
     def set_healthy(self, node, healthy):
         """Have the node's device plugin offer only so many GPUs."""
         own = {fake_nvml.VARIABLE: f"{MOUNT}/{node}", hardware.HOST: node}

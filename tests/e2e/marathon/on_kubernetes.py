@@ -6,6 +6,7 @@ from collections import Counter
 from everstep.elastic.run_files.tail import Tail
 from tests.e2e.kubernetes.megatron_job import INSTALL, PODS, TIMEOUT
 from tests.e2e.marathon.course import draw_schedule
+from tests.e2e.marathon.hung_saver import hang_saver
 from tests.e2e.marathon.job import NODES
 from tests.e2e.marathon.troubles import kill_rank, kill_rank_in_save
 
@@ -134,6 +135,7 @@ def _node_of_any_rank(course, rng):
 
 
 AT_ANY_TIME = evict_agent, kill_rank, kill_rank_in_save, kill_agent, kill_controllers
+AT_ANY_TIME += (hang_saver,)
 TROUBLES = {
     each.__name__: each
     for each in (*AT_ANY_TIME, evict_all, reinstall, break_gpu, lose_node, repair_node)

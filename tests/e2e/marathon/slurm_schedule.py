@@ -1,6 +1,7 @@
 """Chooses the order of the troubles on Slurm."""
 
 from tests.e2e.marathon.course import draw_schedule
+from tests.e2e.marathon.hung_saver import hang_saver
 from tests.e2e.marathon.on_slurm import (
     break_link,
     kill_gpu,
@@ -15,6 +16,7 @@ from tests.e2e.marathon.outages import cut_off_in_save, fill_quota_at_start, sta
 from tests.e2e.marathon.troubles import kill_rank, kill_rank_in_save
 
 AT_ANY_TIME = kill_rank, kill_rank_in_save, stall_all, stall_leader, fill_quota_at_start
+AT_ANY_TIME += (hang_saver,)
 ENDINGS = time_limit, preempt, preempt_twice
 NODE_EVENTS = lose_node, kill_gpu, break_link, repair_node, kill_launcher, cut_off_in_save
 TROUBLES = {each.__name__: each for each in (*AT_ANY_TIME, *ENDINGS, *NODE_EVENTS)}

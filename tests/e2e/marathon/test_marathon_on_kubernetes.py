@@ -11,6 +11,7 @@ import re
 
 import pytest
 
+from tests.add_ons import add_on
 from tests.cluster.cluster import running_cluster, skip_if_impossible
 from tests.cluster.images import built_image
 from tests.cluster.job import SMALL_REQUESTS
@@ -18,6 +19,7 @@ from tests.cluster.volumes import give_to_user
 from tests.cluster.waiting import until
 from tests.e2e.kubernetes.release import FIRST_VALUES
 from tests.e2e.marathon.course import SEED, Course, draw_schedule
+from tests.e2e.marathon.hung_saver import ASYNCHRONOUS
 from tests.e2e.marathon.job import NODES, Job
 from tests.e2e.marathon.old_run import OldRun
 from tests.e2e.marathon.on_kubernetes import (
@@ -39,6 +41,7 @@ def cluster(tmp_path):
     skip_if_impossible()
     options = {"nodes": CLUSTER_NODES, "image": built_image(), "transformer_engine": True}
     with running_cluster(tmp_path, **options) as found:
+        found.gpus.add_packages(add_on("nvrx"), "nvidia_resiliency_ext*", "defusedxml*")
         yield found
 
 
@@ -52,7 +55,7 @@ def values_of_the_manual(job):
         "nodes": NODES,
         "gpusPerNode": 1,
         "script": str(job.script).replace(str(job.folder), mount),
-        "args": " ".join(job.flags).replace(str(job.folder), mount),
+        "args": " ".join([*job.flags, ASYNCHRONOUS]).replace(str(job.folder), mount),
         "pods": {"env": FIRST_VALUES["pods"]["env"] + secrets},
     }
 

@@ -13,6 +13,7 @@ import pytest
 
 from tests.add_ons import how_to_install
 from tests.e2e.marathon.course import SEED, Course, draw_schedule
+from tests.e2e.marathon.hung_saver import ASYNCHRONOUS
 from tests.e2e.marathon.job import Job, node_variables
 from tests.e2e.marathon.old_run import OldRun
 from tests.e2e.marathon.on_slurm import (
@@ -31,8 +32,6 @@ from tests.support.launcher import EVERSTEP
 __all__ = ["slurm"]
 
 MIN_ALLOCATIONS = 6
-ASYNCHRONOUS = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
-"""torchrun's references save synchronously, which must leave the same checkpoints."""
 
 
 @pytest.fixture

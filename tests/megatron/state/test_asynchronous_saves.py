@@ -4,6 +4,8 @@
 """
 
 import json
+import os
+import signal
 from functools import partial
 from pathlib import Path
 
@@ -172,6 +174,36 @@ def test_a_saver_that_dies_fails_its_save_and_a_new_one_repeats_it(tmp_path):
     )
     check_saves(job, failed=[3], saved=[3])
     assert "saver died" in job.entries("checkpoint_given_up")[0]["reason"]
+    assert job.run.summary["outcome"] == "completed" and not job.run.left_over
+
+
+def stop_saver():
+    """A patch: rank 1's saver is stopped before it has copied the job's first save."""
+    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
+
+    def begin(saves, step, plain=RankSaver.begin, **kwargs):
+        from megatron.training import async_utils, get_args
+
+        if get_args().rank == 1 and step == 1:
+            saver = async_utils._async_calls_queue._get_async_caller().process
+            os.kill(saver.pid, signal.SIGSTOP)
+        plain(saves, step, **kwargs)
+
+    RankSaver.begin = begin
+
+
+@pytest.mark.chaos
+def test_a_saver_that_hangs_in_its_copy_costs_one_save_and_no_recovery(tmp_path):
+    job = run_job(
+        tmp_path,
+        *TINY,
+        "--train-iters 4 --save saved --save-interval 2 --async-save --use-persistent-ckpt-worker",
+        "--async-ckpt-use-cpu-shm",
+        patches=[stop_saver],
+        transformer_engine=True,
+    )
+    check_saves(job, failed=[2], saved=[4])
+    assert "saver hung" in job.entries("checkpoint_given_up")[0]["reason"]
     assert job.run.summary["outcome"] == "completed" and not job.run.left_over
 
 

@@ -6,6 +6,7 @@ That one then replaces it (`state.save_record`).
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator
@@ -32,6 +33,7 @@ from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
+from everstep.trainer.megatron_loop.adapter.steps.saver_watch import Patience
 from everstep.trainer.megatron_loop.adapter.steps.savers import Savers
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import in_background
@@ -115,7 +117,8 @@ class RankSaver:
         )
         self.unmanaged = errors.unmanaged
         hooks.attach(errors)
-        hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue(), Savers())
+        hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue())
+        hooks.attach(Savers(self._patience))
 
     def training_begins(self) -> None:
         """Note how the script spells --save, so that no regular save has to ask storage."""
@@ -263,6 +266,15 @@ class RankSaver:
     def close(self) -> None:
         """Wait until the controller has been told of all complete saves."""
         self._reporting.shutdown()
+
+    def _patience(self) -> Patience:
+        assignment = self._assignment
+        has_peers = len(assignment.plan.placement) > 1
+        return Patience(
+            assignment.config.checkpoint.timeout_seconds,
+            assignment.spec.health.stopped_timeout_seconds,
+            self._watch.megatrons_timeout if has_peers else math.inf,
+        )
 
     def _take_over(self) -> None:
         """Become the only plan that writes checkpoints, before rank 0 judges or removes any."""

@@ -318,20 +318,21 @@ class RankMonitor:
             self._report_patience()
 
     @property
-    def _megatrons_timeout(self) -> float:
+    def megatrons_timeout(self) -> float:
+        """The present timeout of Megatron's process groups."""
         waits = self._waits
         return waits.timeout_after_first_step if self._steps_begun > 1 else waits.timeout_at_start
 
     def _timeout(self) -> float:
         """Return the time that the rank's current work may keep others waiting in a collective."""
         excused_until = max(self._caught_up_at, self._locator.everstep_worked_at)
-        return self._megatrons_timeout + max(0.0, excused_until - self._log.waits_since)
+        return self.megatrons_timeout + max(0.0, excused_until - self._log.waits_since)
 
     def _patience(self) -> float:
         """Return the time that the rank's current work may take, whatever earlier steps took."""
         if self.is_after_training and self._activity not in _IDLE:
             return UNLIMITED_SECONDS
-        seconds = max(self._megatrons_timeout, self._locator.timer.longest_timeout)
+        seconds = max(self.megatrons_timeout, self._locator.timer.longest_timeout)
         if self._activity is Activity.SAVING:
             return max(seconds, self._assignment.spec.health.progress_initial_seconds)
         is_steady = self._in_step_since and self._locator.host_worked_at < self._log.waits_since
@@ -377,7 +378,7 @@ class RankMonitor:
             return False
         # A rank may also hang in a loop that calls its model.
         deadline = progress_deadline(health, [self._log.usual_wait]).seconds
-        return now - since < min(deadline, self._megatrons_timeout) / 2
+        return now - since < min(deadline, self.megatrons_timeout) / 2
 
     def _with_position(self, found: StackSnapshot) -> StackSnapshot:
         is_saving = self._activity is Activity.SAVING
@@ -400,7 +401,7 @@ class RankMonitor:
         is_saving = self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
-        least = min(least, self._megatrons_timeout)
+        least = min(least, self.megatrons_timeout)
         awaits_step = self._activity is Activity.AWAITING_STEP
         has_lasted = not awaits_step and time.monotonic() - self._log.waits_since > least / 2
         # Until the script uses its GPU, asking for a stream might create the CUDA context.

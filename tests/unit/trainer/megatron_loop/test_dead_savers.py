@@ -1,18 +1,26 @@
-"""A saver that dies fails the saves that it owes. The caller and its saver are Megatron's own."""
+"""A saver that dies or hangs fails the saves that it owes. The savers are Megatron's own."""
 
 import multiprocessing
 import os
 import signal
+import threading
+import time
 from functools import partial
+from pathlib import Path
 
+import psutil
 import pytest
 import torch
 
+from everstep.trainer.megatron_loop.adapter.steps.saver_watch import Patience
 from everstep.trainer.megatron_loop.adapter.steps.savers import Savers
 from everstep.trainer.megatron_loop.adapter.wrapping import wrap
 
 async_utils = pytest.importorskip("megatron.core.dist_checkpointing.strategies.async_utils")
 FORK = multiprocessing.get_context("fork")
+
+
+LIMIT = 2.0
 
 
 @pytest.fixture
@@ -23,15 +31,19 @@ def caller(monkeypatch):
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
+    monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
 
     kind = async_utils.PersistentAsyncCaller
-    savers = Savers()
+    savers = Savers(lambda: Patience(LIMIT, LIMIT / 2))
     for name, hook in (
         ("schedule_async_call", savers.schedule),
         ("is_current_async_call_done", savers.is_done),
         ("close", savers.close),
     ):
         monkeypatch.setattr(kind, name, wrap(getattr(kind, name), hook))
+        if name != "close":
+            forking = async_utils.TemporalAsyncCaller
+            monkeypatch.setattr(forking, name, wrap(getattr(forking, name), hook))
     caller = kind()
     yield caller
     caller.close(abort=True)
@@ -50,14 +62,34 @@ def die_if(is_due):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def copy(name):
+    die_if(name == "copying")
+    while name == "spinning in the copy":
+        pass
+
+
 def write(name, _, results):
+    if name == "deadlocked":
+        threading.Event().wait()
+    if name == "deadlocked writer":
+        if not os.fork():
+            threading.Event().wait()
+        os.wait()
+    if name == "stopped":
+        os.kill(os.getpid(), signal.SIGSTOP)
+    if name == "no exit":
+        threading.Thread(target=threading.Event().wait).start()
+    ends_at = time.monotonic() + 2 * LIMIT * (name == "slow")
+    while time.monotonic() < ends_at:
+        Path(os.devnull).write_bytes(b"x")
+        threading.Event().wait(LIMIT / 10)
     die_if(name == "writing")
     results.put(name)
     die_if(name == "reporting")
 
 
 def save(caller, results, name):
-    preload = partial(die_if, name == "copying")
+    preload = partial(copy, name)
     caller.schedule_async_call(
         async_utils.AsyncRequest(write, (name, None, results), [], preload_fn=preload)
     )
@@ -90,3 +122,60 @@ def test_the_end_of_a_job_does_not_wait_for_a_dead_saver(caller, results):
     caller.process.kill()
     caller.close()
     assert caller.process is None
+
+
+@pytest.mark.parametrize(
+    ("how", "says"),
+    [
+        ("spinning in the copy", "made no progress for 2 s"),
+        ("deadlocked", "made no progress for 2 s"),
+        ("stopped", "was stopped"),
+    ],
+)
+def test_a_hung_saver_is_named_and_replaced(caller, results, how, says):
+    save(caller, results, how)
+    pid = caller.process.pid
+    assert f"saver hung: process {pid} {says}" in finish(caller, results)
+    assert not psutil.pid_exists(pid)
+    save(caller, results, "next")
+    assert finish(caller, results) == "next"
+
+
+def test_a_request_that_never_reaches_the_saver_fails(caller, results):
+    caller.schedule_async_call(
+        async_utils.AsyncRequest(write, ("", None, results), [], preload_fn=lambda: "no pickle")
+    )
+    assert "saver hung" in finish(caller, results)
+
+
+def test_a_hang_is_found_while_training_goes_on(caller, results):
+    save(caller, results, "deadlocked")
+    while not caller.is_current_async_call_done(False, no_dist=True):
+        caller.process.join(0.01)
+    assert "saver hung" in str(results.get_nowait())
+
+
+def test_a_slow_saver_may_exceed_the_limit(caller, results):
+    save(caller, results, "slow")
+    assert finish(caller, results) == "slow"
+
+
+def test_the_end_of_a_job_does_not_wait_for_a_saver_that_cannot_exit(caller, results):
+    save(caller, results, "no exit")
+    assert finish(caller, results) == "no exit"
+    caller.close()
+    assert caller.process is None
+
+
+@pytest.mark.usefixtures("caller")
+def test_a_hung_forked_saver_ends_with_its_writers_and_takes_no_later_result(results):
+    hung, later, following = (async_utils.TemporalAsyncCaller() for _ in range(3))
+    save(hung, results, "deadlocked writer")
+    save(later, results, "later")
+    later.process.join()
+    while not (writers := psutil.Process(hung.process.pid).children()):
+        hung.process.join(0.01)
+    assert "saver hung" in finish(hung, results) and "saver hung" in finish(later, results)
+    assert not any(it.is_running() and it.status() != "zombie" for it in writers)
+    save(following, results, "next")
+    assert finish(following, results) == "next"

@@ -206,25 +206,24 @@ SAVE_QUEUE: Final = Feature(
     },
 )
 
-_CALLERS = (
-    f"{_STRATEGIES}.async_utils:PersistentAsyncCaller",
-    "nvidia_resiliency_ext.checkpointing.async_ckpt.core:PersistentAsyncCaller",
-)
+_OF_CALLERS = f"{_STRATEGIES}.async_utils", "nvidia_resiliency_ext.checkpointing.async_ckpt.core"
+_CALLERS = [f"{module}:PersistentAsyncCaller" for module in _OF_CALLERS]
+_FORKING_CALLERS = [f"{module}:TemporalAsyncCaller" for module in _OF_CALLERS]
 _OF_SAVER = [prefix + name for prefix in ("", SHARED) for name in ("process", *QUEUES)]
 SAVERS: Final = Feature(
     "replacing a dead saver",
-    without="If the process of --use-persistent-ckpt-worker dies, the next save hangs.",
+    without="If the process that writes asynchronous saves dies or hangs, so does the job.",
     hooks={
         Savers: {"save_checkpoint": Savers.save}
         | {
             f"{caller}.{method}?": hook
-            for caller in _CALLERS
+            for caller in _CALLERS + _FORKING_CALLERS
             for method, hook in (
                 ("schedule_async_call(async_req)", Savers.schedule),
                 ("is_current_async_call_done(blocking)", Savers.is_done),
-                ("close", Savers.close),
             )
         }
+        | {f"{caller}.close?": Savers.close for caller in _CALLERS}
     },
     uses=tuple(
         f"{caller}.{name}?"

@@ -1,16 +1,21 @@
-"""Turns the death of the process of --use-persistent-ckpt-worker into failed saves.
+"""Turns the death or the hang of a *saver*, which writes asynchronous saves, into failed saves.
 
-Megatron and nvidia-resiliency-ext would wait for that *saver* forever. Here, each save that it owed
-gets an error as its result, which `save_errors` handles, and the next save starts a new saver.
+Megatron and nvidia-resiliency-ext would wait for it forever. Here, each save that it owed gets an
+error as its result, which `save_errors` handles, and the next save starts a new saver. A rank has
+one for good with --use-persistent-ckpt-worker, and otherwise forks one for each save.
 """
 
 from __future__ import annotations
 
 import multiprocessing
+import os
+import signal
+import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing.managers import BaseProxy
 from multiprocessing.queues import JoinableQueue
 from typing import Any, Final
@@ -19,9 +24,17 @@ from weakref import WeakKeyDictionary
 
 from everstep.elastic.run_files.output import say
 from everstep.health.classify import describe_exit
+from everstep.trainer.megatron_loop.adapter.steps.saver_watch import (
+    Patience,
+    SaverWatch,
+    family_of,
+    signs_of,
+)
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 POLL_SECONDS: Final = 0.005
+KILL_SECONDS: Final = 10.0
+"""The time that a killed saver gets to end, before it is left behind."""
 QUEUES: Final = ("queue", "preload_q", "comp_q")
 """A caller's queues for requests, for copies from the GPU, and for the ends of requests."""
 SHARED: Final = "_persistent_"
@@ -35,15 +48,23 @@ class _Request:
     is_lost: bool = False
 
 
-class Savers:
-    """The hooks into each `PersistentAsyncCaller`, which is a rank's end of its saver."""
+@dataclass
+class _Saver:
+    pending: deque[_Request] = field(default_factory=deque)
+    watch: SaverWatch = field(default_factory=lambda: SaverWatch(time.monotonic()))
+    why_killed: str = ""
 
-    def __init__(self) -> None:
-        self._pending: WeakKeyDictionary[Any, deque[_Request]] = WeakKeyDictionary()
+
+class Savers:
+    """The hooks into each `AsyncCaller`, which is a rank's end of a saver."""
+
+    def __init__(self, patience: Callable[[], Patience]) -> None:
+        self._patience = patience
+        self._savers: WeakKeyDictionary[Any, _Saver] = WeakKeyDictionary()
 
     def save(self, call: Call) -> Any:
         """Notice a death before the save is planned, which relies on what the saver has cached."""
-        for caller in [*self._pending]:
+        for caller in [*filter(_is_persistent, self._savers)]:
             self._drop_if_dead(caller)
         return call()
 
@@ -52,24 +73,26 @@ class Savers:
         self._drop_if_dead(caller)
         given = call.arguments["async_req"].async_fn_args
         results = next((each for each in given if isinstance(each, BaseProxy)), None)
-        pending = self._pending.setdefault(caller, deque())
-        if results is not None and caller.process is None and not any(self._pending.values()):
+        is_idle = not any(saver.pending for saver in self._savers.values())
+        if results is not None and caller.process is None and is_idle:
             # A dead saver's last result may have arrived late.
             _empty(results)
-        with _joining_while_alive(caller):
+        with self._joining(caller, lambda queue: bool(queue._unfinished_tasks.get_value())):
             call()
-        pending.append(_Request(results))
+        self._saver(caller).pending.append(_Request(results))
 
     def is_done(self, call: Call) -> Any:
         caller = call.arguments["self"]
-        pending = self._pending.get(caller)
+        pending = self._saver(caller).pending
         if not pending:
             return call()
-        if call.arguments.get("blocking") and not pending[0].is_lost:
-            while caller.cur_item is None and _is_alive(caller) and _queues(caller)[-1].empty():
-                caller.process.join(POLL_SECONDS)
+        blocks = bool(call.arguments.get("blocking"))
+        while not pending[0].is_lost and _owes(caller) and self._works(caller, is_awaited=blocks):
+            if not blocks:
+                break
+            caller.process.join(POLL_SECONDS)
         self._drop_if_dead(caller)
-        if pending[0].is_lost:
+        if pending[0].is_lost and _is_persistent(caller):
             # With any number here, the caller takes the request as ended, and asks no new saver.
             caller.cur_item = -1
         if is_done := call():
@@ -77,16 +100,50 @@ class Savers:
         return is_done
 
     def close(self, call: Call) -> None:
-        with _joining_while_alive(call.arguments["self"]):
+        # The saver may also hang in its exit, after it has emptied the queue.
+        with self._joining(call.arguments["self"], lambda _: True):
             call()
 
+    def _saver(self, caller: Any) -> _Saver:
+        if caller not in self._savers:
+            self._savers[caller] = _Saver()
+        return self._savers[caller]
+
+    def _works(self, caller: Any, *, is_awaited: bool) -> bool:
+        """Return whether a saver that has work to do still lives. One that hangs is killed."""
+        saver = self._saver(caller)
+        process = caller.process
+        if process is None or saver.why_killed or not process.is_alive():
+            return False
+        look = partial(signs_of, process.pid)
+        why = saver.watch.why_hung(look, self._patience(), time.monotonic(), is_awaited=is_awaited)
+        if why:
+            saver.why_killed = f"the asynchronous saver hung: process {process.pid} {why}"
+            say(f"WARNING: A saver is killed, because {saver.why_killed}.", err=True)
+            _kill(process)
+        return not why
+
     def _drop_if_dead(self, caller: Any) -> None:
-        if caller.process is None or _is_alive(caller):
+        process = caller.process
+        reason = self._saver(caller).why_killed
+        if process is None or (process.is_alive() and not reason):
             return
-        reason = f"the asynchronous saver died: {describe_exit(caller.process.exitcode)}"
-        say(f"WARNING: The next save may be slow, because {reason}.", err=True)
-        _forget_saver(caller)
-        pending = self._pending.get(caller, ())
+        if not (reason or process.exitcode or _is_persistent(caller)):
+            return
+        if not reason:
+            reason = f"the asynchronous saver died: {describe_exit(process.exitcode)}"
+            say(f"WARNING: The next save may be slow, because {reason}.", err=True)
+        if _is_persistent(caller):
+            lost = [caller]
+            _forget_saver(caller)
+        else:
+            # The savers of later saves send their results through the same queue.
+            lost = [it for it in self._savers if not _is_persistent(it)]
+            for each in filter(lambda it: it.process is not None, lost):
+                _kill(each.process)
+                each.process = None
+        pending = [request for each in lost for request in self._savers[each].pending]
+        self._savers[caller].why_killed = ""
         # Results are matched by their order, and nobody knows which of them the saver has sent.
         for request in pending:
             request.is_lost = True
@@ -96,14 +153,45 @@ class Savers:
         for request in pending:
             request.results.put(ChildProcessError(reason))
 
+    @contextmanager
+    def _joining(self, caller: Any, waits_for: Callable[[Any], bool]) -> Iterator[None]:
+        """Make `join` of the caller's queues, which may not exist yet, end with its saver."""
+        plain = JoinableQueue.join
+
+        def join(queue: Any) -> None:
+            if not (_is_persistent(caller) and queue in _queues(caller)):
+                plain(queue)
+                return
+            # Python's own wait has no timeout, and needs a lock that the saver may die with.
+            while waits_for(queue) and self._works(caller, is_awaited=True):
+                caller.process.join(POLL_SECONDS)
+
+        with patch.object(JoinableQueue, "join", join):
+            yield
+
 
 def _empty(results: Any) -> None:
     while not results.empty():
         results.get()
 
 
-def _is_alive(caller: Any) -> bool:
-    return caller.process is not None and bool(caller.process.is_alive())
+def _is_persistent(caller: Any) -> bool:
+    return hasattr(caller, "cur_item")
+
+
+def _owes(caller: Any) -> bool:
+    """Return whether a saver that lives has yet to finish its oldest request."""
+    if caller.process is None or not _is_persistent(caller):
+        return True
+    return caller.cur_item is None and bool(_queues(caller)[-1].empty())
+
+
+def _kill(process: Any) -> None:
+    """End a saver with its writers, which must not touch a later save's files."""
+    for pid, _ in [*family_of(process.pid)] if process.is_alive() else ():
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    process.join(KILL_SECONDS)
 
 
 def _queues(caller: Any) -> list[Any]:
@@ -125,20 +213,3 @@ def _forget_saver(caller: Any) -> None:
     caller.queue = context.JoinableQueue()
     caller.preload_q = context.JoinableQueue()
     caller.comp_q = context.Queue()
-
-
-@contextmanager
-def _joining_while_alive(caller: Any) -> Iterator[None]:
-    """Make `join` of the caller's queues, which may not exist yet, return if its saver dies."""
-    plain = JoinableQueue.join
-
-    def join(queue: Any) -> None:
-        if queue not in _queues(caller):
-            plain(queue)
-            return
-        # Python's own wait has no timeout, and needs a lock that the saver may die with.
-        while queue._unfinished_tasks.get_value() and _is_alive(caller):
-            caller.process.join(POLL_SECONDS)
-
-    with patch.object(JoinableQueue, "join", join):
-        yield
