@@ -30,6 +30,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 
+from everstep.elastic.controller.base.errors import CANNOT_SAVE
 from everstep.elastic.controller.base.events import Effect, SnapshotsFound
 from everstep.elastic.controller.base.journal_entries import plan_entry
 from everstep.elastic.controller.base.phases import ADOPTING, OVER
@@ -39,6 +40,7 @@ from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.changes.planned_changes import PlannedChanges
 from everstep.elastic.controller.hangs.hung_ranks import HungRanks
 from everstep.elastic.controller.hangs.hung_storage import HungStorage
+from everstep.elastic.controller.policy.plain_command import why_no_attempt
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.policy.restrictions import Restrictions
 from everstep.elastic.controller.recovery.in_place import InPlace
@@ -131,7 +133,7 @@ class HookedJob(Job):
         super().__init__(inputs, now)
         self.shape = self.updates.switch_shape(self.shape)
         checkpoints = inputs.checkpoints
-        workers = inputs.shape.workers
+        self._world_size = workers = inputs.shape.workers
         saves = self.saves
 
         # The failure policy, the training state and the end, on which most other parts rely.
@@ -450,6 +452,9 @@ class HookedJob(Job):
         if self.policy.is_testing:
             return result
         result += self._judge(state, now)
+        # A snapshot on disk shows that storage works, and outlives an attempt that fails too.
+        is_safe = not self._states.is_unsaved(state)
+        self.saves.are_given_up = self.policy.record.cannot_save and is_safe
         if not self.plans:
             self._flaky.ban_again(now)
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
@@ -538,8 +543,23 @@ class HookedJob(Job):
             self._pauses.reconsider,
             self._warm_ups.order,
             self._requests.check,
+            self._leave_refused_saves,
         )
         return checks if self._results.awaits_rerun else (self._rollbacks.stop_for_request, *checks)
+
+    def _leave_refused_saves(self, now: float) -> list[Effect]:
+        """End a launch whose saves keep being refused, if the plain command can take over."""
+        error = self.saves.why_refused
+        if not error or self.ending is not None:
+            return []
+        corrected = self.errors.why_hooks
+        if why_no_attempt(self, self.committed, self._world_size, corrected, goes_back=True):
+            return []
+        self.policy.suspect_saves()
+        reason = f"{CANNOT_SAVE}{error}; fix that error, or choose another --save"
+        self._end.begin("halted", reason)
+        # As the job is ending already, this starts no ranks for one more save.
+        return self.policy.store() + self._end.halt(reason, now)
 
     def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
         """Queue a request from `everstep rollback`."""

@@ -49,6 +49,7 @@ from everstep.elastic.protocol.messages import (
     CommandWatched,
     Failed,
     Quiesce,
+    Relaunch,
     ResumeChosen,
     ScriptEnded,
     ScriptRaised,
@@ -77,6 +78,8 @@ class RestartsJob(Job):
         self._hung_storage = HungStorage(self, self.policy)
         self._failure = ""
         """The first exit with an error, or the first hang, under the latest plan."""
+        self._hooks_again: Relaunch | None = None
+        """The last rank's request, once the command has saved in an attempt without hooks."""
         self._silent: set[Member] = set()
         self._silent_since = 0.0
         self._ran_seconds = 0.0
@@ -100,7 +103,10 @@ class RestartsJob(Job):
                 # Slurm signals all processes, so this may precede the request to stop.
                 deadline = now + self.checkpoint_settings.grace_seconds
                 self.begin_ending("interrupted", "the command exited after a signal", deadline)
-        if isinstance(note, ScriptRaised) and note.generation == self.generation:
+        if isinstance(note, ScriptRaised) and note.relaunch is not None:
+            if note.generation == self.generation:
+                self._hooks_again = note.relaunch
+        elif isinstance(note, ScriptRaised) and note.generation == self.generation:
             failure = f"the command failed on {note.member.device} with {note.error}"
             self._failure = self._failure or failure
             has_run = self._has_run or now >= self.planned_at + self.limits.flap_window_seconds
@@ -178,6 +184,8 @@ class RestartsJob(Job):
             return self.end_if_saved(now)
         if self._failure:
             return self.stop_ranks(self._failure, now, urgent=True)
+        if self._hooks_again is not None and not self._finished:
+            return self.stop_ranks(self._hooks_again.reason, now, urgent=False)
         if not self._finished.keys() >= self.placed:
             return []
         saved = [it.step + 1 for it in self._finished.values() if it.is_unfinished]
@@ -228,6 +236,13 @@ class RestartsJob(Job):
         """Start the command again. If that is impossible or pointless, wait or end the job."""
         if self.ending is not None:
             return end(self.phases, self.ending.outcome, self.ending.reason)
+        if (
+            (request := self._hooks_again)
+            and self.placed <= self.members.alive()
+            and not self.members.draining
+        ):
+            reason = f"the job is launched again, because {request.reason}"
+            return end(self.phases, "interrupted", reason, relaunch=request)
         result = self.policy.test_network(now)
         if self.policy.is_testing:
             return result
@@ -256,6 +271,7 @@ class RestartsJob(Job):
         self._replacements = Replacements(self)
         self._failure = ""
         self._finished = {}
+        self._hooks_again = None
         self._silent = set()
         self.policy.record_plan()
         megatron = replace(plan.megatron, update=self.updates.applied)

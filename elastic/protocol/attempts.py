@@ -60,6 +60,8 @@ class Error(msgspec.Struct, frozen=True, array_like=True):
     is_in_read: bool = False
     same_crashes: int = 0
     """The number of GPUs whose workers have crashed with this very text."""
+    is_in_save: bool = False
+    """Whether it has ended a save, and nothing points to storage or the network."""
 
     @property
     def is_bug(self) -> bool:
@@ -176,3 +178,5 @@ class FailureRecord(msgspec.Struct, frozen=True, tag="FailureRecord", array_like
     """The same for an error that is not known to be everstep's, so that it is an experiment."""
     has_run_long: bool = False
     """Whether a command without hooks has run for so long that it must have trained."""
+    cannot_save: bool = False
+    """Whether saves keep failing with the hooks, so that an attempt without them must go back."""

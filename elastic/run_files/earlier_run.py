@@ -157,18 +157,18 @@ def _read_config(run_dir: Path) -> Mapping[str, Any]:
         return {}
     found = revealed(found, run_dir)
     if found.get("megatron", {}).get("error_with_hooks"):
-        return _before_failed_attempt(found, read_brief_journal(run_dir))
+        journal = read_brief_journal(run_dir)
+        if journal.finish is not None and journal.finish.outcome in ("halted", "failed"):
+            return before_attempt(found, journal) or found
     return found
 
 
-def _before_failed_attempt(config: dict[str, Any], journal: BriefJournal) -> dict[str, Any]:
-    """Return the settings from before an attempt without hooks, if that has failed too.
+def before_attempt(config: Mapping[str, Any], journal: BriefJournal) -> dict[str, Any] | None:
+    """Return the settings from before the attempt without hooks that has `config`, if known.
 
     The attempt's own settings know nothing of the run's iterations and checkpoints.
     """
-    if journal.finish is None or journal.finish.outcome not in ("halted", "failed"):
-        return config
-    restored = deepcopy(config)
+    restored = deepcopy({**config})
     restarts = (entry for entry in reversed(journal.entries) if isinstance(entry, RestartEntry))
     # The nodes may have started the attempt more than once.
     for entry in takewhile(lambda entry: not has_hooks(entry), restarts):
@@ -177,7 +177,7 @@ def _before_failed_attempt(config: dict[str, Any], journal: BriefJournal) -> dic
             reduce(getitem, sections, restored)[key] = old
         if not restored["megatron"]["error_with_hooks"]:
             return restored
-    return config
+    return None
 
 
 def _count_lives(lives: dict[int, int], members: Sequence[str]) -> None:

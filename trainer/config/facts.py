@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 from everstep.elastic.config.base import CONTROL_CHARACTERS, LONGEST_TEXT, MAX_STEPS
 from everstep.elastic.protocol.messages import Relaunch
@@ -15,6 +15,14 @@ from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
 
 Sections = dict[str, dict[str, Any]]
+_NEED_HOOKS: Final = (
+    ("data", "leave_out"),
+    ("parallel", "min_replicas"),
+    ("parallel", "max_replicas"),
+    ("rerun", "on_correct_result"),
+    ("train", "batch_tolerance"),
+)
+"""The user's settings that a job gives up with its hooks, once it has nothing left to skip."""
 
 
 def facts_without_hooks(
@@ -56,6 +64,14 @@ def facts_in(settings: Mapping[str, Any]) -> Sections:
     return facts
 
 
+def settings_of_hooks(settings: Mapping[str, Any]) -> Sections:
+    """Return those of a job's settings that change when it loses its hooks."""
+    found = facts_in(settings)
+    for section, name in _NEED_HOOKS:
+        found.setdefault(section, {})[name] = settings[section][name]
+    return found
+
+
 def facts_for_size(earlier: Mapping[str, Any], ranks: int) -> Sections | None:
     """Return the facts of a run with hooks for so many ranks, if these make whole replicas."""
     facts = facts_in(earlier)
@@ -73,10 +89,8 @@ def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
         for name in names:
             del settings[section][name]
     if facts["megatron"].get("why_no_hooks") and source != "read":
-        # These need hooks, which a job gives up only when it has nothing left to skip.
-        del settings["data"]["leave_out"]
-        del settings["parallel"]["min_replicas"], settings["parallel"]["max_replicas"]
-        del settings["rerun"]["on_correct_result"], settings["train"]["batch_tolerance"]
+        for section, name in _NEED_HOOKS:
+            del settings[section][name]
     settings = merged(settings, facts)
     settings["megatron"]["facts_from"] = source
     with explained(f"The job that the ranks have found in {config.script.path}"):
@@ -86,6 +100,9 @@ def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
 
 def relaunched(config: RunConfig, request: Relaunch) -> RunConfig:
     """Return the job that `request` asks for, whatever facts it had so far. Raises ConfigError."""
+    if request.settings:
+        settings = json.loads(request.settings)
+        return with_facts(config, settings, settings["megatron"].get("facts_from", "read"))
     if request.facts:
         return with_facts(config, json.loads(request.facts), "ranks")
     return _without_hooks(config, request.reason, "ranks", request.error)

@@ -6,7 +6,7 @@ import re
 
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.messages import Failed
-from everstep.health.error_causes import OF_PEER_MEMORY, ErrorCause, cause_of_crash
+from everstep.health.error_causes import OF_PEER_MEMORY, ErrorCause, cause_in, cause_of_crash
 from everstep.health.events import FaultKind, Severity
 
 _CRASH_KINDS = {
@@ -20,6 +20,16 @@ COMPARED_CHARACTERS = 100
 
 OF_SOFTWARE = (ErrorKind.MEMORY, ErrorKind.ASSERT)
 """The errors that no other failure causes, and for which no GPU is ever blamed."""
+
+ENDS_RANK = "the rank ends with "
+"""How the reason of a `SaveFailed` begins if the rank does not train on."""
+CANNOT_SAVE = "saving keeps failing: "
+"""How the reason begins for which a job gives up its saves with hooks."""
+_OF_REFUSED_SAVE = re.compile(
+    # EPERM, EBADF, EEXIST, EXDEV, EINVAL, EMLINK, ENAMETOOLONG, ENOSYS and both forms of ENOTSUP.
+    r"\[Errno (1|9|17|18|22|31|36|38|95|524)\]|the asynchronous saver (died|hung)"
+    r"|Worker failure.*(CUDA error|pickle|TypeError|AttributeError|unexpected keyword)"
+)
 
 REMEDIES: dict[str, str] = {
     ErrorKind.MEMORY: "use smaller microbatches, recomputation or more model parallelism",
@@ -50,6 +60,11 @@ def may_be_software(failed: Failed) -> bool:
 def is_victim(failed: Failed) -> bool:
     """Return whether a worker died of CUDA's error 226, and no probe has faulted its GPU."""
     return kind_of(failed) is not None and bool(OF_PEER_MEMORY.search(failed.failure.crash))
+
+
+def is_refused_save(reason: str) -> bool:
+    """Return whether a save has failed for another reason than an outage or a full disk."""
+    return bool(_OF_REFUSED_SAVE.search(reason)) and cause_in(reason) is not ErrorCause.STORAGE
 
 
 def without_numbers(error: str) -> str:

@@ -171,6 +171,11 @@ class History:
         return latest.error.kind is ErrorKind.HANG and not (follows_storage or is_blamed)
 
     @property
+    def fails_in_save(self) -> bool:
+        """Whether the latest error has ended a save. A new leader may not have heard each time."""
+        return any(attempt.error.is_in_save for attempt in self.alike)
+
+    @property
     def has_never_trained(self) -> bool:
         """Whether nothing shows that this run's setup can work."""
         has_trained = any(it.has_trained or it.trained > it.committed for it in self.attempts)

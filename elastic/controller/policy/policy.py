@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.base.errors import OF_SOFTWARE
+from everstep.elastic.controller.base.errors import OF_SOFTWARE, mentions
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.policy import network
 from everstep.elastic.controller.policy.evidence import FailureEvidence
@@ -154,6 +154,9 @@ class FailurePolicy:
             self._forgive({Subject.IN_PLACE}, range(self._previous))
         if is_unrelated:
             self._change(has_run_long=True)
+            # An attempt without hooks may take hours to reach the same error, each time.
+            first = self.evidence.first
+            is_unrelated = not (first and mentions(job.shape.megatron.error_with_hooks, first.text))
         self._note_newcomers()
         self._ban_tested_nodes(now)
         error = self.evidence.error()
@@ -214,6 +217,8 @@ class FailurePolicy:
             attempts = tuple(it for it in attempts if it.generation not in loads)
             self._forgive(set(Subject), loads)
         self._change(attempts=attempts)
+        if history.fails_in_save and (decision.drops_hooks or history.latest.only_saved):
+            self._change(cannot_save=True)
         if history.latest.error.is_bug and not history.latest.tried_size:
             # A bug of ours must not use up the restarts that the script's errors would get.
             self._change(
@@ -233,6 +238,18 @@ class FailurePolicy:
                 self._forgive({Subject.IN_PLACE}, {self._previous})
         return decision
 
+    def suspect_saves(self) -> None:
+        """Have the job try without hooks once it ends, because its saves are refused."""
+        self._change(suspects_hooks=True, cannot_save=True)
+
+    def _is_in_save(self, plan: Plan, error: Error) -> bool:
+        job = self._job
+        # A rank that crashes says nothing, but these have nothing else to do.
+        only_saves = plan.megatron.saves_first and job.ran == plan.generation
+        is_saving = only_saves or job.saves.ended_plan == plan.generation
+        others = *LOSSES, *OUTAGES, *OF_KEPT_PROCESSES
+        return is_saving and error.kind not in others and not error.is_in_load
+
     def _attempt(self, error: Error, committed: int) -> Attempt:
         job = self._job
         plan = self._job.plan
@@ -241,7 +258,7 @@ class FailurePolicy:
         size = plan.full_replicas or job.shape.replicas
         return Attempt(
             generation=plan.generation,
-            error=error,
+            error=replace(error, is_in_save=True) if self._is_in_save(plan, error) else error,
             committed=committed,
             has_trained=job.has_trained,
             replicas=len(plan.full_tp_replicas),

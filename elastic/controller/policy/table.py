@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.base.errors import REMEDIES, mentions
+from everstep.elastic.controller.base.errors import CANNOT_SAVE, REMEDIES, mentions
 from everstep.elastic.controller.policy.history import (
     LOSSES,
     MEMORY_STEPS,
@@ -103,6 +103,8 @@ class Case(History):
             return False
         if any(it.error.kind is ErrorKind.STORAGE for it in self.stuck):
             return False
+        if self.fails_in_save:
+            return True
         if self.job.is_at_start_of_launch:
             return error.kind not in (*LOSSES, ErrorKind.RESULT)
         return error.kind is ErrorKind.CRASH
@@ -502,7 +504,10 @@ def _try_without_snapshots(case: Case) -> Decision | None:
 
 def _try_without_hooks(case: Case) -> Decision | None:
     halt = _halt(case)
-    return replace(halt, drops_hooks=True) if halt and case.suspects_hooks else None
+    if halt and case.suspects_hooks:
+        reason = f"{CANNOT_SAVE}{halt.reason}" if case.fails_in_save else halt.reason
+        return replace(halt, reason=reason, drops_hooks=True)
+    return None
 
 
 def _halt(case: Case) -> Decision | None:
@@ -664,8 +669,8 @@ TABLE: Final = (
         _try_without_snapshots,
     ),
     Row(
-        "That has not helped. Or this launch has committed no iteration, and keeps failing with "
-        "anything but a storage error or a NaN.",
+        "That has not helped. Or it keeps failing in a save, or before this launch's first "
+        "iteration, with anything but a storage error or a NaN.",
         "Save, and try once at the level `restarts`, if your plain command would resume the run.",
         _try_without_hooks,
     ),

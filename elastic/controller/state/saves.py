@@ -16,6 +16,7 @@ from msgspec import UNSET
 
 from everstep.elastic.checkpoint.ids import INITIAL, CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.controller.base.errors import ENDS_RANK, is_refused_save
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.state.own_files import OwnFilesReports
 from everstep.elastic.controller.state.rates import LONGEST_SECONDS
@@ -46,6 +47,8 @@ NO_SAVES = CheckpointConfig(every_steps=None, every_seconds=None)
 FIRST_RETRY_FRACTION = 1 / 60
 """The time until a failed save is retried, as a fraction of checkpoint.timeout_seconds. It doubles
 with each failure, up to that timeout."""
+REFUSALS = 3
+"""The number of saves in a row that must be refused before the hooks are suspected."""
 FRESH_STEPS = 3
 """The steps after a new checkpoint in which ranks that cannot save may be asked to pause."""
 
@@ -106,6 +109,13 @@ class Saves:
         self._last_failure: tuple[CheckpointId, str] = INITIAL, ""
         self._failed: tuple[CheckpointId, float] | None = None
         """The latest failed save and its time, until another save is requested."""
+        self._refusals: list[str] = []
+        """The errors of the latest failed saves, as far back as none may be an outage."""
+        self._is_untested = False
+        self.ended_plan = 0
+        """The latest generation in which a rank has said that an error in a save ends it."""
+        self.are_given_up = False
+        """Whether a command without hooks may go back to the newest checkpoint."""
 
     @property
     def is_on(self) -> bool:
@@ -237,6 +247,7 @@ class Saves:
         """
         rules = self._rules
         is_running = bool(plans)
+        self._is_untested = rules.could_not_save and not is_running
         continues = rules.saved is not None or rules.snapshot_on_disk is not None
         # The first plan of this start has discarded any newer checkpoint of an earlier start.
         known = [
@@ -261,6 +272,7 @@ class Saves:
                 and not self.holds(entry.step - 1)
             ):
                 self._failures = entry.failures
+                self._note_cause(entry.reason)
                 self._failed = CheckpointId(entry.step, entry.generation), entry.at
 
     # Requests for saves.
@@ -293,6 +305,10 @@ class Saves:
             if self.newest != self._newest_since[0]:
                 self._newest_since = self.newest, committed
             return []
+        if self._is_untested and committed >= self._rules.first_step:
+            # If saves still fail, the job then repeats a few steps instead of an interval.
+            self._is_untested = False
+            self._why_due = "saves have failed with everstep's hooks before"
         effects = self._give_up_late_request(committed, now)
         if self._request is None and (why := self._due(now) or self._retry(committed, now)):
             self._request = SaveRequested(self._generation, committed, why, at=now)
@@ -351,6 +367,7 @@ class Saves:
             return []
         self._complete.add(checkpoint)
         self._failures = 0
+        self._refusals = []
         entry = CheckpointEntry(
             step=checkpoint.step,
             generation=checkpoint.generation,
@@ -363,6 +380,10 @@ class Saves:
     def record_failed(self, report: SaveFailed, now: float) -> list[Effect]:
         """Count a failed attempt. Only one rank reports it, and a last save may have many."""
         checkpoint = report.checkpoint
+        if report.reason.startswith(ENDS_RANK):
+            # The failure policy gets the error itself, and the next plan makes up for the save.
+            self.ended_plan = max(self.ended_plan, checkpoint.generation)
+            return []
         # Another node may already have reported that a later attempt succeeded.
         if self.holds(checkpoint.step - 1):
             return []
@@ -370,7 +391,16 @@ class Saves:
         self._settle_request(checkpoint)
         self._failed = checkpoint, now
         self._last_failure = checkpoint, reason
+        self._note_cause(reason)
         return self._count_failure(checkpoint.step, checkpoint.generation, reason)
+
+    def _note_cause(self, reason: str) -> None:
+        self._refusals = [*self._refusals, reason][-REFUSALS:] if is_refused_save(reason) else []
+
+    @property
+    def why_refused(self) -> str:
+        """The error with which saves keep failing although storage answers, or ""."""
+        return self._refusals[0] if len(self._refusals) == REFUSALS else ""
 
     def failure(self, after: int) -> str | None:
         """Return the error of the last failed save, if it was for a step later than `after`.

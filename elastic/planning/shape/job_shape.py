@@ -136,6 +136,8 @@ class ScriptRules:
     """Whether the run begins with weights from outside its --save."""
     error_with_hooks: str = ""
     """The error for which the job now tries its command without hooks, if it does."""
+    could_not_save: bool = False
+    """Whether the run has lost its hooks over failed saves, and has not saved with them since."""
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -73,6 +73,8 @@ class Relaunch(msgspec.Struct, frozen=True, array_like=True):
     is launched without hooks."""
     error: str = ""
     """The error for which the job would have halted, if the hooks are only suspected of it."""
+    settings: str = ""
+    """In place of `facts`, the settings with which a job gets its hooks back, as JSON."""
 
 
 class DrainSource(StrEnum):

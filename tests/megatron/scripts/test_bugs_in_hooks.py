@@ -7,23 +7,12 @@ from pkgutil import resolve_name
 import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
-from tests.gpu.stock_megatron.oracle import FOCAL
 from tests.megatron.support.copied_loop import copy_loop
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.plain_script import SCRIPT
 
 FLAGS = SMALL, LOCAL_LAYERS, "--num-layers 1 --global-batch-size 4 --eval-iters 0 --train-iters 9"
 SAVES = "--save saved --load saved --save-interval 3"
-SCRIPT = f"""
-import pathlib, runpy
-import megatron.training
-from megatron.core import safe_globals
-from megatron.core.datasets import utils
-
-# With these two changes, Megatron's wheel also runs and resumes without hooks.
-utils.compile_helpers = lambda: None
-safe_globals.SafeDCPUnpickler._SAFE_CLASSES |= {{(pathlib.PosixPath.__module__, "PosixPath")}}
-runpy.run_path("{FOCAL}", run_name="__main__")
-"""
 
 
 def plant(owner, method, first_step):

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.checkpoint.ids import CheckpointId
+from everstep.elastic.controller.base.errors import CANNOT_SAVE
 from everstep.elastic.controller.state.saves import CorruptSteps, journaled_checkpoints
 from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.bans import Ban, bans_for_mismatches
@@ -59,6 +60,8 @@ class History:
         """Whether the ranks have ended the last launch, because the script has other settings."""
         self.trained_arguments: Sequence[str] | None = None
         """The script's arguments in the last launch that trained, if later ones had others."""
+        self.could_not_save = False
+        """Whether the run has lost its hooks over failed saves, and not saved with them since."""
         self.earlier_generation = 0
         """The last generation before the latest start that the nodes did not make by themselves."""
         for entry in journal.entries:
@@ -75,8 +78,11 @@ class History:
                         self.earlier_generation = max((it.generation for it in plans), default=0)
                     if not has_hooks(entry):
                         self.trained_arguments = None
+                        self.could_not_save = CANNOT_SAVE in str(entry.obstacles)
                     elif self.trained_arguments is None and ARGUMENTS in (entry.changed or {}):
                         self.trained_arguments = (entry.changed or {})[ARGUMENTS][0]
+                case CheckpointEntry() if entry.bytes:
+                    self.could_not_save = False
                 case ResumedEntry():
                     self.trained_arguments = None
                 case FinishEntry(unconfirmed=True):

@@ -115,6 +115,7 @@ def _completed(
         notes=(*found.notes, *(_unused_non_persistent(found, load) if case.run.is_own else ())),
         changed_code=tuple(changed_files(before, code)) if is_edited else (),
         wrong_layouts=() if config.megatron.protection == "trusted" else history.wrong_layouts(),
+        could_not_save=history.could_not_save,
         is_alone_in_save=case.run.last is not None and not load.renumbers,
         is_new_run=not (has_trained or found.iteration or found.saved),
     )

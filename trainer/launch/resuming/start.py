@@ -78,6 +78,7 @@ class StartingPoint:
     is_alone_in_save: bool = False
     """Whether any later checkpoint that a recovery finds in `save` must be this run's."""
     wrong_layouts: tuple[Ban, ...] = ()
+    could_not_save: bool = False
     is_new_run: bool = False
     """Whether the run's files and checkpoints show that it has never trained."""
     has_hooks: bool = True
@@ -111,6 +112,7 @@ class StartingPoint:
             snapshot_on_disk=self.snapshot_on_disk,
             update=self.update,
             wrong_layouts=self.wrong_layouts,
+            could_not_save=self.could_not_save,
             abandoned=self.abandoned,
             shares_save=shape.megatron.shares_save and not self.is_alone_in_save,
         )

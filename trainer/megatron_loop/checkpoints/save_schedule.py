@@ -157,8 +157,9 @@ class SaveSchedule:
                 self._saver.begin(step, is_extra=self._is_extra)
                 with self._files.saving(step + 1, is_extra=self._is_extra):
                     yield
-            except BaseException:
+            except BaseException as error:
                 self._saver.abandon(step)
+                self._saver.report_error(error)
                 raise
         seconds = clock.now() - began
         self._saver.blocked_seconds[step] = seconds

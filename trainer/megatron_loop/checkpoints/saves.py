@@ -20,6 +20,7 @@ from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
+from everstep.elastic.controller.base.errors import ENDS_RANK
 from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -36,6 +37,7 @@ from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
 from everstep.trainer.megatron_loop.adapter.steps.saver_watch import Patience
 from everstep.trainer.megatron_loop.adapter.steps.savers import Savers
 from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.megatron_loop.base.errors import OWN_EXITS, is_lost_peer
 from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.checkpoints.repeats import Repeats
 from everstep.trainer.megatron_loop.state.kept_checkpoints import (
@@ -102,14 +104,13 @@ class RankSaver:
         """Returns the first step of a loss spike that is not over, if there is one."""
         self._retained = retained
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
-        writing = partial(watch.during, Activity.SAVING)
         tidy = self._non_persistent_begins
         self._may_repeat_save = assignment.megatron.restore is not None
         self._usual_folder: str | None = None
         self._errors = errors = SaveErrors(
             self._agree,
             self._record_failure,
-            writing,
+            self._writing,
             tidy,
             self._displaced,
             is_saved=self._adopt,
@@ -117,8 +118,8 @@ class RankSaver:
         )
         self.unmanaged = errors.unmanaged
         hooks.attach(errors)
-        hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue())
-        hooks.attach(Savers(self._patience))
+        savers = Savers(self._patience)
+        hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue(), savers)
 
     def training_begins(self) -> None:
         """Note how the script spells --save, so that no regular save has to ask storage."""
@@ -157,6 +158,24 @@ class RankSaver:
     def abandon(self, step: int) -> None:
         """Never report the save of `step`, which was interrupted. A rank may call this alone."""
         self.unfinalized = [other for other in self.unfinalized if other != step]
+
+    def report_error(self, error: BaseException) -> None:
+        """Tell the controller that the `error` with which this rank ends has come from a save."""
+        if isinstance(error, Exception) and not (
+            is_lost_peer(error) or isinstance(error, OWN_EXITS)
+        ):
+            checkpoint = CheckpointId(self.newest, self._assignment.plan.generation)
+            reason = f"{ENDS_RANK}{type(error).__name__}"
+            self._link.send(SaveFailed(checkpoint, self._assignment.spec.member, reason))
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            with self._watch.during(Activity.SAVING):
+                yield
+        except BaseException as error:
+            self.report_error(error)
+            raise
 
     def wait_for_snapshot(self, step: int) -> None:
         """Leave storage to the agents while they write `step`, for up to half the grace period."""

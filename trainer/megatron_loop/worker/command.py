@@ -12,6 +12,7 @@ import signal
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Final
 
@@ -41,6 +42,7 @@ from everstep.health.error_causes import ErrorCause
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
 from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
+from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
 from everstep.trainer.megatron_loop.watch.faults import RankFaults
 from everstep.trainer.megatron_loop.worker.command_exits import (
@@ -56,6 +58,7 @@ from everstep.trainer.megatron_loop.worker.command_guard import (
     why_not_to_start,
 )
 from everstep.trainer.megatron_loop.worker.command_resume import choose, share, shared
+from everstep.trainer.megatron_loop.worker.hooks_again import await_moment
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script.plain_load import why_no_restart
 
@@ -139,7 +142,19 @@ class _Command:
             return ScriptRaised(*self._sender, 0, problem, problem)
         for phase in RecoveryPhase:
             self._link.send(assignment.phase_done(phase))
+        if (
+            assignment.config.megatron.error_with_hooks
+            and assignment.rank == len(assignment.world) - 1
+        ):
+            in_background(self._ask_for_hooks, "hooks again")
         return None
+
+    def _ask_for_hooks(self) -> None:
+        spec = self._assignment.spec
+        output = partial(output_since, spec.spool, self._output_begins)
+        request = await_moment(self._assignment.config, spec.error_file.parent.parent, output)
+        if request is not None and self._status is None and not self._must_stop:
+            self._link.send(ScriptRaised(*self._sender, 0, request.reason, "", None, request))
 
     def _choose_resume(self) -> tuple[str, ...] | None:
         """Return the arguments that all ranks add, or report why none may start and return None."""

@@ -16,6 +16,7 @@ from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.facts import (
     facts_in,
     relaunched,
+    settings_of_hooks,
     with_earlier_correction,
     with_facts_of,
 )
@@ -112,6 +113,13 @@ def test_an_error_with_several_lines_does_not_prevent_the_launch_without_hooks(l
     megatron = relaunched(config_of({}), Relaunch(reason, error=reason)).megatron
     for text in megatron.why_no_hooks, megatron.error_with_hooks:
         assert text.startswith("CUDA error") and text.endswith("; report it")
+
+
+def test_a_job_gets_all_its_settings_back_with_its_hooks(job):  # noqa: F811
+    config = job.config("rerun.on_correct_result=rollback", "parallel.min_replicas=2")
+    plain = relaunched(config, Relaunch("it fails", error="it fails"))
+    request = Relaunch("it has saved", settings=json.dumps(settings_of_hooks(all_settings(config))))
+    assert relaunched(plain, request) == relaunched(config, request) == config
 
 
 def test_a_run_that_gives_up_its_hooks_keeps_its_directory_through_a_requeue(job):  # noqa: F811
