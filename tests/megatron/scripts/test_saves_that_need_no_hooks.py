@@ -11,7 +11,7 @@ REFUSES_EXCLUSIVE_FILES = """
 import errno, os, sys
 
 has_hooks = "everstep.trainer.megatron_loop.rank.rank" in sys.modules
-starts = pathlib.Path("plain starts")
+starts = pathlib.Path("plain starts of rank " + os.environ["RANK"])
 if not has_hooks and os.environ["TORCHELASTIC_RUN_ID"] != "read" and __name__ == "__main__":
     with starts.open("a") as file:
         file.write("x")
@@ -28,14 +28,14 @@ sys.addaudithook(refuse)
 """
 
 
-def run_on_refusing_storage(folder, *, lasts):
+def run_on_refusing_storage(folder, *, lasts, **options):
     """The job trains until its last launch, which exits at its next checkpoint."""
     script = folder / "train.py"
     fault = REFUSES_EXCLUSIVE_FILES.format(lasts=lasts)
     script.write_text(
         SCRIPT.replace("runpy.run_path", f"{fault}\nif __name__ == '__main__':\n    runpy.run_path")
     )
-    job = run_job(folder, *FLAGS, gpus=1, script=script)
+    job = run_job(folder, *FLAGS, gpus=1, script=script, **options)
     assert job.run.exit_code == 18, job.run.output
     return job, [each["obstacles"].get("hooks") for each in job.entries("restart")]
 
@@ -49,6 +49,8 @@ def test_a_job_saves_without_hooks_and_takes_them_back(tmp_path):
 
 @pytest.mark.chaos
 def test_hooks_whose_saves_still_fail_come_back_only_once(tmp_path):
-    job, whys = run_on_refusing_storage(tmp_path, lasts=True)
+    # Stock Megatron needs Transformer Engine's Adam to resume a distributed optimizer.
+    options = {"nodes": 2, "settings": ["store.kind=etcd"], "transformer_engine": True}
+    job, whys = run_on_refusing_storage(tmp_path, lasts=True, **options)
     assert [*map(bool, whys)] == [True, False, True]
     assert not job.entries("checkpoint") and latest_iteration(tmp_path / "saved") >= 20
