@@ -16,12 +16,14 @@ from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
 
 _OF_TRAINING: Final = re.compile(
     r"""
-    iterations_to_skip | seed | random_seed | clip_grad | qk_clip\w*
-    | (decoupled_)?(min_)?lr | lr_(decay|warmup|wsd)_\w+ | \w*weight_decay\w*
-    | optimizer | \w+_(beta\d|eps|epsilon|momentum|dropout|loss_coeff) | \w*loss_scal\w+
+    iterations_to_skip | seed | random_seed | \w*clip_grad | qk_clip\w* | grad_norm_skip_threshold
+    | (\w+_)?lr(_\w+)? | max_steps | wsd_decay_steps | \w*weight_decay\w* | (\w+_)?wd_\w+
+    | optimizer | (adaptive_)?muon_\w+ | soap_\w+ | embedding_min_norm
+    | \w+_(beta\d|eps|epsilon|momentum|dropout|loss_coeff) | \w*loss_scal\w+ | hysteresis
     | moe_router_(bias_update_rate|load_balancing_type) | moe_expert_capacity_factor
     | (global|rampup)_batch_size | step_batch_size_schedule
-    | bf16 | fp16 | fp[48](_format|_recipe)? | \w+_in_fp32 | moe_router_dtype | muon_\w+
+    | bf16 | fp16 | fp[48](_format|_recipe)? | \w+_in_fp32 | moe_router_dtype
+    | use_precision_aware_optimizer | (params|main_params|main_grads|exp_avg|exp_avg_sq)_dtype
     """,
     re.VERBOSE,
 )
@@ -76,7 +78,7 @@ def option_digests(arguments: Sequence[str]) -> dict[str, str]:
 
 def is_hyperparameter(name: str) -> bool:
     """Return whether an option is one of the `training_options`."""
-    return _OF_TRAINING.fullmatch(name) is not None
+    return _OF_TRAINING.fullmatch(name) is not None and may_change_training(name)
 
 
 def may_change_training(name: str) -> bool:

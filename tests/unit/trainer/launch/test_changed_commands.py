@@ -126,6 +126,13 @@ def test_only_hyperparameters_change_an_unfinished_job_that_slurm_requeues(run, 
     assert start(run, line) == run.origin
 
 
+@pytest.mark.parametrize("flag", ["--step-lr-rescale-schedule 0:1,64:0.5", "--max-steps 900"])
+def test_a_requeued_sweep_over_the_schedule_starts_anew(run, monkeypatch, flag):
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert start(run, f"{FIRST} --label gpu17") == 30
+    assert start(run, f"{FIRST} {flag}") == run.origin
+
+
 @pytest.mark.parametrize("name", ["model.yaml", "blend.txt"])
 def test_an_edit_does_not_set_back_a_job_that_launches_itself_again(run, name):
     again = Role(has_controller=True, is_relaunch=True)

@@ -112,6 +112,14 @@ def test_a_change_after_validation_halts_unless_the_clock_or_the_plan_explains_i
         run(late={"lr": 1, "seed": 1})
 
 
+@pytest.mark.parametrize("name", ["step_lr_rescale_schedule", "muon_momentum", "seq_length"])
+def test_any_hyperparameter_that_changes_after_validation_halts(run, name):
+    run(late={name: 1, "log_interval": 1})
+    run(late={name: 1, "log_interval": 2})
+    with pytest.raises(MustNotTrain, match=f"{name} is 2 instead of 1"):
+        run(late={name: 2})
+
+
 def test_a_wrong_world_is_refused_before_its_rendezvous(monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "8")
     world, call = PlannedWorld(1, 4), Mock(arguments={"rank": 1})

@@ -22,14 +22,12 @@ from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
 from everstep.trainer.megatron_loop.adapter.inputs.values import Values, is_path, literals
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.script.training_data import fingerprint
+from everstep.trainer.script.training_options import is_hyperparameter
 
 _BLENDS: Final = ("blend", "blend_per_split")
 _OF_DATASETS: Final = (*_BLENDS, "split", "split_matrix", "random_seed", "mock")
 _OF_BLEND: Final = re.compile(r"(data_path|data_args_path|blend|blend_per_split)$")
-_HYPERPARAMETER: Final = re.compile(
-    r"(min_)?lr|lr_\w+|adam_\w+|\w*weight_decay|clip_grad|\w+_dropout|\w+_loss_coeff"
-    r"|(global|micro)_batch_size|seq_length|seed"
-)
+_OF_BATCH: Final = ("micro_batch_size", "seq_length")
 
 
 class SameInputs:
@@ -77,7 +75,11 @@ class SameInputs:
             self._has_model = True
             args = library.current().arguments()
             baseline = self._baseline
-            values = {name: it for name, it in _fields(args) if _HYPERPARAMETER.fullmatch(name)}
+            values = {
+                name: it
+                for name, it in _fields(args)
+                if is_hyperparameter(name) or name in _OF_BATCH
+            }
             names = baseline.compare("validated flags", literals(values))
             # A seed may come from the clock, and any other value from the number of ranks.
             is_resized = baseline.compare("world", {"size": str(args.world_size)})
