@@ -1,4 +1,7 @@
-"""Snapshots stay out of GPU memory. The host's files are imitated, and the system calls real."""
+"""Snapshots, and files that are read ahead, stay out of GPU memory.
+
+The host's files are imitated, and the system calls real.
+"""
 
 import errno
 import os
@@ -14,6 +17,7 @@ from everstep.elastic.linux.memory_policy import MPOL_BIND, MemoryPolicy, get_po
 from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.server import SnapshotServer
+from everstep.trainer.megatron_loop.checkpoints import read_ahead
 
 PREFERRED, INTERLEAVE, LOCAL = 1, 3, 4
 STATIC, RELATIVE = 1 << 15, 1 << 14
@@ -95,6 +99,53 @@ def test_no_policy_is_set_if_gpu_memory_is_out_of_reach(grace, monkeypatch, capl
     monkeypatch.setattr(memory_policy, "call", call := Mock())
     take_two_snapshots()
     assert not call.called and not caplog.messages
+
+
+@pytest.fixture
+def reads(tmp_path, monkeypatch):
+    """Reads two files ahead, and returns the memory policy of each read."""
+    shards = [tmp_path / name for name in "ab"]
+    for shard in shards:
+        shard.write_bytes(bytes(4096))
+    monkeypatch.setattr(read_ahead.files, "shard_files", lambda _: shards)
+    monkeypatch.setattr(read_ahead, "setproctitle", Mock())
+    seen = []
+
+    def read(*args, plain=os.preadv):
+        seen.append(kernels_view())
+        return plain(*args)
+
+    def run(policy=None):
+        if policy:
+            set_policy(policy)
+        read_ahead.read_ahead(Mock(world_size=2, ranks_on_node=[0, 1]))
+        return seen
+
+    monkeypatch.setattr(os, "preadv", read)
+    with ThreadPoolExecutor() as threads:
+        yield lambda *policy: threads.submit(run, *policy).result()
+
+
+def test_every_page_that_is_read_ahead_is_bound_to_host_memory(grace, policies, reads, monkeypatch):
+    monkeypatch.setattr(os, "posix_fadvise", advice := Mock(wraps=os.posix_fadvise))
+    assert reads() == ["bind:0"] * 3
+    assert [it.args[3] for it in advice.call_args_list] == [os.POSIX_FADV_RANDOM] * 3
+
+
+def test_nothing_is_read_ahead_if_the_container_forbids_policies(grace, reads, monkeypatch):
+    monkeypatch.setattr(memory_policy, "call", Mock(side_effect=OSError(errno.EPERM, "forbidden")))
+    assert not reads()
+
+
+def test_nothing_is_read_ahead_under_a_policy_that_may_spill(grace, policies, reads):
+    assert not reads(MemoryPolicy(INTERLEAVE, frozenset({0})))
+
+
+def test_another_host_reads_ahead_without_policies_or_advice(reads, tmp_path, monkeypatch):
+    monkeypatch.setattr(numa_nodes, "ROOT", tmp_path)
+    monkeypatch.setattr(memory_policy, "call", call := Mock())
+    monkeypatch.setattr(os, "posix_fadvise", advice := Mock())
+    assert len(reads()) == 3 and not call.called and not advice.called
 
 
 @pytest.mark.parametrize(

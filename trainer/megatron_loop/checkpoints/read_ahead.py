@@ -21,6 +21,7 @@ from setproctitle import setproctitle, setthreadtitle
 
 from everstep.elastic.checkpoint.last_load import LastLoad, read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import METADATA, folder_of
+from everstep.elastic.linux import numa_nodes
 from everstep.elastic.linux.storage_waits import READ_AHEAD
 from everstep.elastic.linux.system_calls import is_cached
 from everstep.elastic.snapshots import files, host_memory
@@ -64,17 +65,24 @@ def read_ahead(assignment: RankContext) -> None:
     # The threads that follow inherit it.
     setthreadtitle(READ_AHEAD)
     parts = _of_snapshot if assignment.megatron.folder else _of_checkpoint
-    with suppress(Exception):
-        # The ranks are still growing, and pages that they push out would be read twice.
-        read(parts(assignment), host_memory.room() // 2)
+    dangers: list[str] = []
+    # Some drivers never evict the page cache from GPU memory. The threads inherit the policy.
+    with suppress(Exception), numa_nodes.avoiding_gpu_memory(dangers.append):
+        if not dangers:
+            # The ranks are still growing, and pages that they push out would be read twice.
+            read(parts(assignment), host_memory.room() // 2)
 
 
 def read(parts: Iterable[Part], max_bytes: int) -> None:
     """Read the first `max_bytes` of `parts`, or stop early if the kernel does not keep them."""
+    largest_kept = 0
     with ThreadPoolExecutor(STREAMS) as threads:
-        for number, part in enumerate(_limited(parts, max_bytes)):
-            if number == 0 and not _stays_cached(part):
-                return
+        for part in _limited(parts, max_bytes):
+            block = max(part.ranges, key=len)[:BLOCK_BYTES]
+            if len(block) > largest_kept:
+                if not _stays_cached(part.path, block):
+                    return
+                largest_kept = len(block)
             threads.submit(_read_part, part)
 
 
@@ -91,16 +99,22 @@ def _limited(parts: Iterable[Part], left: int) -> Iterator[Part]:
             return
 
 
-def _stays_cached(part: Part) -> bool:
-    """Try one byte, since many FUSE mounts bypass the page cache, or drop it at each `open`."""
-    first_byte = part.ranges[0][:1]
-    _read_part(Part(part.path, [first_byte]))
-    return is_cached(part.path, first_byte.start)
+def _stays_cached(path: Path, block: range) -> bool:
+    """Try one read. Many FUSE mounts bypass the page cache, or drop it at each `open`.
+
+    Lustre 2.17 bypasses it for reads of 8 MiB or more. Smaller blocks would not help, since the
+    load reads each tensor in one piece, and that version then ignores what is cached.
+    """
+    _read_part(Part(path, [block]))
+    return is_cached(path, block[len(block) // 2])
 
 
 def _read_part(part: Part) -> None:
     buffer = memoryview(bytearray(BLOCK_BYTES))
     with part.path.open("rb", buffering=0) as file:
+        if numa_nodes.gpu_memory_nodes(numa_nodes.ROOT):
+            # Lustre would read further ahead in kernel threads, which ignore our memory policy.
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
         for each in part.ranges:
             for offset in each[::BLOCK_BYTES]:
                 os.preadv(file.fileno(), [buffer[: each.stop - offset]], offset)

@@ -6,7 +6,7 @@ import pytest
 
 from everstep.elastic.linux.system_calls import is_cached
 from everstep.trainer.megatron_loop.checkpoints import read_ahead
-from everstep.trainer.megatron_loop.checkpoints.read_ahead import Part, read
+from everstep.trainer.megatron_loop.checkpoints.read_ahead import BLOCK_BYTES, Part, read
 
 SIZE = 1 << 20
 
@@ -48,3 +48,24 @@ def test_storage_without_a_page_cache_is_not_read_twice(cold, monkeypatch):
     monkeypatch.setattr(read_ahead, "is_cached", lambda *_: False)
     read(whole(cold), 3 * SIZE)
     assert not any(is_cached(path, SIZE - 1) for path in cold[1:])
+
+
+@pytest.mark.parametrize("small_files", [0, 1])
+@pytest.mark.parametrize("direct_from", [2 * SIZE, BLOCK_BYTES])
+def test_storage_that_caches_only_small_reads_costs_one_block(
+    cold, monkeypatch, direct_from, small_files
+):
+    direct = []
+
+    def as_lustre(file, buffers, offset, plain=os.preadv):
+        if len(buffers[0]) < direct_from:
+            return plain(file, buffers, offset)
+        direct.append(len(buffers[0]))
+        return direct[-1]
+
+    monkeypatch.setattr(os, "preadv", as_lustre)
+    large = [Part(path, [range(3 * BLOCK_BYTES)]) for path in cold[small_files:]]
+    for part in large:
+        os.truncate(part.path, 3 * BLOCK_BYTES)
+    read([*whole(cold[:small_files]), *large], 9 * BLOCK_BYTES)
+    assert direct == [BLOCK_BYTES]
