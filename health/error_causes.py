@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import Final
 
+from everstep.health.formatting import gist
+
 
 class ErrorCause(StrEnum):
     """What is behind an exception or a crash."""
@@ -44,15 +46,20 @@ OF_NCCL: Final = re.compile(
     r"|(NCCL|nccl).*(remote process exited or there was a network error|unhandled system error)"
 )
 """The errors with which NCCL reports a lost peer or a failed link."""
-NCCL_RESULT: Final = re.compile(r"nccl\w+Error|NCCL [Ee]rror")
-NCCL_MISUSE: Final = re.compile("ncclInvalid(Usage|Argument)|no socket interface found")
-_NCCL_REASON: Final = re.compile(r"Last (?:error:\n|Error: )(.+)")
+NCCL_RESULT: Final = re.compile(r"nccl\w+Error|NCCL (Last )?[Ee]rror")
+NCCL_MISUSE: Final = re.compile(
+    r"ncclInvalid(Usage|Argument)|invalid (usage|argument) \(run with NCCL"
+    "|no socket interface found"
+)
+_NCCL_REASON: Final = re.compile(r"(?:\nLast error:\n|\nNCCL Last Error: )(.+)")
+REASON_LINES: Final = 4
+"""How many lines torch takes for an error of NCCL, up to the beginning of its reason."""
 OF_PEER_MEMORY: Final = re.compile("Invalid access of peer GPU memory|cudaErrorContained")
 """CUDA's error 226. Healthy GPUs get it when a neighbor's rank dies in an NVLS collective, so like
 any broken connection it does not say who is at fault."""
 _OF_CONNECTION: Final = re.compile(
     "gloo(?s:.*)(Connection (closed|reset|refused)|Timed out|Broken pipe)|Dist(Network|Store)Error"
-    "|connectFullMesh|NCCL communicator was aborted|NCCL operation timed out"
+    "|connectFullMesh|NCCL communicator was aborted|NCCL operation timed out|NCCL timeout"
     r"|collective operation timeout|Aborting process on rank \d+ due to timeout"
 )
 OF_CONNECTING: Final = re.compile(
@@ -97,14 +104,29 @@ of a writer that has died without a result."""
 
 # GPUs and memory.
 
-OF_DEVICE: Final = re.compile(
-    r"(CUDA|cuDNN|cuBLAS) [eE]rror|CUBLAS_STATUS|Triton Error \[CUDA\]"
-    "|CUDA out of memory|Cuda failure.*out of memory|can't allocate memory"
+OF_RUINED_CONTEXT: Final = re.compile(
+    "an illegal memory access|an illegal instruction|misaligned address|hardware stack error"
+    "|invalid program counter|not supported on global/shared address space"
+    "|unspecified launch failure|the launch timed out and was terminated"
+    "|device-side assert triggered|uncorrectable ECC error|uncorrectable NVLink error"
+    "|Invalid access of peer GPU memory"
 )
-"""The errors after which a process cannot continue."""
-OF_ALLOCATION: Final = re.compile("MemoryError|can't allocate memory|Cuda failure.*out of memory")
+"""CUDA's words for the errors after which every call fails, whichever library quotes them."""
+OF_GPU_MEMORY: Final = re.compile(
+    "(CUDA|Cuda).*out of memory|_ALLOC(ATION)?_FAILED|Failed to CUDA (calloc|malloc|host alloc)"
+)
+"""torch quotes only NCCL's last warning, which does not say why an allocation has failed."""
+_OF_LACK: Final = rf"{OF_GPU_MEMORY.pattern}|can't allocate memory|Failed to malloc \d+ bytes"
+OF_DEVICE: Final = re.compile(
+    # NCCL words a failure to set up NVLS as "CUDA error 401 '...'".
+    r"(CUDA|CUDA driver|cuDNN|cuBLAS) [eE]rror(?! \d+ ')|CUBLAS_STATUS|Triton Error \[CUDA\]"
+    f"|{OF_RUINED_CONTEXT.pattern}|{_OF_LACK}"
+)
+"""The errors after which a process cannot continue. NCCL's other failed calls of CUDA are left to
+the pair test, since a dead peer or the fabric makes them fail on a healthy GPU."""
+OF_ALLOCATION: Final = re.compile(f"MemoryError|{_OF_LACK}")
 """The errors that a list of the process's largest tensors helps to explain."""
-_OF_MEMORY: Final = re.compile("MemoryError|out of memory|_ALLOC_FAILED|bad_alloc")
+_OF_MEMORY: Final = re.compile(f"{OF_ALLOCATION.pattern}|out of memory|bad_alloc")
 _OF_HARDWARE: Final = re.compile(r"\b(ECC|uncorrectable NVLink|Xid)\b", re.IGNORECASE)
 
 
@@ -140,10 +162,15 @@ def peer_in(text: str) -> str:
     return found[1] if found else ""
 
 
-def nccl_reason(text: str) -> str:
-    """Return the reason that torch puts at the end of an error of NCCL, or ""."""
+def with_reason_first(text: str) -> str:
+    """Return an error of NCCL as one line that begins with its reason, and others as they are."""
     found = _NCCL_REASON.search(text)
-    return found[1].strip() if found else ""
+    return f"{gist(found[1])} ({gist(text).strip()})" if found else text
+
+
+def headline(text: str) -> str:
+    """Return the `gist` of an error, with NCCL's reason, which torch puts on a later line."""
+    return with_reason_first(text) if _NCCL_REASON.search(text) else gist(text)
 
 
 def device_error(error: BaseException) -> BaseException | None:

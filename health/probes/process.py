@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from everstep.health.classify import ProcessExited, Signal
+from everstep.health.error_causes import REASON_LINES, headline
 from everstep.health.events import DeviceId
 from everstep.health.formatting import gist
 from everstep.health.liveness import Liveness
@@ -85,8 +86,8 @@ def _uncaught(lines: list[str]) -> str:
     """Return the C++ exception that aborted a process, such as a CUDA error in NCCL's watchdog."""
     aborts = (number for number, line in enumerate(lines) if line.startswith("Fatal Python error"))
     before = lines[: max(aborts, default=len(lines))][-ABORT_LINES:]
-    messages = [line.partition("what():")[2].strip() for line in before if "what():" in line]
-    return gist(messages[-1]) if messages else ""
+    _, found, message = "\n".join(before).rpartition("what():")
+    return headline("\n".join(message.splitlines()[:REASON_LINES])) if found else ""
 
 
 def error_file(log: Path) -> Path:
@@ -104,7 +105,7 @@ def read_error(record: Path) -> str:
     except (OSError, ValueError, LookupError, TypeError):
         # The worker was killed, or died while writing the record. The log and status must do.
         return ""
-    return gist(str(message))
+    return headline(str(message))
 
 
 def is_stopped(pid: int, proc: Path = PROC) -> bool:

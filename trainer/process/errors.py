@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.run_files.redaction import redacted
-from everstep.health.error_causes import OF_ALLOCATION, OF_PEER_MEMORY, device_error
+from everstep.health.error_causes import OF_ALLOCATION, OF_RUINED_CONTEXT, device_error
 
 UNKNOWN_GROUP = "is not initialized in the world group map"
 """Part of a torch error that would hide the real one. When a collective raises, torch tries to log
@@ -39,12 +39,12 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
         if UNKNOWN_GROUP in str(error):
             error = error.__context__ or error
         error = device_error(error) or error
-        if OF_ALLOCATION.search(repr(error)):
-            error = MemoryError(f"out of memory; the largest tensors: {_largest()}. {error}")
-        elif device_error(error) and (of_neighbor := _peer_memory_error()):
-            error = of_neighbor
+        if device_error(error) and (of_context := _error_of_context()):
+            error = of_context
             # The worker looks for it in the log.
             print(f"\n{type(error).__name__}: {error}", file=sys.stderr, flush=True)
+        elif OF_ALLOCATION.search(repr(error)):
+            error = MemoryError(f"out of memory; the largest tensors: {_largest()}. {error}")
         # torch's own writer would load torch before a script has set its variables.
         extra = {"py_callstack": traceback.format_exc(), "timestamp": str(int(time.time()))}  # noqa: TID251
         message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
@@ -70,14 +70,17 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
         raise
 
 
-def _peer_memory_error() -> RuntimeError | None:
-    """Return CUDA's error 226 if it has ruined the context. cuBLAS and cuDNN do not name it."""
+def _error_of_context() -> RuntimeError | None:
+    """Return the error that has ruined the CUDA context, if one has.
+
+    cuBLAS, cuDNN and NCCL do not name it, and may call it a failed allocation.
+    """
     cuda = sys.modules.get("torch.cuda")
     try:
         if cuda is not None and cuda.is_initialized():
             cuda.current_stream().query()
     except RuntimeError as error:
-        if OF_PEER_MEMORY.search(str(error)):
+        if OF_RUINED_CONTEXT.search(str(error)):
             return error
     return None
 

@@ -94,9 +94,12 @@ def test_a_device_assert_that_follows_its_rank_halts_with_a_checkpoint(tmp_path,
     assert saved == len(job.run.steps) >= 2
 
 
-def test_a_job_that_does_not_fit_on_fewer_replicas_saves_and_waits(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "trouble", ["memory", pytest.param("nccl memory", marks=pytest.mark.chaos)]
+)
+def test_a_job_that_does_not_fit_on_fewer_replicas_saves_and_waits(tmp_path, monkeypatch, trouble):
     """Until it loses a GPU, it also trains on while threads of its script raise."""
-    monkeypatch.setenv("TROUBLE", "memory")
+    monkeypatch.setenv("TROUBLE", trouble)
     job = run_job(
         tmp_path,
         SMALL,

@@ -18,22 +18,13 @@ from torch.distributed import DistBackendError, Store
 
 from everstep.trainer.emulator import hardware, memory, start_costs
 from everstep.trainer.emulator.library import Hold, library
+from everstep.trainer.emulator.nccl import words
 from everstep.trainer.emulator.nccl.links import Interrupted, Links, Message, Mismatch
 from everstep.trainer.emulator.nccl.operations import Operation
 from everstep.trainer.emulator.reports import report
 
 LINK_BYTES = 4 << 20
 """What a new connection needs of the memory that torch's cache has not reserved."""
-OUT_OF_MEMORY = (
-    "NCCL error: unhandled cuda error (run with NCCL_DEBUG=INFO for details)\n"
-    "ncclUnhandledCudaError: Call to CUDA function failed.\n"
-    "Last error:\nCuda failure 2 'out of memory'"
-)
-UNREACHABLE = (
-    "NCCL error: unhandled system error (run with NCCL_DEBUG=INFO for details)\n"
-    "ncclSystemError: System call (e.g. socket, malloc) or external library call failed or "
-    "device error.\nLast error:\nCall to ibv_modify_qp failed with error Connection timed out"
-)
 CONTAINED = b"Invalid access of peer GPU memory over nvlink or a hardware error"
 NVLS_OPERATIONS = ("all_reduce", "all_gather", "reduce_scatter")
 
@@ -100,7 +91,7 @@ class Communicator:
         receives = [message for each in operations for message in each.receives]
         with self._launching:
             if self._aborted.is_set():
-                raise DistBackendError("NCCL communicator was aborted")
+                raise DistBackendError(words.ABORTED)
             self._stream = self._stream or torch.cuda.Stream(next(iter(devices)))
             if devices != {self._stream.device}:
                 raise ValueError(f"A group on {self._stream.device} got tensors on {devices}")
@@ -143,7 +134,7 @@ class Communicator:
         if self._thread and not (outgoing or incoming):
             return
         if memory.free() < LINK_BYTES:
-            raise DistBackendError(OUT_OF_MEMORY)
+            raise DistBackendError(words.OUT_OF_MEMORY)
         seconds = float(os.environ.get("TORCH_NCCL_NONBLOCKING_TIMEOUT", 1800))
         deadline = None if self._blocking else time.monotonic() + seconds
         try:
@@ -154,15 +145,17 @@ class Communicator:
                 self._thread.start()
             self._links.connect(outgoing, incoming, deadline)
         except Interrupted:
-            raise DistBackendError("NCCL communicator was aborted") from None
+            raise DistBackendError(words.ABORTED) from None
         except (ConnectionError, TimeoutError) as error:
+            text = words.TIMED_OUT if isinstance(error, TimeoutError) else words.REFUSED
             # In a connected group, NCCL keeps trying to reach a peer that refuses.
             if self._thread and deadline:
-                self._aborted.wait(deadline - time.monotonic())
+                is_aborted = self._aborted.wait(deadline - time.monotonic())
+                text = words.ABORTED if is_aborted else words.TIMED_OUT
             self.interrupt()
-            raise DistBackendError(f"NCCL error: cannot connect to a peer: {error}") from None
+            raise DistBackendError(text) from None
         if self._links.symptom(receives) == "error":
-            raise DistBackendError(UNREACHABLE)
+            raise DistBackendError(words.UNREACHABLE)
 
     def _run(self) -> None:
         while kernel := self._kernels.get():

@@ -15,12 +15,12 @@ from everstep.elastic.snapshots import client
 from everstep.health.error_causes import (
     NCCL_MISUSE,
     NCCL_RESULT,
+    OF_DEVICE,
     ErrorCause,
     cause_in,
     chain_of,
-    nccl_reason,
+    with_reason_first,
 )
-from everstep.health.formatting import gist
 from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost
 
@@ -92,9 +92,7 @@ def classify(error: BaseException) -> tuple[ErrorCause, str]:
     if isinstance(error, MustNotTrain):
         return ErrorCause.REFUSAL, str(error).encode(errors="replace").decode()
     cause, evidence = _find_cause(error)
-    text = describe(evidence)
-    if cause is ErrorCause.NCCL and (reason := nccl_reason(text)):
-        text = f"{reason} ({gist(text).strip()})"
+    text = with_reason_first(describe(evidence))
     return cause, text if evidence is error else f"{text}, which led to {describe(error)}"
 
 
@@ -150,7 +148,10 @@ def _own_cause(error: BaseException) -> ErrorCause:
     if NCCL_MISUSE.search(text):
         return ErrorCause.SCRIPT
     match error:
-        case dist.DistError() if NCCL_RESULT.search(text):
+        case RuntimeError() if OF_DEVICE.search(text):
+            return cause_in(text)
+        # torch's backend nccl2 raises plain RuntimeErrors.
+        case RuntimeError() if NCCL_RESULT.search(text):
             return ErrorCause.NCCL
         case dist.DistError() | RendezvousLost():
             return ErrorCause.CONNECTION

@@ -18,7 +18,14 @@ from typing import Final
 from everstep.elastic.config.command_line import last_values
 from everstep.elastic.linux.spool import own_output_size
 from everstep.health.classify import CRASH_SIGNALS
-from everstep.health.error_causes import OF_BACKEND, OF_DEVICE, OF_PEER_MEMORY, cause_in
+from everstep.health.error_causes import (
+    OF_BACKEND,
+    OF_DEVICE,
+    OF_PEER_MEMORY,
+    REASON_LINES,
+    cause_in,
+    with_reason_first,
+)
 from everstep.health.formatting import gist
 
 # How far back an error may be. After an abort, the stacks of all threads follow it.
@@ -79,10 +86,10 @@ def cause_of(status: int, output: Sequence[str]) -> tuple[Cause, str]:
     """Return why a command failed, and the line of its `output` that tells most about it."""
     if of_neighbor := _peer_memory_error(status, output):
         return Cause.PEER, of_neighbor
-    lines = [_RANK.sub("", line) for line in output if line.strip()]
     # torch prints warnings of its own after a traceback.
-    error = next(filter(_EXCEPTION.match, reversed(lines)), "")
-    said = gist((error or "".join(lines[-1:])).strip())
+    error = next(reversed(_errors_in(output)), "")
+    last_line = next(filter(str.strip, reversed(output)), "")
+    said = gist(error or _RANK.sub("", last_line))
     # NCCL's watchdog aborts the process, both for a CUDA error and for a peer that is gone.
     if status > 0 or status == -signal.SIGABRT:
         if OF_DEVICE.search(error):
@@ -110,8 +117,15 @@ def _peer_memory_error(status: int, output: Sequence[str]) -> str:
     """Return CUDA's error 226, or "". It ruins the context, and so explains any later error."""
     if status <= 0 and -status not in CRASH_SIGNALS:
         return ""
-    errors = filter(_EXCEPTION.match, (_RANK.sub("", line) for line in output))
-    return gist(next(filter(OF_PEER_MEMORY.search, errors), ""))
+    return gist(next(filter(OF_PEER_MEMORY.search, _errors_in(output)), ""))
+
+
+def _errors_in(output: Sequence[str]) -> list[str]:
+    """Return a line for each exception in `output`."""
+    lines = [_RANK.sub("", line) for line in output]
+    starts = (number for number, line in enumerate(lines) if _EXCEPTION.match(line))
+    texts = ("\n".join(lines[start : start + REASON_LINES]) for start in starts)
+    return [with_reason_first(text).partition("\n")[0] for text in texts]
 
 
 def _crashed_statement(output: Sequence[str]) -> str:

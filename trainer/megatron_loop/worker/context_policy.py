@@ -9,19 +9,18 @@ and when free memory shrinks (`standby_context`). Only the end of its process fr
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterable
 from typing import Final
 
 from everstep.elastic.protocol.bans import STANDBY_CONTEXTS
 from everstep.elastic.protocol.messages import PeakSettled
 from everstep.elastic.protocol.plan import Plan
+from everstep.health.error_causes import OF_GPU_MEMORY
 from everstep.health.events import DeviceId
 
 MIN_MARGIN_BYTES: Final = 4 << 30
 SUSPECT_SECONDS: Final = 60.0
 """How long a rank may take to die of an allocation that failed before its standby gave way."""
-_OF_GPU_MEMORY: Final = re.compile("(CUDA|Cuda).*out of memory|_ALLOC_FAILED")
 
 
 def margin_of(total: int) -> int:
@@ -78,7 +77,7 @@ class ContextPolicy:
     def takes_blame(self, output: Iterable[str], now: float, *, is_held: bool) -> bool:
         """Return, once, whether a rank that has crashed with `output` may have lacked memory."""
         was_held = is_held or now < self._ran_short_at + SUSPECT_SECONDS
-        if not (was_held and any(map(_OF_GPU_MEMORY.search, output))):
+        if not (was_held and any(map(OF_GPU_MEMORY.search, output))):
             return False
         self.ran_short(now - SUSPECT_SECONDS)
         return True

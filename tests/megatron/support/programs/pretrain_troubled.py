@@ -7,6 +7,7 @@
 - hiccup: the same with a KeyError.
 - assert: rank 0 has a device-side assert in iteration 4.
 - memory: a single replica runs out of memory, and a logger's thread raises with two.
+- nccl memory: the same, but in NCCL.
 - nan: the update of iteration 4 leaves a NaN in a master weight of rank 1, the first time.
 """
 
@@ -21,6 +22,8 @@ import torch
 from megatron.core.models.gpt import GPTModel
 from megatron.core.optimizer.optimizer import ChainedOptimizer
 from megatron.training.global_vars import get_train_state
+
+from everstep.trainer.emulator.nccl.words import OUT_OF_MEMORY
 
 TROUBLE = os.environ["TROUBLE"]
 
@@ -86,6 +89,8 @@ def forward(model, *args, **kwargs):
         if torch.distributed.get_world_size() == 1:
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.50 GiB.")
         threading.Thread(target=look_up_the_label).start()
+    if TROUBLE == "nccl memory" and torch.distributed.get_world_size() == 1:
+        raise torch.distributed.DistBackendError(OUT_OF_MEMORY)
     if TROUBLE == "drift":
         logits = logits * (model.counting() + model.scaling(logits))
     return logits

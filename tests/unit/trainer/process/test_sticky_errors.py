@@ -1,4 +1,4 @@
-"""A rank that fails in cuBLAS asks CUDA whether a dying neighbor has ruined its context."""
+"""A rank that fails in cuBLAS or NCCL asks CUDA whether another error has ruined its context."""
 
 import sys
 import threading
@@ -11,18 +11,23 @@ from everstep.trainer.process import errors
 
 CUBLAS = "CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling cublasGemmEx"
 CONTAINED = "CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"
+ECC = "CUDA error: uncorrectable ECC error encountered"
+ASSERT = "CUDA error: device-side assert triggered"
+CAPTURING = "CUDA error: operation not permitted when stream is capturing"
 
 
 @pytest.mark.parametrize(
     ("raised", "sticky", "recorded"),
     [
         (CUBLAS, RuntimeError(CONTAINED), CONTAINED),
-        (CUBLAS, RuntimeError("CUDA error: an illegal memory access"), CUBLAS),
+        ("NCCL Last Error: Failed to CUDA calloc async 4 bytes", RuntimeError(ECC), ECC),
+        ("CUDA error: CUBLAS_STATUS_ALLOC_FAILED", RuntimeError(ASSERT), ASSERT),
+        (CUBLAS, RuntimeError(CAPTURING), CUBLAS),
         (CUBLAS, None, CUBLAS),
         ("a bug", RuntimeError(CONTAINED), "a bug"),
     ],
 )
-def test_only_error_226_replaces_a_librarys_error(
+def test_the_error_that_ruined_the_context_replaces_a_librarys(
     tmp_path, monkeypatch, capsys, raised, sticky, recorded
 ):
     cuda = Mock()
