@@ -12,14 +12,11 @@ from __future__ import annotations
 import json
 import mmap
 import os
-import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
-
-from everstep.elastic.run_files.lines import replace_file
 
 Rows = list[tuple[int, dict[str, Any]]]
 """Values that were logged to W&B, each with its step."""
@@ -53,14 +50,6 @@ class Attempt(NamedTuple):
         return bool(has_same_options and header.get("generation", 0) >= self.first_generation)
 
 
-class WandbRun(NamedTuple):
-    """The W&B run of an attempt. The ID of the job's first run is the `group` of all."""
-
-    id: str
-    group: str
-    first_step: int = 0
-
-
 class LoggedSteps:
     """The files in `folder` that record what each iteration logged to TensorBoard and W&B.
 
@@ -74,38 +63,22 @@ class LoggedSteps:
         number = int(self._earlier[0].stem) + 1 if self._earlier else 0
         self._path = folder / f"{number:06}.jsonl"
 
-    def wandb_run(self, attempt: Attempt) -> WandbRun:
-        """Return the W&B run to log to. Going back takes a new one, as W&B replaces no step."""
-        first = self._first_wandb_id()
-        path = self._folder / "wandb-run.json"
-        if left := self._left_behind(attempt):
-            # If this process dies before it trains, the next one arrives at the same ID.
-            run = WandbRun(f"{first}-{int(left.stem) + 1}", first, attempt.iteration + 1)
-            replace_file(path, json.dumps(run._asdict()).encode())
-            return run
-        with suppress(FileNotFoundError, ValueError, TypeError):
-            return WandbRun(**json.loads(path.read_bytes()))
-        return WandbRun(first, first)
+    @property
+    def is_first(self) -> bool:
+        """Whether no earlier process has logged."""
+        return not self._earlier
 
-    def _left_behind(self, attempt: Attempt) -> Path | None:
-        """Return the file of the last process that trained, if `attempt` has gone back from it."""
+    def left_behind(self, attempt: Attempt) -> str:
+        """Return the name of the last process that trained, if `attempt` has gone back from it."""
         for path in self._earlier:
             header = _header(path)
             if "begins" not in header:
                 continue
             iterations = (mark.iteration for _, mark in _marks_backwards(path))
             if attempt.includes(header) or next(iterations, header["begins"]) <= attempt.iteration:
-                return None
-            return path
-        return None
-
-    def _first_wandb_id(self) -> str:
-        path = self._folder / "wandb-run-id"
-        with suppress(FileNotFoundError):
-            if known := path.read_text().strip():
-                return known
-        path.write_text(chosen := secrets.token_hex(4))
-        return chosen
+                return ""
+            return path.stem
+        return ""
 
     def note(self, **header: str | int) -> None:
         """Append header fields to this process's record of what it has logged.
@@ -119,11 +92,12 @@ class LoggedSteps:
         """Record what finished iterations have logged, and sync the file to survive a node loss."""
         self._append(marks)
 
-    def offline_files(self, attempt: Attempt) -> list[Path]:
-        """Return the offline W&B files of the attempt's earlier processes."""
+    def offline_files(self, attempt: Attempt, run_id: str) -> list[Path]:
+        """Return the files that the attempt's earlier processes wrote for an offline W&B run."""
         paths = (path for path in self._earlier if not path.with_suffix(".kept").exists())
         headers = filter(attempt.includes, map(_header, paths))
-        return [Path(header["offline_file"]) for header in headers if "offline_file" in header]
+        files = (Path(header.get("offline_file", "")) for header in headers)
+        return [path for path in files if path.name == f"run-{run_id}.wandb"]
 
     def roll_back(self, iteration: int, attempt: Attempt, curves: Path | None) -> None:
         """Remove from the record what earlier processes logged after `iteration`.

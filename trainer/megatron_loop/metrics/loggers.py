@@ -4,7 +4,7 @@ The last rank logs as in stock Megatron, and adds the speed, the memory and what
 Before an iteration's snapshot is committed, a background thread syncs the iteration's events to
 disk and records them in `logged_steps`. After a restart, the new last rank, on whichever node,
 truncates the event files to the iteration that it loaded, unless the run has gone back. It also
-resumes the W&B run and sends the missing steps. A run that has gone back gets a new one instead.
+opens the job's W&B run (`wandb_runs`, `wandb_client`) and sends the missing steps.
 
 W&B cannot discard a step, so it keeps the first values of a step that is redone. If ranks
 recover in place, a step's values may be the garbage of an aborted collective (`soundness`). They
@@ -37,6 +37,15 @@ from everstep.trainer.megatron_loop.base.errors import CannotStay
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps, Mark, Rows
 from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
+from everstep.trainer.megatron_loop.metrics.wandb_client import (
+    RESUME_SECONDS,
+    RETRY_SECONDS,
+    Client,
+    Relay,
+    first_line,
+    kill_uploader,
+)
+from everstep.trainer.megatron_loop.metrics.wandb_runs import StoredRun, WandbRun, choose, new_id
 from everstep.trainer.script.training_options import training_options
 
 PATIENCE_SECONDS = 2.0
@@ -46,6 +55,8 @@ CLOSING_SECONDS = 60.0
 """The time that the end of the script waits for the logs to reach the disk."""
 LEAVING_SECONDS = 10.0
 """The time that the loggers get to end with a plan, after which a new process is faster."""
+KILLED_SECONDS = 5.0
+"""The time that W&B then gets to notice that its own process was killed."""
 RECORD_FRAME_BYTES = 16
 """The size of the framing around each event in an event file: a length and two checksums."""
 
@@ -100,6 +111,7 @@ class Loggers:
         self._event_bytes = 0
         self._wandb: Any = None
         self._run: Any = None
+        self._relay: Relay | None = None
         self._first_missing = 0
         """The first step that the W&B run lacked when it was resumed."""
         self._first_step = 0
@@ -148,35 +160,87 @@ class Loggers:
         def init(call: Call) -> Any:
             if self._run is not None:
                 return call()
-            given = call.arguments
-            with self._recording() as record:
-                if record and not _is_chosen("id", given):
-                    ours = record.wandb_run(self._find_attempt())
-                    self._first_step = ours.first_step
-                    given["id"] = ours.id
-                    if not _is_chosen("group", given):
-                        given["group"] = ours.group
-            given["resume"] = given.get("resume") or "allow"
-            run = call()
-            # W&B ignores steps in its shared mode.
-            if run.settings.mode in ("disabled", "shared"):
+            client = Client(wandb, call)
+            if client.value("mode") == "disabled":
+                return call()
+            run = self._open_wandb(client)
+            # W&B ignores steps in its shared mode, and disables itself if nobody logs in.
+            if self._relay is None and run.settings.mode in ("disabled", "shared"):
                 return run
-            self._first_missing = run.step
+            if self._relay is None:
+                self._first_missing = run.step
+            else:
+                around(run, "log", self._pass_on)
+                wandb.log = run.log
             self._run = run
             self._wandb = wandb
             # `wandb.init` has just replaced `wandb.log` with the run's method.
             around(wandb, "log", self._log)
             for name in ("log", "finish") if self._interruption else ():
                 around(run, name, self._after_held)
-            around(run, "finish", self._after_last_incidents)
+            around(run, "finish", self._after_last_values)
+            around(run, "log_artifact", _unless_wandb_fails)
             # This runs before the exit handler with which W&B ends the run.
-            atexit.register(self._send_held)
+            atexit.register(self._send_rest)
             with self._recording() as record:
-                if record and run.offline:
+                if record and self._is_offline:
                     record.note(offline_file=str(Path(run.settings.sync_file).absolute()))
             return run
 
         hooks.replace(wandb, "init", wrap(wandb.init, init))
+
+    def _open_wandb(self, client: Client) -> Any:
+        """Return the job's W&B run, or an offline one that stands in for it."""
+        request = client.request()
+        attempt = self._find_attempt()
+        stored = StoredRun(self._folder, request.name)
+        last, is_copy, left, seconds = None, False, "", None
+        is_read = False
+        with self._recording() as record:
+            if record:
+                seconds = None if record.is_first else RESUME_SECONDS
+                last, is_copy = stored.read()
+                left = record.left_behind(attempt)
+                is_read = True
+        ours = choose(request, last, attempt.iteration, left, is_copy=is_copy, unused=new_id())
+
+        def keep(run: WandbRun) -> None:
+            self._first_step = run.first_step
+            if is_read:
+                with self._recording():
+                    stored.write(run)
+
+        def open_run(seconds: float | None, **settings: Any) -> Any:
+            run, opened = client.open(ours, attempt.iteration, seconds, **settings)
+            if opened != ours:
+                keep(opened)
+            return run
+
+        def connect() -> tuple[Any, Rows]:
+            run = open_run(RETRY_SECONDS, silent=True)
+            with self._recording() as record:
+                return run, record.rows_from(max(run.step, self._first_step)) if record else []
+            return run, []
+
+        keep(ours)
+        try:
+            return open_run(seconds)
+        except Exception as error:
+            stand_in = client.open_stand_in(ours)
+            say(
+                "WARNING: Training continues, and logs offline until W&B opens the job's run: "
+                + first_line(error),
+                err=True,
+            )
+        if client.value("mode") != "shared":
+            client.go_beside(stand_in)
+            self._relay = Relay(connect)
+        return stand_in
+
+    @property
+    def _is_offline(self) -> bool:
+        """Whether the user has chosen W&B's offline mode."""
+        return self._run is not None and self._run.offline and self._relay is None
 
     def begin(self, iteration: int) -> None:
         """Make this attempt's logs end exactly at `iteration`, where training resumes."""
@@ -184,18 +248,22 @@ class Loggers:
             return
         self._iteration = iteration
         if self._follower is not None:
-            self._follower.start(self._writer and self._writer.log_dir, self._run)
+            self._follower.start(self._writer and self._writer.log_dir, self._relay or self._run)
         if (last := self._first_missing - 1) > iteration:
             say(f"W&B already has the iterations up to {last}, and keeps their values.")
+        self._resume_logs(iteration)
+        if self._relay is not None:
+            self._relay.start()
+
+    def _resume_logs(self, iteration: int) -> None:
         with self._recording() as record:
             if record is None:
                 return
             attempt = self._find_attempt()
             record.note(begins=iteration, generation=attempt.generation, options=attempt.options)
-            is_offline = self._run is not None and self._run.offline
-            offline_files = record.offline_files(attempt) if is_offline else []
+            offline_files = record.offline_files(attempt, self._run.id) if self._is_offline else []
             record.roll_back(iteration, attempt, self._event_file and self._event_file.parent)
-            if self._run is None:
+            if self._run is None or self._relay is not None:
                 return
             # An offline run begins empty, so it gets its whole history.
             for step, row in record.rows_from(max(self._first_missing, self._first_step)):
@@ -258,10 +326,12 @@ class Loggers:
 
     def plan_ends(self) -> None:
         """End the writers, so that the next last rank can take over. Raises CannotStay."""
-        atexit.unregister(self._send_held)
+        atexit.unregister(self._send_rest)
         self._held.clear()
         ended = self._thread.submit(self._end_writers)
-        if wait([ended], LEAVING_SECONDS).not_done:
+        # In an outage, W&B retries its uploads for good. The next process sends those rows again.
+        is_late = wait([ended], LEAVING_SECONDS).not_done
+        if is_late and (not kill_uploader() or wait([ended], KILLED_SECONDS).not_done):
             raise CannotStay(f"TensorBoard or W&B did not close within {LEAVING_SECONDS:.0f} s")
         self._thread.shutdown()
         ended.result()
@@ -271,15 +341,28 @@ class Loggers:
         if self._writer is not None:
             self._writer.close()
         if self._run is not None:
-            self._run.finish()
-            self._wandb.teardown()
+            for end in self._run.finish, self._wandb.teardown:
+                with suppress(Exception, SystemExit):  # Both raise once W&B's process is dead.
+                    end()
 
     def _stop_following(self, *, after_reading: bool) -> None:
         if self._follower is not None:
             self._follower.stop(after_reading=after_reading)
 
-    def _after_last_incidents(self, call: Call) -> Any:
+    def _after_last_values(self, call: Call) -> Any:
         self._stop_following(after_reading=True)
+        self._send_rest()
+        return call()
+
+    def _send_rest(self) -> None:
+        self._send_held()
+        if self._relay is not None:
+            self._relay.end(CLOSING_SECONDS)
+
+    def _pass_on(self, call: Call) -> Any:
+        if self._relay is not None:
+            given = call.arguments
+            self._relay.add(given.get("step"), _numbers(given["data"]), given.get("commit"))
         return call()
 
     def _after_held(self, call: Call) -> Any:
@@ -301,10 +384,7 @@ class Loggers:
             data = call.arguments["data"] = {name: _plain(value) for name, value in data.items()}
             if not self._rows or self._rows[-1][0] != step:
                 self._rows.append((int(step), {}))
-            numbers = {
-                name: value for name, value in data.items() if isinstance(value, int | float)
-            }
-            self._rows[-1][1].update(numbers)
+            self._rows[-1][1].update(_numbers(data))
         # W&B already has the earlier steps, and would print a warning for each value.
         if step is not None and step < self._first_missing:
             return
@@ -355,12 +435,20 @@ class Loggers:
             )
 
 
-def _is_chosen(name: str, arguments: dict[str, Any]) -> bool:
-    """Return whether the user has set the "id" or the "group" for this call of `wandb.init`."""
-    setting = f"run_{name}"
-    settings = arguments.get("settings") or {}
-    value = settings.get(setting) if isinstance(settings, dict) else getattr(settings, setting, "")
-    return bool(arguments.get(name) or value or os.environ.get(f"WANDB_{setting.upper()}"))
+def _unless_wandb_fails(call: Call) -> Any:
+    """Megatron logs each checkpoint as an artifact, for which a new client must first log in."""
+    from wandb import Error
+
+    try:
+        return call()
+    except Error as error:
+        say(f"WARNING: Cannot log an artifact to W&B: {first_line(error)}", err=True)
+        return call.arguments["artifact_or_path"]
+
+
+def _numbers(data: dict[str, Any]) -> dict[str, Any]:
+    values = ((name, _plain(value)) for name, value in data.items())
+    return {name: value for name, value in values if isinstance(value, int | float)}
 
 
 def _plain(value: Any) -> Any:

@@ -32,7 +32,9 @@ class Service:
         """The module `wandb` of one process. It uploads only when it is told to."""
         wandb = SimpleNamespace()
 
-        def init(id: str | None = None, resume: str | None = None, group: str | None = None) -> Any:
+        def init(
+            id: str | None = None, resume: str | None = None, group: str | None = None, **_: Any
+        ) -> Any:
             assert id and resume == "allow"
             self.groups.add(group)
             stored = self.runs.setdefault(id, {})
@@ -48,7 +50,13 @@ class Service:
             settings = SimpleNamespace(mode="online")
             wandb.teardown, finish = list, lambda: stored.update(rows)
             return SimpleNamespace(
-                log=log, finish=finish, step=first, offline=False, settings=settings
+                id=id,
+                log_artifact=log,
+                log=log,
+                finish=finish,
+                step=first,
+                offline=False,
+                settings=settings,
             )
 
         wandb.init = init
@@ -181,16 +189,10 @@ def test_a_skipped_batch_and_new_flags_keep_the_wandb_run(tmp_path: Path) -> Non
     assert losses_by_run(service) == [{1: 1, 2: 2, 3: 3, 4: 4}]
 
 
-def test_the_users_wandb_group_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("WANDB_RUN_GROUP", "ablations")
-    train(tmp_path, service := Service(), 0, 1, 1.0)
-    assert service.groups == {None}
-
-
-def test_an_offline_wandb_run_replaces_only_those_of_its_own_attempt(tmp_path: Path) -> None:
-    LoggedSteps(tmp_path).note(offline_file="diverged", begins=0, generation=1)
-    LoggedSteps(tmp_path).note(offline_file="killed", begins=4, generation=2)
-    assert LoggedSteps(tmp_path).offline_files(Attempt(3, 2)) == [Path("killed")]
+def test_an_offline_wandb_run_replaces_only_those_of_its_own_attempt_and_id(tmp_path: Path) -> None:
+    for generation, path in enumerate(["diverged/run-a", "original/run-b", "killed/run-a"], 1):
+        LoggedSteps(tmp_path).note(offline_file=f"{path}.wandb", begins=0, generation=generation)
+    assert LoggedSteps(tmp_path).offline_files(Attempt(4, 2), "a") == [Path("killed/run-a.wandb")]
 
 
 def test_skipping_one_batch_logs_no_iteration_twice(tmp_path: Path) -> None:
