@@ -160,6 +160,9 @@ def _stored(
     last = read_last_load(save) if is_own else None
     # If --load equals --save, the checkpoint may be the user's initial one.
     may_be_initial = is_same_folder(load.folder, save) and not (history.checkpoints or abandoned)
+    if snapshot and not (load.step or load.renumbers) and (saved or 0) > history.first_iteration:
+        # The plain command has continued a run that had only snapshots.
+        may_be_initial = False
     has_checkpoints = (
         bool(saved) and is_same_job and not (may_be_initial and tracked_iteration(save))
     )

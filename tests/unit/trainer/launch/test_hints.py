@@ -11,6 +11,7 @@ from everstep.elastic.allocation.node_membership import NodeInfo, with_read_prob
 from everstep.elastic.launch.joining import next_launch, started_file, stored_relaunch
 from everstep.elastic.protocol.keys import encode, file_key, stop_key
 from everstep.elastic.protocol.messages import Relaunch, Stop
+from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.facts import (
@@ -26,6 +27,7 @@ from everstep.trainer.inspection import update
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.reading import earlier_facts
 from everstep.trainer.launch.reading.job_code import open_script
+from everstep.trainer.launch.resuming.resume import look_at_save
 from everstep.trainer.launch.starting.prepare import RunRefused, all_settings, prepare
 from everstep.trainer.megatron_loop.rank.differences import Comparison
 from tests.unit.trainer.launch.launch_clock import clock  # noqa: F401
@@ -120,6 +122,15 @@ def test_a_job_gets_all_its_settings_back_with_its_hooks(job):  # noqa: F811
     plain = relaunched(config, Relaunch("it fails", error="it fails"))
     request = Relaunch("it has saved", settings=json.dumps(settings_of_hooks(all_settings(config))))
     assert relaunched(plain, request) == relaunched(config, request) == config
+
+
+def test_a_run_with_only_a_snapshot_continues_from_the_plain_commands_checkpoint(job):  # noqa: F811
+    job.has_run(9, "snapshot_written")
+    job.has_snapshot(SnapshotId(1, 8))
+    saved(job.save, 10)
+    config = job.config(f"megatron.load.folder={job.save}")
+    found = look_at_save(config, job.run_dir, new=False, seconds=0)
+    assert (found.iteration, found.checkpoint.step) == (10, 9)
 
 
 def test_a_run_that_gives_up_its_hooks_keeps_its_directory_through_a_requeue(job):  # noqa: F811
