@@ -18,9 +18,15 @@ from torch.distributed import DistBackendError, Store
 
 from everstep.trainer.emulator import hardware, memory, start_costs
 from everstep.trainer.emulator.library import Hold, library
-from everstep.trainer.emulator.nccl import words
 from everstep.trainer.emulator.nccl.links import Interrupted, Links, Message, Mismatch
 from everstep.trainer.emulator.nccl.operations import Operation
+from everstep.trainer.emulator.nccl.words import (
+    ABORTED,
+    OUT_OF_MEMORY,
+    REFUSED,
+    TIMED_OUT,
+    UNREACHABLE,
+)
 from everstep.trainer.emulator.reports import report
 
 LINK_BYTES = 4 << 20
@@ -91,7 +97,7 @@ class Communicator:
         receives = [message for each in operations for message in each.receives]
         with self._launching:
             if self._aborted.is_set():
-                raise DistBackendError(words.ABORTED)
+                raise DistBackendError(ABORTED)
             self._stream = self._stream or torch.cuda.Stream(next(iter(devices)))
             if devices != {self._stream.device}:
                 raise ValueError(f"A group on {self._stream.device} got tensors on {devices}")
@@ -134,7 +140,7 @@ class Communicator:
         if self._thread and not (outgoing or incoming):
             return
         if memory.free() < LINK_BYTES:
-            raise DistBackendError(words.OUT_OF_MEMORY)
+            raise DistBackendError(OUT_OF_MEMORY)
         seconds = float(os.environ.get("TORCH_NCCL_NONBLOCKING_TIMEOUT", 1800))
         deadline = None if self._blocking else time.monotonic() + seconds
         try:
@@ -145,17 +151,17 @@ class Communicator:
                 self._thread.start()
             self._links.connect(outgoing, incoming, deadline)
         except Interrupted:
-            raise DistBackendError(words.ABORTED) from None
+            raise DistBackendError(ABORTED) from None
         except (ConnectionError, TimeoutError) as error:
-            text = words.TIMED_OUT if isinstance(error, TimeoutError) else words.REFUSED
+            text = TIMED_OUT if isinstance(error, TimeoutError) else REFUSED
             # In a connected group, NCCL keeps trying to reach a peer that refuses.
             if self._thread and deadline:
                 is_aborted = self._aborted.wait(deadline - time.monotonic())
-                text = words.ABORTED if is_aborted else words.TIMED_OUT
+                text = ABORTED if is_aborted else TIMED_OUT
             self.interrupt()
             raise DistBackendError(text) from None
         if self._links.symptom(receives) == "error":
-            raise DistBackendError(words.UNREACHABLE)
+            raise DistBackendError(UNREACHABLE)
 
     def _run(self) -> None:
         while kernel := self._kernels.get():
