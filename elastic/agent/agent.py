@@ -5,10 +5,10 @@ agent keeps its registration record under its lease, and reports failures. When 
 orders the workers to stop (`Quiesce`), the agent answers once for all of them. It passes the
 leader's commands on to the workers.
 
-An agent's *life* ends when its record disappears, either because the lease expired while the store
-was unreachable or because the leader removed the node. The job then continues without the node. The
-agent kills its workers and starts a new life with new workers. It never adopts processes from an
-earlier life. Its snapshots stay, however (`elastic.agent.snapshot_keeper`).
+An agent's *life* ends when the job has continued without the node, because its lease expired or it
+did not answer (`elastic.agent.registration`). The agent then kills its workers and starts a new
+life with new workers. It never adopts processes from an earlier life. Its snapshots stay, however
+(`elastic.agent.snapshot_keeper`).
 
 An error in a side job, such as a probe, is only logged. Any other error ends the life, because the
 agent may no longer know the state of its workers. It saves its snapshots, and starts a new one.
@@ -39,6 +39,7 @@ from everstep.elastic.agent.hardware import NodeHardware
 from everstep.elastic.agent.job_token import join_token
 from everstep.elastic.agent.machine import AgentMachine, DeviceState, State
 from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
+from everstep.elastic.agent.registration import Dropped, Registration
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.faults.injection import injected
@@ -46,7 +47,6 @@ from everstep.elastic.faults.schema import Fault, fires_once
 from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.keys import (
-    agent_key,
     decode,
     encode,
     job_prefix,
@@ -74,10 +74,8 @@ from everstep.elastic.store.port import (
     AlreadyExists,
     Change,
     Lease,
-    LeaseLost,
     Store,
     StoreRefused,
-    create_when_free,
 )
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hardware import HardwareHealth
@@ -320,7 +318,7 @@ class Agent:
 
 
 class _Life:
-    """One registration of an agent (a *life*), which ends when its record in the store is gone."""
+    """One registration of an agent (a *life*), which ends when the job has dropped it."""
 
     def __init__(
         self,
@@ -349,11 +347,16 @@ class _Life:
         self._errors = ErrorLog(spec.logs)
         self._failures = failures
         self._follows_progress = self._has_new_faults = False
-        self.lease: Lease | None = None
+        self._registration: Registration | None = None
         self._timers: dict[Timer | events.Retry, asyncio.TimerHandle] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._loop = asyncio.get_running_loop()
         self._end: asyncio.Future[Departure | None] = self._loop.create_future()
+
+    @property
+    def lease(self) -> Lease | None:
+        """The agent's latest lease, once it has registered."""
+        return self._registration.lease if self._registration is not None else None
 
     @property
     def lease_seconds(self) -> float:
@@ -402,11 +405,12 @@ class _Life:
             spec.absent,
         )
         self._processes.rendezvous = self.machine.record.rendezvous
-        lease = await store.lease(spec.health.lease_seconds)
+        seconds = spec.health.lease_seconds
+        lease = await store.lease(seconds)
+        registration = Registration(store, spec.job, self.machine.record, lease, seconds)
         try:
-            own = agent_key(spec.job, spec.node)
-            await create_when_free(store, own, encode(self.machine.record), lease)
-            self.lease = lease
+            await registration.begin()
+            self._registration = registration
             prefix = job_prefix(spec.job)
             commands = await store.get_prefix(f"{prefix}commands/")
             plans = await store.get_prefix(f"{prefix}plan/")
@@ -417,14 +421,15 @@ class _Life:
                 found[whole_plan_key(spec.job)] = whole
             self.deliver(events.Recorded(tuple(self._decoded(found))))
             self._snapshots.deliver = self.deliver
-            watched = [f"{prefix}commands/", f"{prefix}plan/", own]
+            watched = [f"{prefix}commands/", f"{prefix}plan/"]
             if self.machine.devices.needs_progress:
                 watched.append(f"{prefix}progress/")
                 self._follows_progress = True
             for watched_prefix in watched:
                 self._start(self._read(store.watch(watched_prefix, after=commands.revision)))
-            self._start(self._write(lease))
-            self._start(self._after(lease.wait_lost, Notice.RECORD_GONE))
+            self._start(self._write(registration))
+            self._start(registration.follow_lease())
+            self._start(registration.follow_record())
             self._start(self._drain_once(asked_to_leave))
             self._start(self._processes.watch())
             self._start(self._hardware.watch())
@@ -434,7 +439,7 @@ class _Life:
                 # The node stays registered, so that the leader finds the files once it is gone.
                 await self._snapshots.save()
             return departure
-        except LeaseLost:
+        except Dropped:
             return None
         finally:
             self._spawner.remove_listener(self.deliver)
@@ -449,7 +454,7 @@ class _Life:
             self._snapshots.deliver = lambda _: None
             await asyncio.gather(*self._tasks, return_exceptions=True)
             await self._rendezvous.close()
-            await lease.revoke()
+            await registration.lease.revoke()
 
     def kill_workers(self) -> None:
         """Kill the workers that still run."""
@@ -513,8 +518,6 @@ class _Life:
                         self._leader_is_alive.set()
                     if isinstance(message, NewFault) and (fault := injected(message)) is not None:
                         self._add_fault(fault, message)
-            elif change.key == agent_key(self._spec.job, self._spec.node):
-                self.deliver(Notice.RECORD_GONE)
         raise AssertionError("A store watch of the agent ended unexpectedly.")
 
     def _add_fault(self, fault: Fault, order: NewFault) -> None:
@@ -524,11 +527,6 @@ class _Life:
         if fault.targets_storage:
             Threads().submit(_storage_faults(self._spec).expect, fault)
         self.deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))
-
-    async def _after(self, happens: Callable[[], Awaitable[Any]], event: Event) -> None:
-        # The coroutine is created here, because a task may be canceled before it first runs.
-        await happens()
-        self.deliver(event)
 
     async def _drain_once(self, asked_to_leave: asyncio.Event) -> None:
         await asked_to_leave.wait()
@@ -590,17 +588,18 @@ class _Life:
             case _:
                 assert_never(effect)
 
-    async def _write(self, lease: Lease) -> None:
+    async def _write(self, registration: Registration) -> None:
         while True:
             effect = await self._outbox.get()
             if isinstance(effect, events.Write):
                 message: StoreMessage | None = effect.message
             else:
                 message = self._flush_progress()
-            if message is not None:
-                under = lease if isinstance(message, AgentRecord) else None
+            if isinstance(message, AgentRecord):
+                await registration.write(message)
+            elif message is not None:
                 self._being_written = message
-                await self._store.put(key_of(self._spec.job, message), encode(message), under)
+                await self._store.put(key_of(self._spec.job, message), encode(message))
                 self._being_written = None
 
     def _flush_progress(self) -> NodeProgress | None:
@@ -616,7 +615,11 @@ class _Life:
         self._tasks.append(task)
 
     def _finished(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled():
+        if task.cancelled():
+            return
+        if isinstance(task.exception(), Dropped):
+            self.deliver(Notice.RECORD_GONE)
+        else:
             self._call(task.result)
 
     def _call(self, callback: Callable[..., None], *args: object) -> None:

@@ -175,7 +175,13 @@ class LaunchWatch:
 
     async def until_outnumbered(self, store: Store, launched: Set[int]) -> None:
         """Wait until this node has lost the run directory, and its etcd most of the nodes."""
-        while not (self._lacks_folder and await self._is_minority(store, launched)):
+        was_minority = False
+        while True:
+            is_minority = self._lacks_folder and await self._is_minority(store, launched)
+            # Agents whose leases etcd has ended early are back by the next look.
+            if is_minority and was_minority:
+                return
+            was_minority = is_minority
             await asyncio.sleep(LOOK_SECONDS)
 
     @property

@@ -12,7 +12,7 @@ from everstep.elastic.allocation.time_limit import MARGIN_SECONDS
 from everstep.elastic.controller.workers.start import REGISTRATION_SECONDS
 from everstep.elastic.launch.stored_job import latest_stop_request, read_agents
 from everstep.elastic.linux.threads import in_thread
-from everstep.elastic.protocol.keys import PLANS, job_prefix, stop_key
+from everstep.elastic.protocol.keys import PERMITS, PLANS, job_prefix, permits_in, stop_key
 
 LOOK_SECONDS = 1.0
 """The time between two looks at a small job's agents. Slurm is asked only if there is a reason."""
@@ -53,6 +53,10 @@ async def _missing(own: ControllerNode) -> Set[int]:
     run = own.run
     agents = await read_agents(own.store, run.job)
     missing = {*range(run.cluster.nodes)} - {agent.node for agent in agents}
+    if missing:
+        # An agent that the leader has not dropped may be taking a new lease.
+        permits = await own.store.get_prefix(job_prefix(run.job) + PERMITS)
+        missing -= {node for node, _, _ in permits_in(run.job, permits.values)}
     # Another job may get another rack, and no NVLink to this one's nodes.
     if not missing or any(agent.fabric for agent in agents):
         return set()

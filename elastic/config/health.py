@@ -78,8 +78,9 @@ class HealthConfig(Settings):
     waiting for it. The GPU is then tried again after pauses that double from 2 s to 10 minutes."""
     # Renewals share the network with snapshots, and a node that is dropped restarts all ranks.
     lease_seconds: LeaseSeconds = 15.0
-    """Seconds after an agent's last lease renewal at which its node counts as lost. etcd rounds the
-    value up to whole seconds, and to at least two."""
+    """Seconds after an agent's last lease renewal at which its node counts as lost. One that
+    still answers the controller gets as long again. etcd rounds the value up to whole seconds, and
+    to at least two."""
     # A node that leaves waits for a step and its snapshot, or else for a checkpoint.
     drain_timeout_seconds: Seconds = 600.0
     """Seconds that a draining agent waits for other nodes to take over its work. After that it

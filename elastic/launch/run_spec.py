@@ -280,6 +280,7 @@ def make_candidate(
         make_controller,
         open_recorder,
         clock,
+        agent_lease_seconds=run.health.lease_seconds,
         save=SaveLocation(run.save) if run.save else None,
         faults=frozenset(fault.id for fault in run.faults),
         logs=run.logs,

@@ -60,9 +60,10 @@ from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.etcd_services import member_services
+from everstep.elastic.store.held_keys import held
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.open import open_store
-from everstep.elastic.store.port import LeaseLost, Store, StoreUnavailable
+from everstep.elastic.store.port import Store, StoreUnavailable
 from everstep.health.formatting import duration
 
 Result = TypeVar("Result")
@@ -131,10 +132,9 @@ async def serve_controller(
         async def take_part() -> Finish:
             # This key is the only record of a standby. It is deleted when the job is over, even if
             # the process lingers.
-            lease = await store.lease(run.health.leader_lease_seconds)
-            try:
-                with suppress(LeaseLost):
-                    await store.put(controller_key(run.job, name), name.encode(), lease)
+            key = controller_key(run.job, name)
+            seconds = run.health.leader_lease_seconds
+            async with held(store, key, name.encode(), seconds, is_exclusive=False):
                 async with (
                     owned(owners, notify),
                     kube_nodes.followed(),
@@ -144,8 +144,6 @@ async def serve_controller(
                 for owner in owners:
                     await asyncio.wait([in_thread(owner.remove)], timeout=STORE_SECONDS)
                 return finish
-            finally:
-                await lease.revoke()
 
         async def leave() -> None:
             candidate.last_write_seconds = 0.0

@@ -12,7 +12,7 @@ import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from everstep.elastic.leader.last_resort import messages_in, with_discard_note
 from everstep.elastic.linux.any_user import user_name
@@ -39,6 +39,7 @@ from everstep.elastic.protocol.messages import (
     StopRequested,
 )
 from everstep.elastic.protocol.messages.requests import ASKED, StoppedBy
+from everstep.elastic.store.held_keys import held
 from everstep.elastic.store.port import (
     AlreadyExists,
     Change,
@@ -120,8 +121,8 @@ class StoredJob:
         return self.leader is not None or any(key.startswith(controllers) for key in self.holders)
 
     def __str__(self) -> str:
-        held = ", ".join(few(self.holders.values())) or "none"
-        return f"processes: {held}; leader: {self.leader or 'none'}"
+        names = ", ".join(few(self.holders.values())) or "none"
+        return f"processes: {names}; leader: {self.leader or 'none'}"
 
 
 async def read_job(store: Store, job: str) -> tuple[StoredJob, int]:
@@ -145,18 +146,16 @@ async def claimed(
     `lease_seconds`. Raises OtherJob if the earlier run is still running.
     """
     await _until_free(store, job, lease_seconds, notify)
-    lease = await store.lease(lease_seconds)
-    try:
-        own = launcher_key(job)
-        name = f"process {os.getpid()} on {socket.gethostname()}"
+    own = launcher_key(job)
+    name = f"process {os.getpid()} on {socket.gethostname()}"
+    async with AsyncExitStack() as stack:
+        claim = held(store, own, name.encode(), lease_seconds, is_exclusive=True)
         try:
-            guard = Guard(own, await store.create(own, name.encode(), lease))
+            guard = Guard(own, await stack.enter_async_context(claim))
         except AlreadyExists:
             raise OtherJob(f"Another process is starting job {job} right now.") from None
         await empty_job(store, job, guard)
         yield
-    finally:
-        await lease.revoke()
 
 
 async def empty_job(store: Store, job: str, guard: Guard, *kept: str) -> None:

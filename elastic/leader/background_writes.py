@@ -6,7 +6,7 @@ recorder buffers the lines, the leader retries every `RETRY_SECONDS`, and its li
 once a minute.
 
 Unlike the store, files have no guard against an old leader. So `write` takes the event loop's time
-until which the leader's lease is certain to last, and starts no line after that time.
+until which the leader has claimed them (`election`), and starts no line after that time.
 """
 
 from __future__ import annotations

@@ -20,24 +20,26 @@ import asyncio
 import logging
 import traceback
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 import msgspec
 
+from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.base.events import DomainLabels, Finish, PodTrouble
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
-from everstep.elastic.leader.agent_connections import until_connection_refused
+from everstep.elastic.leader.agent_connections import AwaitRefusal, until_connection_refused
 from everstep.elastic.leader.background_writes import BackgroundWrites
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.last_resort import LastResort
+from everstep.elastic.leader.roll_call import RollCall
 from everstep.elastic.leader.save_location import SaveLocation
-from everstep.elastic.leader.term import AwaitRefusal, Term, is_foreign
+from everstep.elastic.leader.term import Term, is_foreign
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import ControllerErrorEntry
-from everstep.elastic.protocol.keys import decode, error_key, job_prefix, position_key
+from everstep.elastic.protocol.keys import decode, error_key, position_key
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.journal import Recorder
@@ -51,6 +53,7 @@ MakeController = Callable[[JobSnapshot, float], Controller]
 """A function that builds a controller from the job's stored state and the current time."""
 OpenRecorder = Callable[[Controller], Recorder]
 
+AGENT_LEASE_SECONDS = HealthConfig().lease_seconds
 MAX_CHARACTERS = 8000
 """The length to which an error's message and traceback are cut for the store."""
 OPEN_SECONDS = 5.0
@@ -63,7 +66,8 @@ class Candidate:
     """A controller process that may be elected as the job's leader.
 
     `name` is unique among the candidates. If the leader dies, another can be elected after
-    `lease_seconds`. `agent_refuses` is a function that waits until an agent has exited.
+    `lease_seconds`. `agent_refuses` is a function that waits until an agent has exited, and
+    `agent_lease_seconds` the length of an agent's lease.
     `save` is where the job saves, if it does. `clock` measures deadlines. `faults` has the ids of
     the faults that may be injected, and other faults in the store are rejected. `stop` may be
     called from the event loop at any time.
@@ -83,6 +87,7 @@ class Candidate:
         clock: JobClock,
         *,
         agent_refuses: AwaitRefusal = until_connection_refused,
+        agent_lease_seconds: float = AGENT_LEASE_SECONDS,
         save: SaveLocation | None = None,
         faults: Collection[int] = (),
         logs: Path | None = None,
@@ -98,6 +103,7 @@ class Candidate:
         self._make_controller = make_controller
         self._open_recorder = open_recorder
         self._agent_refuses = agent_refuses
+        self._agent_lease_seconds = agent_lease_seconds
         self._clock = clock
         self._save = save
         self._faults = faults
@@ -156,8 +162,12 @@ class Candidate:
     async def _stand(self) -> Finish | None:
         """Wait to be elected, and lead. Returns None if the job continues after an error."""
         async with elected(self._store, self._job, self._name, self._lease_seconds) as leadership:
+            asking = self._agent_lease_seconds, self._agent_refuses
             try:
-                return await self._lead(leadership)
+                async with aclosing(
+                    RollCall(self._store, self._job, leadership.guard, *asking)
+                ) as roll:
+                    return await self._lead(leadership, roll)
             except (GuardFailed, LeaseLost):
                 raise
             except Exception as error:
@@ -200,7 +210,7 @@ class Candidate:
                 writes = BackgroundWrites(recorder, self._clock.now)
                 if isinstance(news, Finish):
                     return await writes.conclude() is None
-                await writes.write(leadership.lease.lasts_until)
+                await writes.write(await leadership.claim_files())
                 return not recorder.waiting
             finally:
                 recorder.abandon()
@@ -218,9 +228,9 @@ class Candidate:
             probe = in_thread(_read_last_lines, self._logs.parent) if self._logs else None
         return opening.result()
 
-    async def _lead(self, leadership: Leadership) -> Finish:
+    async def _lead(self, leadership: Leadership, roll: RollCall) -> Finish:
         self.leads = True
-        snapshot = await self._store.get_prefix(job_prefix(self._job))
+        snapshot = await roll.read_job()
         found = [decode(self._job, key, value) for key, value in snapshot.values.items()]
         recorded = read_snapshot(
             message
@@ -247,7 +257,7 @@ class Candidate:
             agents=recorded.nodes,
             begins_at=snapshot.revision,
             written_to=written_to,
-            agent_refuses=self._agent_refuses,
+            roll=roll,
             clock=self._clock,
             save=self._save,
             faults=self._faults,

@@ -5,24 +5,85 @@ lease ends when its holder ends or is paused for too long, so a leader may learn
 replaced. Every write of a leader therefore carries a guard, which is the revision at which its key
 was created. The store refuses the write if that key is gone or has another creator, so an old
 leader cannot change the store.
+
+Files have no such guard, and etcd may end a lease early. So a leader writes the run's files only
+for half a lease after it has last changed another key, and its successor begins only when that key
+has been unchanged for as long, or was deleted. After a leader's death, that time is already over.
 """
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from contextlib import asynccontextmanager, suppress
 
-from everstep.elastic.protocol.keys import leader_key
-from everstep.elastic.store.port import Guard, Lease, Store, create_when_free
+from everstep.elastic.protocol.keys import leader_key, writer_key
+from everstep.elastic.store.port import Guard, GuardFailed, Lease, Store, create_when_free
+
+RESIGN_SECONDS = 1.0
+"""How long a leader tries to spare its successor the wait for the run's files."""
 
 
-@dataclass(frozen=True, slots=True)
 class Leadership:
-    """A controller's right to act as the job's leader, for as long as its lease lasts."""
+    """A controller's right to act as the job's leader, for as long as its lease lasts.
 
-    guard: Guard
-    lease: Lease
+    A claim on the run's files lasts `claim_seconds`.
+    """
+
+    def __init__(
+        self, store: Store, job: str, guard: Guard, lease: Lease, claim_seconds: float
+    ) -> None:
+        self.guard = guard
+        self.lease = lease
+        self._store = store
+        self._key = writer_key(job)
+        self._claim_seconds = claim_seconds
+        self._claims = 0
+        self._claimed_at = -math.inf
+
+    async def claim_files(self) -> float:
+        """Return the event loop time before which no successor opens files. Raises GuardFailed."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._claimed_at + self._claim_seconds / 2:
+            self._claims += 1
+            value = b"%d.%d" % (self.guard.revision, self._claims)
+            await self._store.put(self._key, value, guard=self.guard)
+            self._claimed_at = now
+        return self._claimed_at + self._claim_seconds
+
+    async def release_files(self) -> None:
+        """Let the next leader open the files at once, unless the leadership is already lost."""
+        with suppress(TimeoutError, GuardFailed):
+            async with asyncio.timeout(RESIGN_SECONDS):
+                await self._store.delete(self._key, self.guard)
+
+
+class _EarlierClaim:
+    """The latest claim on the run's files, as a standby has seen it."""
+
+    def __init__(self, store: Store, job: str) -> None:
+        self._store = store
+        self._key = writer_key(job)
+        self._value: bytes | None = None
+        self._seen_at = -math.inf
+
+    async def follow(self) -> None:
+        found = await self._store.get_prefix(self._key)
+        self._see(found.values.get(self._key))
+        async for change in self._store.watch(self._key, after=found.revision):
+            self._see(change.value)
+
+    async def outwait(self, seconds: float) -> None:
+        # The watch may have missed the last claim.
+        self._see(await self._store.get(self._key))
+        if self._value is not None:
+            await asyncio.sleep(self._seen_at + seconds - asyncio.get_running_loop().time())
+
+    def _see(self, value: bytes | None) -> None:
+        if value != self._value:
+            self._value = value
+            self._seen_at = asyncio.get_running_loop().time()
 
 
 @asynccontextmanager
@@ -33,10 +94,22 @@ async def elected(
 
     `name` is the key's value. The key disappears at most `lease_seconds` after its holder.
     """
+    key = leader_key(job)
+    claim_seconds = lease_seconds / 2
+    earlier = _EarlierClaim(store, job)
     lease = await store.lease(lease_seconds)
+    following = asyncio.create_task(earlier.follow())
     try:
-        key = leader_key(job)
-        created = await create_when_free(store, key, name.encode(), lease)
-        yield Leadership(Guard(key, created), lease)
+        try:
+            created = await create_when_free(store, key, name.encode(), lease)
+        finally:
+            following.cancel()
+            await asyncio.gather(following, return_exceptions=True)
+        await earlier.outwait(claim_seconds)
+        leadership = Leadership(store, job, Guard(key, created), lease, claim_seconds)
+        try:
+            yield leadership
+        finally:
+            await leadership.release_files()
     finally:
         await lease.revoke()

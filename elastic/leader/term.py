@@ -7,8 +7,8 @@ there. The same holds for the run's files while they are writable.
 
 Every write to the store is conditional on still being the leader, so a leader that was paused for
 too long and then replaced changes nothing. File writes cannot be made conditional, so a leader
-writes files only while its lease is certain to be valid. Once that is uncertain, it writes to the
-store before handling an event, and that write fails if there is a new leader.
+writes files only while it has claimed them (`election`). Once its lease is uncertain, it writes to
+the store before handling an event, and that write fails if there is a new leader.
 
 Workers cannot report during a store outage, so an outage must not cause timeouts. The controller
 therefore checks its deadlines only after the store has answered. If the answer was slow, the
@@ -24,14 +24,15 @@ does not handle these changes, because it was built from keys that include them.
 already ended, or ends before they are read, `_replay` adds them all at once.
 
 This module uses neither the machine's clocks nor its network directly. Time comes from `clock` and
-the event loop, connections to agents from `agent_refuses`, and checkpoints from `save`. The
+the event loop, connections to agents from `roll`, and checkpoints from `save`. The
 simulation runs this code in virtual time.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
+from functools import partial
 from typing import Any, TypeGuard
 
 from everstep.elastic.controller.base.events import (
@@ -53,6 +54,7 @@ from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.leader.background_writes import BackgroundWrites
 from everstep.elastic.leader.election import Leadership
+from everstep.elastic.leader.roll_call import LOOK_SECONDS, Life, RollCall
 from everstep.elastic.leader.save_location import (
     SaveLocation,
     SnapshotFinder,
@@ -60,7 +62,6 @@ from everstep.elastic.leader.save_location import (
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import WallClockSetEntry
 from everstep.elastic.protocol.keys import (
-    agent_key,
     decode,
     encode,
     job_prefix,
@@ -88,7 +89,7 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Change, LeaseLost, Store
 
-TICK_SECONDS = 0.25
+TICK_SECONDS = LOOK_SECONDS
 """The interval between two checks of the controller's timeouts, and so the longest delay in
 noticing that one has expired."""
 OUTAGE_SECONDS = 1.0
@@ -106,8 +107,6 @@ written."""
 
 ForAgents = NewFault | ProfileRequested
 """The requests that the leader only journals."""
-AwaitRefusal = Callable[[str], Coroutine[Any, Any, None]]
-"""A function that returns once the agent at host:port is gone (`agent_connections`)."""
 
 
 class Term:
@@ -131,7 +130,7 @@ class Term:
         agents: Iterable[AgentRecord],
         begins_at: int,
         written_to: int,
-        agent_refuses: AwaitRefusal,
+        roll: RollCall,
         clock: JobClock,
         faults: Collection[int],
         save: SaveLocation | None = None,
@@ -152,7 +151,10 @@ class Term:
         self._agents = tuple(agents)
         self._lives = {record.node: record.life for record in self._agents}
         """The registration of each node that the controller has last heard of."""
-        self._agent_refuses = agent_refuses
+        self._watched_lives = dict(self._lives)
+        """The same for the watch, which is ahead. A node that is about to be lost has none."""
+        self._dropped: set[Life] = set()
+        self._roll = roll
         self._clock = clock
         self._faults = faults
         self._monotonic = asyncio.get_running_loop().time
@@ -163,8 +165,6 @@ class Term:
         self._ticked_at = self._monotonic()
         self._newest_quiesce: Quiesce | None = None
         self._is_quiesce_overwritten = False
-        # By node, with the life number of its agent.
-        self._connections: dict[int, tuple[int, asyncio.Task[None]]] = {}
 
     def enqueue(self, event: Event) -> None:
         """Queue an event for the controller that does not come from the store."""
@@ -178,7 +178,7 @@ class Term:
         # From here on no change is missed, however long the first effects take.
         changes = self._store.watch(job_prefix(self._job), after=self._handled)
         for record in self._agents:
-            self._hold_connection(record)
+            self._record_present(record)
         working = asyncio.create_task(self._work())
         background = [
             asyncio.create_task(self._feed(changes)),
@@ -195,7 +195,6 @@ class Term:
             return await working
         finally:
             everything: list[asyncio.Task[Any]] = [working, *background]
-            everything += [connection for _, connection in self._connections.values()]
             for pending in everything:
                 pending.cancel()
             await asyncio.gather(*everything, return_exceptions=True)
@@ -224,6 +223,12 @@ class Term:
             if self._leadership.lease.lasts_until <= self._monotonic():
                 # Another controller may be the leader by now.
                 await self._note_position()
+            if isinstance(event, NodeLost):
+                await self._drop(event.node)
+            elif isinstance(event, AgentRecord) and (event.node, event.life) in self._dropped:
+                # The agent has registered at the very moment at which it was given up.
+                await self._roll.drop(Life(event.node, event.life))
+                continue
             finish = await self._perform(self._handle(revision, event))
             self._handled = max(self._handled, revision)
         return finish
@@ -288,7 +293,7 @@ class Term:
                 case Send(message):
                     await store.put(key_of(self._job, message), encode(message), guard=guard)
                 case ForgetNode(node):
-                    await self._unregister(node)
+                    await self._drop(node)
                 case ForgetPlan(generation):
                     await store.delete(plan_key(self._job, generation), guard=guard)
                 case FindSnapshots() if self._finder is not None:
@@ -306,19 +311,14 @@ class Term:
         await self._write_files(at_once=bool(effects))
         return None
 
-    async def _unregister(self, node: int) -> None:
-        """Delete a node's record, unless it has registered again while this leader was slow."""
-        key = agent_key(self._job, node)
-        asked_at = self._monotonic()
-        value = await self._store.get(key)
-        if self._monotonic() - asked_at > OUTAGE_SECONDS:
-            value = await self._store.get(key)
-        record = decode(self._job, key, value) if value else None
-        if isinstance(record, AgentRecord) and record.life == self._lives.get(node):
-            await self._store.delete(key, guard=self._leadership.guard)
+    async def _drop(self, node: int) -> None:
+        """Bar the agent that the controller knows on a node from registering again."""
+        if node in self._lives and (life := Life(node, self._lives[node])) not in self._dropped:
+            self._dropped.add(life)
+            await self._roll.drop(life)
 
     async def _write_files(self, *, at_once: bool) -> None:
-        await self._writes.write(self._leadership.lease.lasts_until, at_once=at_once)
+        await self._writes.write(await self._leadership.claim_files(), at_once=at_once)
 
     async def _replay(self) -> None:
         """Write the workers' reports that are in the store but missing from the run's files."""
@@ -360,39 +360,37 @@ class Term:
             is_new = change.revision > self._begins_at
             if change.value is not None:
                 event = decode(self._job, change.key, change.value)
-            elif (node := node_of_agent(self._job, change.key)) is not None:
-                event = NodeLost(node, "its agent's lease ended", is_host_silent=True)
-                if is_new:
-                    self._release_connection(node)
+            elif is_new and (node := node_of_agent(self._job, change.key)) is not None:
+                life = Life(node, self._watched_lives.get(node, 0))
+                if self._roll.answers(life):
+                    self._roll.record_absent(life, change.revision)
+                else:
+                    self._lose(life, change.revision)
             if isinstance(event, AgentRecord) and is_new:
-                self._hold_connection(event)
+                self._record_present(event)
             if isinstance(event, Quiesce):
                 newest = self._newest_quiesce or event
                 self._is_quiesce_overwritten = event.generation < newest.generation
                 self._newest_quiesce = newest if self._is_quiesce_overwritten else event
-            if isinstance(event, Reported | NodeLost | Requested | ForAgents):
+            if isinstance(event, Reported | Requested | ForAgents):
                 self._events.put_nowait((change.revision, event))
 
-    def _hold_connection(self, record: AgentRecord) -> None:
-        """Open an idle connection to an agent, in order to notice at once when it exits.
+    def _record_present(self, record: AgentRecord) -> None:
+        """Keep in touch with an agent that has a record, and give up its node's earlier one."""
+        life = Life(record.node, record.life)
+        if (before := self._watched_lives.get(life.node, life.number)) != life.number:
+            self._lose(Life(life.node, before))
+        self._watched_lives[life.node] = life.number
+        self._roll.record_present(life)
+        if life not in self._dropped:
+            self._roll.connect(life, record.rendezvous, partial(self.enqueue, AgentGone(*life)))
 
-        Any connection to the node's previous agent is closed.
-        """
-        life, _ = self._connections.get(record.node, (0, None))
-        if record.life <= life:
-            return
-        self._release_connection(record.node)
-        held = asyncio.create_task(self._await_refusal(record))
-        self._connections[record.node] = (record.life, held)
-
-    def _release_connection(self, node: int) -> None:
-        """Close the connection to an agent whose key in the store has expired or was deleted."""
-        if (held := self._connections.pop(node, None)) is not None:
-            held[1].cancel()
-
-    async def _await_refusal(self, record: AgentRecord) -> None:
-        await self._agent_refuses(record.rendezvous)
-        self.enqueue(AgentGone(record.node, record.life))
+    def _lose(self, life: Life, revision: int = 0) -> None:
+        """Stop waiting for an agent that has no record, and queue the loss of its node."""
+        self._roll.disconnect(life)
+        self._watched_lives.pop(life.node, None)
+        lost = NodeLost(life.node, "its agent's lease ended", is_host_silent=True)
+        self._events.put_nowait((revision, lost))
 
     async def _tick(self) -> None:
         noted_at = self._monotonic()
@@ -407,6 +405,8 @@ class Term:
             if self._deaf_ticks * TICK_SECONDS > DEAF_SECONDS:
                 raise LeaseLost(f"Its watch of the store was silent for {DEAF_SECONDS:g} s.")
             self.enqueue(Tick())
+            for life in await self._roll.overdue():
+                self._lose(life)
             if self._is_quiesce_overwritten and (order := self._newest_quiesce):
                 # A retried write has landed late, and would mislead a new agent or leader.
                 key = key_of(self._job, order)

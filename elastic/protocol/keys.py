@@ -12,7 +12,7 @@ trusting a late record of a dead worker.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
@@ -56,6 +56,7 @@ from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 
 AGENTS = "agents/"
 BROKEN_HOSTS = "broken-hosts/"
+PERMITS = "permits/"
 PLANS = "plan/"
 REFUSALS = "refusals/"
 _PATHS: Mapping[type[StoreMessage], str] = {
@@ -133,6 +134,11 @@ def stop_key(job: str) -> str:
 def leader_key(job: str) -> str:
     """Return the store key that holds the active controller's name (`elastic.leader.election`)."""
     return f"{job_prefix(job)}leader"
+
+
+def writer_key(job: str) -> str:
+    """Return the key with which a leader claims the run's files (`elastic.leader.election`)."""
+    return f"{job_prefix(job)}writer"
 
 
 def launcher_key(job: str) -> str:
@@ -230,6 +236,20 @@ def life_key(job: str, node: int) -> str:
 def agent_key(job: str, node: int) -> str:
     """Return the store key of the registration record of a node's agent."""
     return f"{job_prefix(job)}{AGENTS}{node}"
+
+
+def permit_key(job: str, node: int, life: int) -> str:
+    """Return the key that lets an agent write its record again. It holds the agent's address."""
+    return f"{job_prefix(job)}{PERMITS}{node}/{life}"
+
+
+def permits_in(job: str, values: Mapping[str, bytes]) -> Iterator[tuple[int, int, str]]:
+    """Yield the node, life and address of each permit among `values`."""
+    prefix = job_prefix(job) + PERMITS
+    for key, value in values.items():
+        if key.startswith(prefix):
+            node, life = key.removeprefix(prefix).split("/")
+            yield int(node), int(life), value.decode()
 
 
 def refusal_key(job: str, node: int) -> str:

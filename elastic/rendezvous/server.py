@@ -19,8 +19,8 @@ and counts the rejections. It does so if:
 - A message is too long. The server reads none of its content.
 - A message is not a request that this server handles.
 
-A client that sends nothing is never rejected, because leaders keep idle connections open to detect
-when an agent exits.
+A client that sends nothing but empty messages is never rejected, and gets each one back. That is
+how leaders see whether an agent runs.
 """
 
 from __future__ import annotations
@@ -35,11 +35,14 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from everstep.elastic.wire.frames import HEADER, frame, log_first_rejection
+from everstep.elastic.wire.frames import HEADER, PING, frame, log_first_rejection
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, check_password, password_of
 
 MAX_BYTES = 16 << 20
 """The maximum size of a request. Gloo writes a few bytes for each pair of ranks."""
+PING_SECONDS = 0.01
+"""The pause after an empty message, so that a client without the password cannot keep an agent
+busy."""
 
 _log = logging.getLogger(__name__)
 
@@ -163,7 +166,11 @@ class RendezvousServer:
             writer.close()
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        check_password(await _receive(reader, SIGNATURE_BYTES), self._token)
+        while not (password := await _receive(reader, SIGNATURE_BYTES)):
+            writer.write(PING)
+            await writer.drain()
+            await asyncio.sleep(PING_SECONDS)
+        check_password(password, self._token)
         while True:
             request = self._decoder.decode(await _receive(reader, MAX_BYTES))
             answer = await self._serve(request, reader)

@@ -11,7 +11,7 @@ launcher's process, and `etcd`. One test suite checks these guarantees for both:
 - **Snapshot and watch.** `get_prefix` returns the revision at which it read. A watch that starts
   `after` that revision misses no change.
 - **Leases.** The implementation renews a lease however busy the event loop is. A lease ends with
-  its process.
+  its process, but etcd may also end it early, so its holder must be ready to take another.
 
 Operations wait while the store does not respond, so an outage delays a job but does not end it. An
 implementation may therefore retry an operation without telling the caller. The caller gets the

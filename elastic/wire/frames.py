@@ -12,6 +12,8 @@ import logging
 import struct
 
 HEADER = struct.Struct(">I")
+PING = HEADER.pack(0)
+"""The empty message, with which a leader asks whether an agent runs. It needs no password."""
 
 
 def log_first_rejection(log: logging.Logger, peer: object, error: Exception) -> None:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from rich.console import Console
 from rich.table import Table
@@ -103,6 +103,7 @@ class _Job:
         self._nodes, self._voters, self._folder = nodes, voters, folder
         self._leader, self._renewer = leader, renewer
         self._leases: dict[int, int] = {}
+        self._ports: dict[int, RendezvousServer] = {}
         self._plans, self._received = PlanHistory(), dict[str, set[int]]()
         self._watches: list[asyncio.Task[None]] = []
         self._writing = asyncio.Semaphore(MAX_WRITES)
@@ -115,6 +116,8 @@ class _Job:
             await self._train("hang", generation=2, steps=1)
             lost = self._nodes.pop(len(self._nodes) // 2)
             self._renewer.pipe.send(self._leases[lost.number])
+            for connection in self._ports[lost.number]._connections.values():
+                cast(asyncio.Transport, connection.transport).pause_reading()
             await self._train("lost node", generation=3, steps=2)
             registered = (await self._store.get_prefix(PREFIX + keys.AGENTS)).values
             if {keys.node_of_agent(JOB, key) for key in registered} != set(self._nodes):
@@ -143,6 +146,7 @@ class _Job:
 
     async def _register(self, node: SyntheticNode, stack: AsyncExitStack) -> None:
         port, calls = RendezvousServer(TOKEN), self._store._calls
+        self._ports[node.number] = port
         stack.push_async_callback(port.close)
         async with self._writing:
             address = await port.start(LOOPBACK)

@@ -40,6 +40,12 @@ class Cluster(Protocol):
     def has_idle_nodes(self) -> bool:
         """Whether a job that has shrunk could get another node."""
 
+    def etcd_members(self) -> list:
+        """The running members of the job's etcd."""
+
+    def follow_journal(self) -> Tail:
+        """The journal's entries from now on."""
+
     def logs(self) -> str:
         """The ends of the logs, for a failure's message."""
 

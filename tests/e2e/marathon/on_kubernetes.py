@@ -8,7 +8,9 @@ from tests.e2e.kubernetes.megatron_job import INSTALL, PODS, TIMEOUT
 from tests.e2e.marathon.course import draw_schedule
 from tests.e2e.marathon.hung_saver import hang_saver
 from tests.e2e.marathon.job import NODES
+from tests.e2e.marathon.stalled_etcd import stall_etcd
 from tests.e2e.marathon.troubles import kill_rank, kill_rank_in_save
+from tests.support.etcd_members import members_among
 
 CLUSTER_NODES = NODES + 1
 """The job can replace the first node that fails, but not the second."""
@@ -26,8 +28,7 @@ class InstalledJob:
         self.pods = release.cluster.pods
         self.lost = []
         self.broken = []
-        journal = release.run_dir / "journal.jsonl"
-        self._journal = Tail(journal, journal.stat().st_size)
+        self._journal = self.follow_journal()
         self._ending = None
         self._polled_at = time.monotonic()
         release.run(INSTALL)
@@ -44,6 +45,15 @@ class InstalledJob:
         pods = self.kubernetes.kubectl("get", "pods", "-o", "wide")
         names = [each.name for each in self.running((AGENTS, CONTROLLERS))]
         return "\n".join([pods, *(f"{name}:\n{self.pods.logs(name)[-1500:]}" for name in names)])
+
+    def follow_journal(self):
+        journal = self.release.run_dir / "journal.jsonl"
+        return Tail(journal, journal.stat().st_size)
+
+    def etcd_members(self):
+        # The cluster has an etcd of its own.
+        processes = self.kubernetes.plane.children(recursive=True)
+        return members_among(processes, lambda it: "--name=run1-etcd-" in " ".join(it.cmdline()))
 
     def running(self, prefix):
         # Kubernetes keeps the last status that a lost node has reported.
@@ -135,7 +145,7 @@ def _node_of_any_rank(course, rng):
 
 
 AT_ANY_TIME = evict_agent, kill_rank, kill_rank_in_save, kill_agent, kill_controllers
-AT_ANY_TIME += (hang_saver,)
+AT_ANY_TIME += hang_saver, stall_etcd
 TROUBLES = {
     each.__name__: each
     for each in (*AT_ANY_TIME, evict_all, reinstall, break_gpu, lose_node, repair_node)

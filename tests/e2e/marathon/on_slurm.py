@@ -10,6 +10,7 @@ from everstep.elastic.run_files.tail import Tail
 from everstep.trainer.emulator.hardware import FOLDER, Hardware
 from tests.e2e.marathon.job import NODES
 from tests.emulator import ROOT
+from tests.support.etcd_members import members_among
 
 CLUSTER_NODES = NODES + 2
 """The job can replace the first two nodes that fail, but not the third."""
@@ -67,6 +68,10 @@ class BatchJob:
 
     def follow_journal(self):
         return Tail(self._journal, self._journal.stat().st_size)
+
+    def etcd_members(self):
+        own = str(self._hardware)
+        return members_among(psutil.process_iter(), lambda it: it.environ().get(FOLDER) == own)
 
     def hardware(self, node):
         return Hardware(self._hardware, f"n{node}")

@@ -13,10 +13,11 @@ from tests.e2e.marathon.on_slurm import (
     time_limit,
 )
 from tests.e2e.marathon.outages import cut_off_in_save, fill_quota_at_start, stall_all, stall_leader
+from tests.e2e.marathon.stalled_etcd import stall_etcd
 from tests.e2e.marathon.troubles import kill_rank, kill_rank_in_save
 
 AT_ANY_TIME = kill_rank, kill_rank_in_save, stall_all, stall_leader, fill_quota_at_start
-AT_ANY_TIME += (hang_saver,)
+AT_ANY_TIME += hang_saver, stall_etcd
 ENDINGS = time_limit, preempt, preempt_twice
 NODE_EVENTS = lose_node, kill_gpu, break_link, repair_node, kill_launcher, cut_off_in_save
 TROUBLES = {each.__name__: each for each in (*AT_ANY_TIME, *ENDINGS, *NODE_EVENTS)}

@@ -12,9 +12,8 @@ from journals import event_of
 
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.takeover import JobSnapshot
-from everstep.elastic.leader.agent_connections import until_connection_refused
+from everstep.elastic.leader.agent_connections import AwaitRefusal, until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
-from everstep.elastic.leader.term import AwaitRefusal
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import OpenFile, open_file
 from everstep.elastic.store.memory import MemoryStore

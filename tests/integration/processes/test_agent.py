@@ -29,7 +29,7 @@ from everstep.elastic.agent.spawn import ServerEvent
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
 from everstep.elastic.linux.spool import flush_logs
-from everstep.elastic.protocol.keys import agent_key, decode, encode, job_prefix, key_of
+from everstep.elastic.protocol.keys import agent_key, decode, encode, job_prefix, key_of, permit_key
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
@@ -423,10 +423,16 @@ def test_an_agent_that_is_not_dismissed_leaves_after_the_drain_timeout(tmp_path:
     assert departure is Departure.UNDRAINED
 
 
+async def drop(node: Node) -> None:
+    """Continue without the agent's first life, as a leader does."""
+    await node.store.delete(permit_key("job", 0, 1))
+    await node.store.delete(agent_key("job", 0))
+
+
 def test_a_draining_agent_that_is_given_up_begins_no_new_life(tmp_path: Path) -> None:
     async def story(node: Node) -> None:
         await drained(node)
-        await node.store.delete(agent_key("job", 0))
+        await drop(node)
         assert node.serving is not None
         await asyncio.wait_for(asyncio.shield(node.serving), TIMEOUT_SECONDS)
 
@@ -562,7 +568,7 @@ def test_snapshots_are_fenced_when_reported_and_outlive_the_registration(
             assert (written.snapshot, not written.problem) == (snapshot, snapshot == restore)
         assert newest_on_disk(str(tmp_path)) == restore
 
-        await node.store.delete(key)
+        await drop(node)
         report = await node.written(lambda m: isinstance(m, NodeReport))
         assert [held.snapshot for held in report.snapshots] == [restore]
 
@@ -603,7 +609,7 @@ def test_an_agent_saves_its_snapshots_before_it_exits_and_retries_a_failed_write
         if ending == "no store":
             is_rejoining = asyncio.Event()
             node.store.get = lambda _: is_rejoining.set() or asyncio.Future()
-            await node.store.delete(agent_key("job", 0))
+            await drop(node)
             await is_rejoining.wait()
         if ending == "leader's bug":
             await node.command(Stop("KeyError", "failed"))

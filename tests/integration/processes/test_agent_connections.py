@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from everstep.elastic.leader import agent_connections
-from everstep.elastic.leader.agent_connections import until_connection_refused
+from everstep.elastic.leader.agent_connections import Contact, until_connection_refused
+from everstep.elastic.rendezvous.server import RendezvousServer
 
 
 class Listener:
@@ -38,7 +39,7 @@ def run(scene: Callable[[], Awaitable[None]]) -> None:
 def test_it_ends_when_connections_are_refused() -> None:
     async def scene() -> None:
         listener = Listener()
-        held = asyncio.create_task(until_connection_refused(await listener.start()))
+        held = asyncio.create_task(until_connection_refused(await listener.start(), Contact(15)))
         connection = await listener.accepted.get()
         await listener.close()
         assert not held.done()
@@ -54,7 +55,7 @@ def test_a_connection_that_somebody_cut_is_made_again(monkeypatch: pytest.Monkey
 
     async def scene() -> None:
         listener = Listener()
-        held = asyncio.create_task(until_connection_refused(await listener.start()))
+        held = asyncio.create_task(until_connection_refused(await listener.start(), Contact(15)))
         (await listener.accepted.get()).close()
         again = await listener.accepted.get()
         assert not held.done()
@@ -76,10 +77,33 @@ def test_a_host_that_was_never_reached_is_not_called_gone(monkeypatch: pytest.Mo
             raise ConnectionRefusedError
 
         monkeypatch.setattr(asyncio, "open_connection", refuse)
-        held = asyncio.create_task(until_connection_refused("a.firewall:7"))
+        held = asyncio.create_task(until_connection_refused("a.firewall:7", Contact(15)))
         for _ in range(5):
             assert await attempts.get() == "a.firewall:7"
         assert not held.done()
         held.cancel()
+
+    run(scene)
+
+
+def test_an_agent_counts_as_silent_only_while_it_does_not_answer() -> None:
+    async def until(contact: Contact, *, is_silent: bool) -> None:
+        while contact.is_silent != is_silent:
+            await asyncio.sleep(0.01)
+
+    async def scene() -> None:
+        server, contact = RendezvousServer("token"), Contact(0.2)
+        contact.record_failure()
+        address = await server.start("127.0.0.1")
+        held = asyncio.create_task(until_connection_refused(address, contact))
+        await until(contact, is_silent=False)
+        (connection,) = server._connections.values()
+        connection.transport.pause_reading()
+        await until(contact, is_silent=True)
+        connection.transport.resume_reading()
+        await until(contact, is_silent=False)
+        await server.close()
+        await held
+        assert contact.is_silent and not server.refused
 
     run(scene)

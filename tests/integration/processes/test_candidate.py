@@ -190,7 +190,7 @@ async def store_of_running_job() -> MemoryStore:
 
 
 def unconnected(store: MemoryStore, run_dir: Path) -> Standby:
-    return Standby(store, run_dir, agent_refuses=lambda _: asyncio.Future())
+    return Standby(store, run_dir, agent_refuses=lambda *_: asyncio.Future())
 
 
 def test_a_step_is_written_although_the_first_leader_fails_on_it_at_once(tmp_path, monkeypatch):
@@ -411,7 +411,8 @@ class Connections:
     def __init__(self) -> None:
         self._happened: asyncio.Queue[str] = asyncio.Queue()
 
-    async def hold(self, address: str) -> None:
+    async def hold(self, address: str, contact) -> None:
+        contact.record_failure()
         self._happened.put_nowait(f"hold {address}")
         try:
             await asyncio.Event().wait()
@@ -521,7 +522,7 @@ def test_a_leader_whose_watch_delivers_nothing_steps_down_and_drops_no_node(tmp_
         store.watch = lambda key, **kwargs: (nothing if key.endswith("job/") else watch)(
             key, **kwargs
         )
-        standby = Standby(store, tmp_path, agent_refuses=lambda _: asyncio.Future())
+        standby = Standby(store, tmp_path, agent_refuses=lambda *_: asyncio.Future())
         leading = asyncio.create_task(standby.candidate.run())
         await standby.until("quiesce")
         standby.leads.clear()
@@ -578,7 +579,7 @@ def test_a_candidate_leads_only_once_it_has_read_the_journal(tmp_path, monkeypat
             own = tuple(device for device in devices if device.node == node)
             record = AgentRecord(node, 1, own, tuple(Member(d, 1) for d in own), "node:7")
             await store.put(key_of("job", record), encode(record))
-        standby = Standby(store, tmp_path, agent_refuses=lambda _: asyncio.Future())
+        standby = Standby(store, tmp_path, agent_refuses=lambda *_: asyncio.Future())
         leading = asyncio.create_task(standby.candidate.run())
         await standby.until("plan")
         standby.candidate.stop(StopRequested("enough"))

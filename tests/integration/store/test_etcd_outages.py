@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 import grpc.aio
+import psutil
 import pytest
 from backends import EtcdBackend, first, run, until
 from etcd3aio.kv import KVService
@@ -19,10 +20,22 @@ from proxy import Proxy
 from everstep.elastic.store import etcd_client
 from everstep.elastic.store.etcd import EtcdStore
 from everstep.elastic.store.etcd_access import EtcdAccess
+from everstep.elastic.store.held_keys import held
 from everstep.elastic.store.port import AlreadyExists, Guard, GuardFailed, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd
+from tests.support.etcd_members import Member, other_nodes
 
 LEASE_SECONDS = 2.0
+
+
+@pytest.fixture(scope="module", autouse=True)
+def leases_of_a_large_job(etcd: PrivateEtcd) -> Iterator[None]:
+    def member() -> Member:
+        return Member(psutil.Process(etcd.pid))
+
+    with other_nodes(member) as leases:
+        yield
+        assert leases <= {each["ID"] for each in member().call("lease/leases")["leases"]}
 
 
 class LogLines(logging.Handler):
@@ -231,6 +244,24 @@ def test_a_holder_that_was_cut_off_too_long_has_lost_its_lease_and_learns_it(
             with pytest.raises(GuardFailed):
                 await store.put("/plan/1", b"late", guard=Guard("/leader", revision))
             assert await other.get("/plan/1") is None
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_exclusive", [False, True])
+def test_a_held_key_returns_after_each_early_end_of_its_lease(
+    is_exclusive: bool, etcd: PrivateEtcd, prefix: str
+) -> None:
+    async def main() -> None:
+        async with connect(etcd.endpoint, prefix) as store:
+            async with held(
+                store, "/me", b"x", LEASE_SECONDS, is_exclusive=is_exclusive
+            ) as first_at:
+                changes = store.watch("/me", after=first_at)
+                for _ in range(2):
+                    Member(psutil.Process(etcd.pid)).call("lease/revoke", ID=store._leases[-1].id)
+                    assert [each.value for each in await first(changes, 2)] == [None, b"x"]
+            assert await store.get("/me") is None
 
     run(main())
 

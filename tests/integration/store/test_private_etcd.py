@@ -128,3 +128,19 @@ def test_a_machine_without_etcd_is_told_how_to_get_it(
         find_etcd()
     (tmp_path / "etcd").touch(mode=0o755)
     assert find_etcd() == tmp_path / "etcd"
+
+
+@pytest.mark.parametrize(
+    ("versions", "newest"), [(["3.4.16", "3.5.13", "3.5.9"], 1), (["3.4.16", "broken"], None)]
+)
+def test_the_newest_installed_etcd_is_chosen(versions, newest, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
+    packaged = find_etcd()
+    assert packaged.parent.name == "etcdbin"
+    programs = [tmp_path / version / "etcd" for version in versions]
+    for program in programs:
+        program.parent.mkdir()
+        program.write_text(f"#!/bin/sh\necho etcd Version: {program.parent.name}\n")
+        program.chmod(0o755)
+    monkeypatch.setenv("PATH", os.pathsep.join(str(program.parent) for program in programs))
+    assert find_etcd() == (packaged if newest is None else programs[newest])

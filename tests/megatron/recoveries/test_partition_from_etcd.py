@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from threading import Thread
 
+import psutil
 import pytest
 import yaml
 
@@ -22,6 +23,7 @@ from tests.integration.store.servers import etcd_members
 from tests.megatron.support import jobs
 from tests.megatron.support.jobs import TINY
 from tests.megatron.support.nodes import environment
+from tests.support.etcd_members import Member, other_nodes
 from tests.support.launcher import Run, launch_forked
 
 __all__ = ["environment"]
@@ -59,11 +61,13 @@ class Cluster(ExitStack):
         cluster = {"nodes": 2 + spares, "devices_per_node": 1, "spare_devices": spares}
         self.job.config.write_text(yaml.safe_dump({"script": script, "cluster": cluster}))
         self._settings = (*SETTINGS, *settings)
-        (self._etcd,) = self.enter_context(etcd_members(self.folder, 1))
+        ((self._etcd, etcd),) = self.enter_context(etcd_members(self.folder, 1)).items()
         self._start_proxy()
         self._launch("controller", self._etcd, ["controller"])
         self.start_agent(0)
         self.start_agent(1)
+        self.wait_for(lambda: self.job.entries("workers_ready"))
+        self.enter_context(other_nodes(lambda: Member(psutil.Process(etcd.pid))))
 
     def start_agent(self, node):
         endpoint = self._proxy.endpoint if node == 1 else self._etcd

@@ -68,6 +68,10 @@ class Avoidance:
         if isinstance(note, QuarantinedEntry):
             self._held[leader][note.device] = note.release_at
 
+    def leads(self, leader: str) -> None:
+        """A term begins, in which a process that has led before knows no more than another."""
+        self._held.pop(leader, None)
+
     def bans(self, leader: str, record: FailureRecord) -> None:
         """A leader is about to store its bans, which its next plan respects already."""
         self._new_bans[leader] = record.bans

@@ -13,6 +13,7 @@ from random_faults import (
     new_faults,
     new_full_disk_faults,
     new_hardware_faults,
+    new_lease_faults,
     new_save_faults,
     new_silence_faults,
     new_snapshot_faults,
@@ -74,6 +75,7 @@ class FaultInjector:
         self._faults += new_vacating_faults(self._vacating_rng, world.shape.steps)
         silence_rng = Random(f"{world.clock.seed} silence")
         self._faults += new_silence_faults(silence_rng, world.shape.steps)
+        self._faults += new_lease_faults(Random(f"{world.clock.seed} leases"), world.shape.steps)
         disk_rng = Random(f"{world.clock.seed} full disk")
         self._faults += new_full_disk_faults(disk_rng, world.shape.steps)
         self._clock_rng = Random(f"{world.clock.seed} wall clocks")
@@ -152,6 +154,8 @@ class FaultInjector:
                 if there:
                     rng = self._hardware_rng
                     rng.choice(there).report(rng.choice(TROUBLES), rng)
+            case Kind.EARLY_LEASES:
+                world.store.end_leases_early(1.0 / fault.victims)
             case Kind.DISK:
                 world.disk.fail(seconds)
             case Kind.FILL_DISK:

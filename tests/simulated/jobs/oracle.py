@@ -15,7 +15,9 @@ leader knows, and what each rank does. The main invariants are these:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -31,7 +33,7 @@ from store_port import JOB
 from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import EntryId, JournalEntry
-from everstep.elastic.protocol.keys import leader_key
+from everstep.elastic.protocol.keys import leader_key, permit_key
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
@@ -78,6 +80,8 @@ class Oracle:
         """Whether somebody has asked the job to stop."""
         self.plans: dict[int, Plan] = {}
         self.journaled: set[EntryId] = set()
+        self._deposed: set[EntryId] = set()
+        """The entries of leaders that had lost their lease, which may never reach the file."""
         self.avoidance = Avoidance(world.clock, world.shape)
         self.snapshots = SnapshotOracle(world, self.plans)
 
@@ -92,6 +96,12 @@ class Oracle:
 
         # Workers. The values are revisions of the store.
         self._workers: dict[Member, SimWorker] = {}
+        self._absent: dict[str, tuple[SimChange, AgentRecord]] = {}
+        """The deleted records of the agents that may yet return, by their permits."""
+        self._barred: set[str] = set()
+        """The permits that a leader has deleted."""
+        self._dropped_by: defaultdict[str, set[Member]] = defaultdict(set)
+        """The workers of those agents, of whose loss that leader needs no watch to tell it."""
         self._failed: dict[Member, int] = {}
         self._lost: dict[Member, int] = {}
         self._torn: dict[Member, int] = {}
@@ -176,7 +186,27 @@ class Oracle:
     # What is written to the store.
 
     def observe(self, process: Process, change: SimChange, before: Any) -> None:
-        """A write to the store, by whom and instead of what."""
+        """A write to the store, by whom and instead of what.
+
+        An agent is lost once its record and its permit are both gone, and then stays so.
+        """
+        if isinstance(record := change.value or before, AgentRecord):
+            permit = permit_key(JOB, record.node, record.life)
+            if change.value is not None:
+                self._clock.check(permit not in self._barred, "%s is back after its drop", permit)
+                self._absent.pop(permit, None)
+            elif self._world.store.value(permit) is not None:
+                self._absent[permit] = change, record
+                return
+        elif "/permits/" in change.key and change.value is None:
+            self._barred.add(change.key)
+            if change.key in self._absent:
+                deletion, record = self._absent.pop(change.key)
+                self._dropped_by[process.name].update(record.ready)
+                self._observe(process, replace(deletion, revision=change.revision), record)
+        self._observe(process, change, before)
+
+    def _observe(self, process: Process, change: SimChange, before: Any) -> None:
         value, check = change.value, self._clock.check
         self.avoidance.observe(change, before)
         self.snapshots.observe(change, before)
@@ -363,6 +393,7 @@ class Oracle:
         self.avoidance.planned(leader.name, plan, seen)
         self._intended[leader.name, plan.generation] = plan
         gone = {m for known in (self._failed, self._lost) for m, at in known.items() if at <= seen}
+        gone |= self._dropped_by[leader.name]
         self._clock.check(not plan.members & gone, "failed %s are placed", {*plan.members & gone})
 
     def counts(self, leader: Process, committed: Mapping[Member, int]) -> None:
@@ -417,6 +448,14 @@ class Oracle:
         identity = note.identity
         if identity is not None and process.name == self._leader:
             self.journaled.add(identity)
+        elif identity is not None:
+            self._deposed.add(identity)
+
+    def finds(self, entries: Iterable[JournalEntry]) -> None:
+        """A new leader reads these, which its predecessor may have written just after its lease."""
+        self.journaled.update(
+            entry.identity for entry in entries if entry.identity in self._deposed
+        )
 
     def step_written(self, step: int, generation: int, seconds: float) -> None:
         """A leader makes the line of a step, which took `seconds`."""

@@ -33,6 +33,7 @@ class Kind(StrEnum):
     LEADER_STOP = "stop the leader"
     LEADER_CUT = "cut the leader off from the store"
     OUTAGE = "silence the store"
+    EARLY_LEASES = "let the store end leases that are still renewed"
     DISK = "let the disk fail that the run's files are on"
     FILL_DISK = "fill that disk, which cuts lines short"
     LOSE_CHECKPOINT = "lose the newest checkpoint"
@@ -187,6 +188,11 @@ def new_vacating_faults(rng: Random, steps: int) -> list[SimFault]:
 def new_silence_faults(rng: Random, steps: int) -> list[SimFault]:
     """In some runs, the leader misses a worker's answer before the agent misses its heartbeats."""
     return [_new_fault(rng, steps, Kind.FALL_SILENT)] if rng.random() < 0.1 else []
+
+
+def new_lease_faults(rng: Random, steps: int) -> list[SimFault]:
+    """In some runs, the store ends leases early, once or twice."""
+    return [_new_fault(rng, steps, Kind.EARLY_LEASES) for _ in range(rng.choice((0, 0, 0, 1, 2)))]
 
 
 def new_full_disk_faults(rng: Random, steps: int) -> list[SimFault]:

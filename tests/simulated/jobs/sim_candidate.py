@@ -30,10 +30,12 @@ from everstep.elastic.controller.base.events import (
 )
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.takeover import JobSnapshot
+from everstep.elastic.leader.agent_connections import Contact
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import Term
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import QuarantinedEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry, QuarantinedEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry
 from everstep.elastic.protocol.messages import Adopt, Failed, WholePlan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.run_files.journal import Listener, Recorder
@@ -94,6 +96,7 @@ class SimCandidate:
             self._open_recorder,
             await self.clocks.join(store, JOB),
             agent_refuses=self._agent_refuses,
+            agent_lease_seconds=self.world.agent_health.lease_seconds,
             save=self.world.save,
             open_journal=lambda: self._open_recorder(SimpleNamespace(plans={})),
         )
@@ -103,6 +106,7 @@ class SimCandidate:
         world = self.world
         world.clock.log("%s leads from generation %d on", self.process.name, recorded.generation)
         self.known = 0
+        world.oracle.avoidance.leads(self.process.name)
         return _Observed(self, recorded, now)
 
     def _open_recorder(self, controller: Controller) -> Recorder:
@@ -119,14 +123,17 @@ class SimCandidate:
                 entry = structs.replace(entry, release_at=entry.release_at - ahead)
             world.oracle.noted(process, entry)
 
-        return self._new_recorder(controller, listen)
+        recorder = self._new_recorder(controller, listen)
+        for kind in FailureEntry, QuiesceEntry, PlanEntry:
+            world.oracle.finds(recorder.journaled.of(kind))
+        return recorder
 
     def _new_recorder(self, controller: Controller, listen: Listener) -> Recorder:
         world = self.world
         return Recorder(world.run_dir, JOB, controller.plans, listen, open_file=world.disk.open)
 
-    async def _agent_refuses(self, address: str) -> None:
-        """Notice the end of an agent some time after it, unless a cut is between."""
+    async def _agent_refuses(self, address: str, contact: Contact) -> None:
+        """Keep asking an agent, and notice its end some time later, unless a cut is between."""
         world, process, gone = self.world, self.process, asyncio.Event()
         node, life = world.agent_at(address)
 
@@ -134,8 +141,26 @@ class SimCandidate:
             if not world.network.is_isolated(node):
                 process.after(world.clock.delay(), gone.set)
 
+        def ask() -> None:
+            contact.record_question()
+            listen()
+
+        def listen() -> None:
+            nonlocal timer
+            if world.agents[node].serves(life) and not world.network.is_isolated(node):
+                contact.record_answer()
+                timer = loop.call_later(contact.pause_seconds, ask)
+            else:
+                timer = loop.call_later(contact.pause_seconds / 3, listen)
+
+        loop = asyncio.get_running_loop()
+        timer = loop.call_soon(ask)
         world.agents[node].when_gone(life, close)
-        await gone.wait()
+        try:
+            await gone.wait()
+        finally:
+            timer.cancel()
+        contact.record_failure()
 
 
 class PlantedError(RuntimeError):

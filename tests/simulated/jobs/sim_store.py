@@ -3,7 +3,8 @@
 Requests and answers travel; each watch delivers all changes in order, at its own pace. While the
 store is out, or a process is cut off from it, both wait. If an answer is lost, the client repeats
 its request, which is then carried out twice. Leases end when their process is dead, stopped or cut
-off for too long; after an outage they have their whole time again.
+off for too long; after an outage they have their whole time again. Like etcd, the store may also
+end leases that are still renewed, and their holders then count on them until they hear of it.
 
 Values are the messages themselves: nobody can change them.
 """
@@ -39,6 +40,8 @@ class SimLease:
     ended: bool = False
     deadline: float | None = None
     lost: Callable[[], None] | None = None
+    believed_until: float = 0.0
+    """The time up to which its holder counts on a lease that the store has ended early."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +185,19 @@ class SimStore:
             if lease.deadline is not None:
                 self._arm(lease, lease.seconds)
         self._release()
+
+    def end_leases_early(self, share: float) -> None:
+        """The store revokes about this share of all leases, within a second."""
+        clock = self._clock
+        for lease in self._leases:
+            if clock.rng.random() < share:
+                clock.after(clock.delay(1.0), self._end_early, lease)
+
+    def _end_early(self, lease: SimLease) -> None:
+        if not lease.ended and not self._out:
+            self._clock.log("the lease of %s ends early", lease.process.name)
+            lease.believed_until = self._clock.now + self.left(lease)
+            self._end(lease)
 
     def delay_watches(self, process: Process, seconds: float) -> None:
         """The store answers `process`, but its watches deliver nothing new for so long."""
@@ -332,7 +348,7 @@ class SimStore:
     def left(self, lease: SimLease) -> float:
         """Seconds that the lease surely has: it is renewed whenever a third of them is over."""
         if lease.ended:
-            return 0.0
+            return max(0.0, lease.believed_until - self._clock.now)
         if lease.deadline is None:
             return lease.seconds * 2 / 3
         return lease.deadline - self._clock.now

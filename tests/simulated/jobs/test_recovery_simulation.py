@@ -17,6 +17,7 @@ from random_faults import Kind, SimFault
 from seed_count import SEEDS
 from world import Ended, World
 
+from everstep.elastic.agent.registration import Dropped, Registration
 from everstep.elastic.leader.term import Term
 
 HALVES = range(2)
@@ -67,6 +68,11 @@ def test_steps_that_a_node_trained_without_its_lease_are_logged(monkeypatch) -> 
         world.injector._pick = lambda agents, _: agents[0]
         return world.run()
 
+    async def learn_of_drop(_: object) -> None:
+        """Otherwise the reports mostly reach the store while the agent tries to return."""
+        raise Dropped
+
+    monkeypatch.setattr(Registration, "_restore", learn_of_drop)
     assert play().outcome == "completed"
 
     async def report_nothing(*_: object) -> None:

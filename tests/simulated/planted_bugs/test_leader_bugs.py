@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -33,7 +34,9 @@ def test_a_leader_that_writes_without_its_guard_is_found(monkeypatch: pytest.Mon
     @asynccontextmanager
     async def unguarded(*args: Any) -> AsyncIterator[Leadership]:
         async with elected(*args) as leadership:
-            yield replace(leadership, guard=None)
+            await leadership.claim_files()
+            leadership.guard, leadership._claimed_at = None, math.inf
+            yield leadership
 
     monkeypatch.setattr("everstep.elastic.leader.candidate.elected", unguarded)
     assert_found(monkeypatch, "not leading")
@@ -113,10 +116,3 @@ def test_a_term_that_ends_before_it_wrote_all_reports_is_found(
 
     monkeypatch.setattr(Term, "_replay", nothing)
     assert_found(monkeypatch, "the files have the steps")
-
-
-def test_the_end_of_an_agents_lease_that_is_not_passed_on_is_found(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("everstep.elastic.leader.term.node_of_agent", lambda job, key: None)
-    assert_found(monkeypatch, "are placed|the journal lacks|^stuck", Kind.AGENT_STOP)

@@ -99,7 +99,7 @@ def test_a_node_whose_storage_has_returned_is_not_fenced(node):
 
 
 @pytest.mark.parametrize(
-    ("agents", "has_plan", "expected"), [(1, True, 14), (2, True, math.inf), (1, False, math.inf)]
+    ("agents", "has_plan", "expected"), [(1, True, 15), (2, True, math.inf), (1, False, math.inf)]
 )
 def test_a_node_without_storage_gives_up_only_in_a_minority_that_trains(
     node, agents, has_plan, expected
@@ -114,6 +114,25 @@ def test_a_node_without_storage_gives_up_only_in_a_minority_that_trains(
 
     node.stall()
     assert node.time_of(wait()) == expected
+
+
+def test_agents_that_take_new_leases_outnumber_nobody(node):
+    async def wait():
+        store = MemoryStore()
+        await store.put(plan_key("job", 1), b"plan")
+        read = store.get_prefix
+
+        async def read_before_they_return(prefix):
+            found = await read(prefix)
+            for number in range(3):
+                await store.put(agent_key("job", number), b"record")
+            return found
+
+        store.get_prefix = read_before_they_return
+        await node.watch.until_outnumbered(store, {0, 1, 2})
+
+    node.stall()
+    assert node.time_of(wait()) == math.inf
 
 
 def test_agents_that_have_left_a_finished_job_outnumber_nobody(node):
