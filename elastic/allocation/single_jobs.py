@@ -97,7 +97,9 @@ class SingleJobs:
 
     def __init__(self, environment: Mapping[str, str], run_dir: Path) -> None:
         self._environment = environment
-        self._id = environment["SLURM_JOB_ID"]
+        self._id = slurm.job_id(environment)
+        self._number = environment["SLURM_JOB_ID"]
+        """What squeue lists as the JobID, also for a task of an array."""
         self._restarts = environment.get("SLURM_RESTART_COUNT", "0")
         self._folder = run_dir / "allocations"
         self._submitting = threading.Lock()
@@ -113,7 +115,7 @@ class SingleJobs:
 
     def output(self, node: int) -> Path:
         """Return the output file of a number's jobs, by which they are recognized in the queue."""
-        return self._folder / f"single-{self._id}-{self._restarts}-node{node}.out"
+        return self._folder / f"single-{self._number}-{self._restarts}-node{node}.out"
 
     def queue(self) -> Queue | None:
         """Return the jobs, including those that have just ended, or None if squeue fails."""
@@ -127,10 +129,10 @@ class SingleJobs:
         for job, state, restarts, host, output in re.findall(
             r"^(\d+)\|(\w+)\|(\d+)\|(.*?)\|(.*)", listed, re.M
         ):
-            if job == self._id:
+            if job == self._number:
                 is_running = state in ACTIVE and restarts == self._restarts
                 is_ending = state == "COMPLETING"
-            elif name := re.search(rf"/single-{self._id}-(\d+)-node(\d+)\.out\s*$", output):
+            elif name := re.search(rf"/single-{self._number}-(\d+)-node(\d+)\.out\s*$", output):
                 single = Single(int(job), int(name[2]), state, host)
                 if name[1] == self._restarts:
                     singles.append(single)

@@ -63,10 +63,14 @@ _log = logging.getLogger(__name__)
 
 
 def job_id(environment: Mapping[str, str]) -> str:
-    """Return the job's ID for Slurm's commands. That of an array's last task names all tasks."""
-    if "SLURM_ARRAY_TASK_ID" in environment:
-        return f"{environment['SLURM_ARRAY_JOB_ID']}_{environment['SLURM_ARRAY_TASK_ID']}"
-    return environment["SLURM_JOB_ID"]
+    """Return what names this job, and no other, in Slurm's commands.
+
+    The number of an array's last task names all tasks. The array's variables alone prove nothing,
+    because a job inherits them from a task that has submitted it.
+    """
+    number = environment["SLURM_JOB_ID"]
+    is_last_task = number == environment.get("SLURM_ARRAY_JOB_ID")
+    return f"{number}_{environment['SLURM_ARRAY_TASK_ID']}" if is_last_task else number
 
 
 def slurm_allocation(environment: Mapping[str, str]) -> Allocation | None:
@@ -156,7 +160,7 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
     if environment.get("SLURM_STEP_NUM_NODES") == "1":
         # The other options are about surviving the loss of a node.
         return
-    job = environment["SLURM_JOB_ID"]
+    job = job_id(environment)
     script = batch_script(job)
     if script and not re.search(r"^#SBATCH.*\s(--no-kill|-k)(\s|$)", script, re.M):
         yield (
@@ -290,10 +294,10 @@ def _fields(shown: str | None) -> dict[str, str]:
 
 def job_fields(environment: Mapping[str, str]) -> dict[str, str]:
     """Return what scontrol shows of this process's job, which is nothing if it fails."""
-    job = environment["SLURM_JOB_ID"]
-    # The ID of an array or a heterogeneous job also shows its other parts.
-    records = map(_fields, (ask("scontrol", "show", "job", job) or "").split("\n\n"))
-    return next((record for record in records if record.get("JobId") == job), {})
+    # The ID of a heterogeneous job also shows its other parts.
+    shown = ask("scontrol", "show", "job", job_id(environment)) or ""
+    records = map(_fields, shown.split("\n\n"))
+    return next((it for it in records if it.get("JobId") == environment["SLURM_JOB_ID"]), {})
 
 
 def job_status(environment: Mapping[str, str]) -> JobStatus | None:

@@ -33,7 +33,8 @@ run_dir={run_dir}
 # The job writes its exit code to this file, because srun reports only that of its worst task.
 export EVERSTEP_END_FILE=$run_dir/allocations/end-$SLURM_JOB_ID-${{SLURM_RESTART_COUNT:-0}}
 # The ID of an array's last task would name all its tasks.
-job=${{SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}${{SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}}
+job=$SLURM_JOB_ID
+[ "$job" != "${{SLURM_ARRAY_JOB_ID:-}}" ] || job=${{job}}_$SLURM_ARRAY_TASK_ID
 # The job saves a checkpoint shortly before this time, which older versions of Slurm do not pass.
 export SLURM_JOB_END_TIME=$(SLURM_TIME_FORMAT=%s squeue -h -o %e -j "$job" ||
   echo "$SLURM_JOB_END_TIME")

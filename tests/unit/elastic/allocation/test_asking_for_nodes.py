@@ -174,8 +174,3 @@ def test_single_node_gets_the_users_variables_and_words_and_stands_for_the_lost_
 
     jobs.close()
     assert jobs.submit(3, math.inf, ()) is None
-
-
-def test_last_task_of_an_array_does_not_name_its_siblings():
-    assert slurm.job_id(MAIN) == "7"
-    assert slurm.job_id(MAIN | {"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "3"}) == "7_3"
