@@ -178,12 +178,14 @@ def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
 
 
 def _run_here(launch: Launch) -> None:
+    from everstep.trainer.launch.reading.read_job import with_faults
     from everstep.trainer.launch.reading.script_job_file import job_file, job_notes, job_to_run
 
     with refusing(ValueError):
         with refusing(OSError), _hinting_at_order(launch.arguments):
             job = launch.job() if launch.is_dry_run else launch.job_despite_outage()
         if launch.is_dry_run:
+            with_faults(job.config, launch.faults)
             typer.echo(job_file(job), nl=False)
             return
         for note in job_notes(job):

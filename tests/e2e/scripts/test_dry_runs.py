@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from tests.add_ons import add_on, how_to_install
-from tests.e2e.scripts.command import run_script
+from tests.e2e.scripts.command import kill, run_script
 from tests.e2e.scripts.focal_job import BASE, SCRIPT, STEPS
 
 pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")
@@ -98,6 +98,12 @@ def test_a_dry_run_names_the_cp_flag_that_rules_out_a_degree(tmp_path):
 def test_a_job_that_cannot_run_is_refused_once(tmp_path, options, flags, words):
     run = run_script(tmp_path, options, SCRIPT, BASE, STEPS, flags)
     assert run.exit_code == 2 and run.output.count(words) == 1, run.output
+
+
+def test_a_dry_run_refuses_a_fault_that_the_job_would_refuse(tmp_path):
+    faults = [kill(1, "backward", replica=5, slot=0)]
+    run = run_script(tmp_path, "--dry-run --nproc-per-node 2", SCRIPT, BASE, STEPS, faults=faults)
+    assert run.exit_code == 2 and "target.replica" in run.output, run.output
 
 
 ON_AN_OLDER = """
