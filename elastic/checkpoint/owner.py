@@ -7,6 +7,9 @@ that its second line names says otherwise. A job yields to any job that holds th
 a competing job whose name sorts first.
 
 The file also lets the processes of one job check that they see the same directory.
+
+A script may want to create its --save itself. So until the directory exists, the file is in a
+hidden *stand-in* in the nearest directory above it that does.
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import uuid4
+
+from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import join, open_location, read_file
 from everstep.elastic.linux.file_systems import raising_only_outages
@@ -58,30 +63,33 @@ class Owner:
 
     @property
     def path(self) -> str:
-        """The path or URL of the job's owner file."""
-        return join(self.folder, self.name + SUFFIX)
+        """The path or URL at which the job's owner file belongs now."""
+        present = (place for needed, place in _places(self.folder) if not _is_absent(needed))
+        return join(next(present, self.folder), self.name + SUFFIX)
 
     def write(self, state: str = CLAIMS) -> bool:
         """Rewrite the owner file, and return whether that succeeded."""
+        own = self.path
         with suppress(Exception):  # Each fsspec backend raises its own exceptions.
             # A mount that cannot change a file in place gets a new one.
-            with raising_only_outages(), Path(self.path).open("r+b", buffering=0) as file:
-                _overwrite(file.fileno(), self._content(state, self._address_line()))
+            with raising_only_outages(), Path(own).open("r+b", buffering=0) as file:
+                _overwrite(file.fileno(), self._content(state, self._address_line(own)))
                 return True
-            files, path = open_location(self.path)
+            files, path = open_location(own)
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
             try:
-                files.pipe_file(path, self._content(state, self._address_line()))
+                files.pipe_file(path, self._content(state, self._address_line(own)))
             except OSError:
                 # The next job would wait for the owner of an empty file.
                 if not files.size(path):
                     self.remove()
                 raise
+            self._leave_stand_ins(but=own)
             return True
         return False
 
-    def _address_line(self) -> str:
-        return self.address(self.path) if self.address else ""
+    def _address_line(self, path: str) -> str:
+        return self.address(path) if self.address else ""
 
     def _content(self, state: str, address: str) -> bytes:
         return f"{state} {uuid4().hex} {self.who}\n{address}".encode()
@@ -89,8 +97,16 @@ class Owner:
     def remove(self) -> None:
         """Remove the owner file."""
         with suppress(Exception):
-            files, path = open_location(self.path)
+            files, path = open_location(join(self.folder, self.name + SUFFIX))
             files.rm_file(path)
+        self._leave_stand_ins()
+
+    def _leave_stand_ins(self, but: str = "") -> None:
+        for _, place in _places(self.folder)[1:]:
+            if (path := join(place, self.name + SUFFIX)) != but:
+                with suppress(OSError):
+                    Path(path).unlink()
+                    Path(place).rmdir()
 
     def is_missing(self) -> bool:
         """Return whether the owner file stays missing for longer than a rewrite may take."""
@@ -109,7 +125,9 @@ class Owner:
         """
 
         def runs(name: str) -> bool:
-            return runs_at(_address(before[name]), join(self.folder, name + SUFFIX))
+            paths = (join(place, name + SUFFIX) for _, place in _places(self.folder))
+            path = next(filter(os.path.exists, paths), join(self.folder, name + SUFFIX))
+            return runs_at(_address(before[name]), path)
 
         self.write()
         before = self._others(if_unreadable={})
@@ -167,7 +185,7 @@ class Owner:
     def _rewrites_while_open(self) -> Beats:
         descriptor = os.open(self.path, os.O_RDWR)
         try:
-            address = self._address_line()
+            address = self._address_line(self.path)
             while True:
                 yield
                 _overwrite(descriptor, self._content(HOLDS, address))
@@ -208,8 +226,36 @@ def _address(text: str) -> str:
     return text.partition("\n")[2] if text.startswith(HOLDS) else ""
 
 
+def _places(folder: str) -> list[tuple[str, str]]:
+    """Return where owner files may be, best first, each after the directory that it needs."""
+    places = [(folder, folder)]
+    path = Path(folder)
+    for above in path.parents if path.is_absolute() else ():
+        name = xxh3_64_hexdigest(os.fsencode(path.relative_to(above)))
+        places.append((str(above), str(above / f".everstep-lock-{name}")))
+    return places
+
+
+def _is_absent(folder: str) -> bool:
+    try:
+        Path(folder).stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
 def _owner_files(folder: str) -> dict[str, str] | None:
     """Return the text of each owner file by owner name, or None if they cannot be read."""
+    found: dict[str, str] = {}
+    # In this order, a file that moves is seen at least once.
+    for _, place in reversed(_places(folder)):
+        if (texts := _owner_files_in(place)) is None and place == folder:
+            return None
+        found |= texts or {}
+    return found
+
+
+def _owner_files_in(folder: str) -> dict[str, str] | None:
     found = {}
     try:
         files, root = open_location(folder)

@@ -20,9 +20,9 @@ TRAINING = {
 
 def own_files(it):
     """**everstep has files of its own**: the [run directory](run-directory.md), and in `--save` a
-    lock file and the folder `everstep`. It creates `--save` before the script runs, so a script
-    must not insist on a new or empty one. If the launcher is killed, the ranks' last lines are only
-    in [their logs](monitoring.md#logs)."""
+    lock file and the folder `everstep`. With the run directory inside it, `--save` exists before
+    the script runs, so a script that insists on a new one needs another `--run-dir`. If the
+    launcher is killed, the ranks' last lines are only in [their logs](monitoring.md#logs)."""
     if it.kind == "log":
         # A later start leaves that gap, unless it repeats the iteration.
         first = it.all_ours.get(("first iteration", "")) or 0

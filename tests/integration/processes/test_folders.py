@@ -19,19 +19,20 @@ from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.file import load
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.starting.run_spec import run_spec
+from tests.e2e.torchrun.jobs import until
 
 
 def spec(run_dir, *settings):
     return run_spec(load(DEMO, settings), (), run_dir, Role())
 
 
-@pytest.mark.parametrize("scheme", ["", "memory://"])
-def test_of_jobs_that_come_at_once_one_gets_the_folder(tmp_path, monkeypatch, scheme):
+@pytest.mark.parametrize("folder", ["{}", "memory://{}", "{}/not/yet"])
+def test_of_jobs_that_come_at_once_one_gets_the_folder(tmp_path, monkeypatch, folder):
     monkeypatch.setattr(owner, "RENEW_SECONDS", 0.05)
     monkeypatch.setattr(owner, "STALE", 1000)
 
     def claim(name):
-        mine = Owner(f"{scheme}{tmp_path}", name, name)
+        mine = Owner(folder.format(tmp_path), name, name)
         with suppress(FolderTaken):
             mine.claim(print)
             held.enter_context(mine.renewed())
@@ -57,6 +58,8 @@ def test_the_same_path_is_not_the_same_folder(tmp_path, monkeypatch, unmounted, 
     run = spec(
         tmp_path / "run", f"checkpoint.location={tmp_path / 'saved'}", "checkpoint.every_steps=5"
     )
+
+    (tmp_path / unmounted).mkdir()
 
     async def join():
         store = MemoryStore()
@@ -126,3 +129,44 @@ def test_users_link_in_place_of_a_renamed_run_stays(tmp_path):
     run.symlink_to(tmp_path)
     journal.append(b"{}\n")
     assert run.readlink() == tmp_path
+
+
+def test_a_folder_is_locked_before_it_exists_and_the_lock_then_moves_in(tmp_path, monkeypatch):
+    monkeypatch.setattr(owner, "RENEW_SECONDS", 0.05)
+    monkeypatch.setattr(owner, "STALE", 1000)
+    save = tmp_path / "sweep/first"
+    mine = Owner(str(save), "mine", "my job")
+    rival = Owner(str(save), "rival", "another job")
+    mine.claim(pytest.fail)
+    assert not save.parent.exists()
+
+    with mine.renewed():
+        for made in tmp_path, save.parent, save:
+            made.mkdir(exist_ok=True)
+            with pytest.raises(FolderTaken, match="in use by my job"):
+                rival.claim(print)
+            rival.remove()
+            sibling = Owner(str(tmp_path / "sweep/second"), "sibling", "a sibling")
+            sibling.claim(pytest.fail)
+            sibling.remove()
+        until(lambda: (save / "mine.owner").exists())
+    mine.remove()
+    assert {*tmp_path.rglob("*")} == {save.parent, save}
+
+
+def test_a_node_must_see_the_folder_in_which_the_script_will_make_its_save(tmp_path, monkeypatch):
+    monkeypatch.setattr(owner, "RENEW_SECONDS", 0.01)
+    (mount := tmp_path / "mount").mkdir()
+    run = spec(tmp_path, f"checkpoint.location={mount / 'saved'}", "checkpoint.every_steps=5")
+
+    async def join():
+        store = MemoryStore()
+        for _ in range(2):
+            assert await check_folders(store, run, with_files=False)
+        assert not (mount / "saved").exists()
+        mount.rename(tmp_path / "elsewhere")
+        mount.mkdir()
+        with pytest.raises(OtherJob, match="This process does not see"):
+            await check_folders(store, run, with_files=False)
+
+    asyncio.run(join())
