@@ -12,25 +12,50 @@ and SIGUSR2, ask for a stop too, which a later SIGTERM makes urgent.
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
+from typing import NoReturn
 
 from msgspec.structs import replace
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.output import STDERR, last_line
 
 ECHO_SECONDS = 0.1
 """The time within which a wrapper passes on a Ctrl-C that the terminal has sent to both."""
+INTERRUPTED = 130
+"""The exit code of a job that was told to stop before it could save."""
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that ask this process to stop, except those that it ignores."""
     asking = (signal.SIGINT, *MANAGERS_SIGNALS)
     return tuple(number for number in asking if signal.getsignal(number) is not signal.SIG_IGN)
+
+
+def interrupt_on_signals() -> None:
+    """Make a cluster manager's signal end a start with a code after which it launches again.
+
+    This lasts until the job has its own handler. An event loop that ends leaves none.
+    """
+    for number in {*stop_signals()} - {signal.SIGINT}:
+        signal.signal(number, interrupt)
+
+
+def interrupt(number: int, _frame: object) -> NoReturn:
+    """Exit at once, as the signal itself would, since a start has nothing to save."""
+    outcome = f"interrupted: the job received {signal.Signals(number).name} during its start."
+    with suppress(OSError):
+        os.write(STDERR, f"{last_line(outcome, INTERRUPTED)}\n".encode())
+    flush_logs()
+    os._exit(INTERRUPTED)
 
 
 def on_stop_signals(handle: Callable[[int], object]) -> None:

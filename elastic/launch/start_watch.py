@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from everstep.elastic.launch.signals import stop_signals
+from everstep.elastic.launch.signals import INTERRUPTED, interrupt, stop_signals
 from everstep.elastic.linux.file_systems import check_answers, outage_in
 from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.linux.storage_waits import waits_below
@@ -220,7 +220,7 @@ class StartWatch:
             if self._give_up is not None and number != signal.SIGINT:
                 code = self._give_up(why)
             else:
-                code = 128 + number
+                code = INTERRUPTED if signal.getsignal(number) is interrupt else 128 + number
                 self.say_last(f"interrupted: {why}", code)
             flush_logs()
             os._exit(code)

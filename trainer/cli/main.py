@@ -340,6 +340,10 @@ def main() -> None:
     is_first &= "--slurm" not in words or os.environ.get("SLURM_LOCALID", "0") == "0"
     if words[:1] == ["megatron"] and is_first:
         start_early()
+    if words[:1] in (["megatron"], ["run"]):
+        from everstep.elastic.launch.signals import interrupt_on_signals
+
+        interrupt_on_signals()
     app(words)
 
 

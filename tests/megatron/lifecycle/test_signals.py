@@ -48,6 +48,23 @@ def test_a_signal_during_the_start_ends_the_job_cleanly(job, file, send, number)
     assert "Traceback" not in run.output and not run.left_over
 
 
+@pytest.mark.parametrize(
+    "number", [signal.SIGUSR1, pytest.param(signal.SIGTERM, marks=pytest.mark.chaos)]
+)
+def test_a_signal_while_the_script_is_read_asks_for_another_launch(job, number):
+    (script := job.folder / "slow.py").write_text(
+        "import megatron.training, signal\nsignal.pause()"
+    )
+    job.configure(script=script)
+    launcher = job.start("run", program=EVERSTEP)
+    job.says(launcher, "Reading")
+
+    run = job.end(launcher, number)
+
+    assert run.exit_code == ExitCode.INTERRUPTED, run.output
+    assert run.output.splitlines()[-1].startswith(f"interrupted: the job received {number.name}")
+
+
 @pytest.mark.chaos
 def test_an_ignored_signal_stays_ignored(job):
     job.configure()
@@ -78,7 +95,7 @@ def test_a_killed_launcher_leaves_no_process_and_no_shared_memory(job):
 
     assert wait_until_gone(others, SECONDS) == []
     assert not launcher.left_over()
-    # The OpenMP of conda-forge's torch leaves such a file for every process that is killed.
+    # Nobody is left to remove the file that conda-forge's OpenMP has for each process.
     assert {*shared_memory.iterdir()} == {*shared_memory.glob("__KMP_REGISTERED_LIB_*")}
 
 

@@ -43,7 +43,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.restarts_job import WITHOUT_CHECKPOINT
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.launch.process_keeper import ProcessRefused
-from everstep.elastic.launch.signals import outlive_terminal, stop_signals
+from everstep.elastic.launch.signals import interrupt_on_signals, outlive_terminal, stop_signals
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.file_systems import outage_in, raising_only_outages
 from everstep.elastic.linux.spool import flush_logs, open_spool
@@ -109,6 +109,7 @@ def run_node(
     `read_given` returns the user's settings, as far as they are known without reading the job.
     """
     outlive_terminal()
+    interrupt_on_signals()
     forget_pty_port(os.environ)
     host_shell()  # From now on, it outlives the job's signals.
     run_dir = run_dir.absolute()
@@ -366,6 +367,7 @@ class _Participant:
         # After a signal, the handler stays, so that a second one does not cut the report short.
         for number, handler in before.items():
             signal.signal(number, handler)
+        interrupt_on_signals()
 
     def _launch(self, meeting: Meeting) -> tuple[End, bool]:
         """Run this node in the launch that `meeting` has decided on, if there is to be one."""

@@ -13,13 +13,14 @@ from pathlib import Path
 
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.faults.network import Network, NetworkRefused
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.local import RunResult, run_local
 from everstep.elastic.launch.requests import discard_stops
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.launch.signals import outlive_terminal
+from everstep.elastic.launch.signals import interrupt_on_signals, outlive_terminal
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.protocol.journal.notices import LauncherNotice
@@ -178,13 +179,20 @@ def _run(run: RunSpec, config: RunConfig, found: StartingPoint, *, had_logs: boo
             listener(LauncherNotice(says=sentence))
         try:
             if config.store.kind == "memory":
-                return run_local(run, listener)
-            return _run_on_etcd(run, config, listener)
+                result = run_local(run, listener)
+            else:
+                result = _run_on_etcd(run, config, listener)
         except REFUSALS as error:
             release(run_dir, had_logs=had_logs)
             raise RunRefused(str(error)) from None
         except Exception as error:
             return RunResult("failed", log_error(error, run.logs), {})
+        if result.relaunch is not None:
+            interrupt_on_signals()
+        elif result.outcome in ("saved", "interrupted"):
+            # A wrapper may repeat its signal, which must not replace the exit code.
+            leave_signals_to_parent()
+        return result
 
 
 def _in_srun_step(
