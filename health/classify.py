@@ -36,6 +36,8 @@ class ProcessExited:
     """The exception that ended the worker, from its error file or, after an abort, its log."""
     log: tuple[str, ...] = field(default=(), compare=False)
     """The log lines that show where the worker failed."""
+    cause: str = ""
+    """What the agent has found on the host that explains `status`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +152,8 @@ def _kind_and_evidence(signal: Signal) -> tuple[FaultKind, str]:
     match signal:
         case ProcessExited():
             evidence = describe_exit(signal.status)
+            if signal.cause:
+                evidence += f"; {signal.cause}"
             if signal.raised:
                 evidence += f"; it raised {signal.raised}"
             elif signal.last_words:

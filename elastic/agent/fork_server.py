@@ -35,6 +35,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any, NoReturn
 
+from everstep.elastic.linux.shared_memory import unregister_forks
 from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
 from everstep.elastic.run_files.output import print_to, survive_lost_output
@@ -86,6 +87,7 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
     The server exits when `control` is closed or the process `agent` dies, even during the imports.
     """
     leave_signals_to_parent()
+    unregister_forks()
     if not end_with(agent):
         os._exit(1)
     # Imported objects are never garbage. Scanning them takes a quarter of the import time. In a

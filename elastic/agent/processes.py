@@ -33,6 +33,7 @@ from everstep.elastic.agent.storage_probe import StorageProbe
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux import stacks
+from everstep.elastic.linux.shared_memory import why_bus_error
 from everstep.elastic.linux.spool import PipedSpool, await_spooled
 from everstep.elastic.linux.starting import KILL_SECONDS
 from everstep.elastic.linux.threads import in_thread
@@ -479,6 +480,7 @@ class NodeProcesses:
         with self._errors.contained("Reading a dead worker's log"):
             await_spooled(process.spool.pipe)
             exited = read_exit(*member, status, process.spool.path)
+        exited = replace(exited, cause=why_bus_error(status))
         ended_at = self._spec.clock.now()
 
         def deliver(reading: asyncio.Task[str]) -> None:

@@ -34,6 +34,7 @@ from typing import Any, Self, TypeAlias
 
 from everstep.elastic.agent.events import ForkServerEnded, Notice
 from everstep.elastic.agent.fork_server import CALL, FORK, MOVE_OUTPUT, send_output
+from everstep.elastic.linux.shared_memory import reap, remove_files_of, why_bus_error
 from everstep.elastic.linux.spool import last_line, open_spool, path_of
 from everstep.elastic.linux.starting import KILL_SECONDS, started
 from everstep.elastic.linux.system_calls import adopt_orphans, memfd_create, pidfd_open
@@ -81,7 +82,7 @@ class Child:
 
     def join(self) -> int:
         """Wait for the process, once only, and return its exit code or negated signal number."""
-        _, status = os.waitpid(self.pid, 0)
+        _, status = reap(self.pid, 0)
         os.close(self.sentinel)
         return os.waitstatus_to_exitcode(status)
 
@@ -92,7 +93,7 @@ def reap_orphans(group: int) -> bool:
     The kernel made the orphans children of this process when their parent exited.
     """
     with contextlib.suppress(ChildProcessError):
-        while os.waitpid(-group, os.WNOHANG)[0]:
+        while reap(-group, os.WNOHANG)[0]:
             pass
         return True
     return False
@@ -112,7 +113,7 @@ def discard(early: Connection) -> None:
 def _reap_group(group: int) -> None:
     with contextlib.suppress(ChildProcessError):
         while True:
-            os.waitpid(-group, 0)
+            reap(-group, 0)
 
 
 def _is_hung_up(connection: Connection | socket.socket) -> bool:
@@ -235,7 +236,9 @@ class ForkServer:
         """Kill the fork server, wait for it, and return its exit code as `Child.join` does."""
         self.kill()
         self.control.close()
-        return self._process.wait()
+        status = self._process.wait()
+        remove_files_of(self.pid)
+        return status
 
 
 EarlyServer: TypeAlias = Callable[[int], ForkServer | None]
@@ -323,8 +326,8 @@ class Spawner:
                 return f"the fork server could not be started: {error}"
             status = await self._until_exit(self._server)
             # A server that was killed by a signal has not logged a reason.
-            reason = f": {last_line(path_of(output))}" if status > 0 else ""
-            return describe_exit(status) + reason
+            reason = last_line(path_of(output)) if status > 0 else why_bus_error(status)
+            return ": ".join(filter(None, (describe_exit(status), reason)))
 
     def _start_server(self, output: int) -> ForkServer:
         early = self._early(output) if self._early else None

@@ -20,6 +20,7 @@ MAY_DELETE = {
         elastic/launch/code.py
         elastic/linux/file_systems.py
         elastic/linux/readers.py
+        elastic/linux/shared_memory.py
         elastic/store/private_etcd.py
         trainer/emulator/hardware.py
         trainer/inspection/private_files.py

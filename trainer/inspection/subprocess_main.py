@@ -15,6 +15,7 @@ from pkgutil import resolve_name
 
 import msgspec
 
+from everstep.elastic.linux.shared_memory import unregister_forks
 from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.inspection.copies import in_forked_children
@@ -28,6 +29,7 @@ def main(preload: Sequence[str]) -> None:
     The result is the last line of the output, as JSON.
     """
     tolerate_missing_triton()
+    unregister_forks()
     for module in preload:
         import_module(module)
     gc.freeze()

@@ -8,6 +8,7 @@ from typing import TypeVar
 import msgspec
 
 from everstep.elastic.linux.log_copier import OUTAGES
+from everstep.elastic.linux.shared_memory import why_bus_error
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.redaction import redacted
 from everstep.trainer.config.errors import InputRefused
@@ -57,5 +58,6 @@ def _ask(function: str, question: bytes, doing: str, *wrapper: str) -> bytes:
     answers = [line for line in ended.stdout.splitlines() if line.startswith((b"[null,", b'["'))]
     if ended.returncode or not answers:
         errors = redacted(ended.stderr.decode(errors="replace"))[-2000:]
+        errors = why_bus_error(ended.returncode) or errors
         raise Inconclusive(f"{activity} failed with exit code {ended.returncode}:\n{errors}")
     return answers[-1]

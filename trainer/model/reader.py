@@ -1,7 +1,7 @@
 """Starts the subprocess that reads a script, and that sees no GPU.
 
 It needs seconds to import torch before it looks at its question. `everstep megatron` therefore
-starts one ahead of its own imports, which is why this module has only the standard library's.
+starts one ahead of its own imports, which is why this module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from everstep.elastic.linux.shared_memory import remove_files_of
 
 READING: Final = "everstep.trainer.inspection.megatron_script"
 _CPU_ONLY: Final = {
@@ -45,6 +47,7 @@ def discard_early() -> None:
         # Storage that hangs can keep it alive.
         with suppress(subprocess.TimeoutExpired):
             process.communicate(timeout=1.0)
+        remove_files_of(process.pid)
 
 
 def ask(
@@ -104,4 +107,5 @@ class _Reader:
                 output, errors = process.communicate(request + b"\n" + question)
             finally:
                 process.kill()
+                remove_files_of(process.pid)
         return subprocess.CompletedProcess(process.args, process.returncode, output, errors)

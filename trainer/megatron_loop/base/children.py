@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 
 import psutil
 
+from everstep.elastic.linux.shared_memory import reap
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
 
 WAIT_SECONDS = 0.25
@@ -60,7 +61,7 @@ class Child:
 
     def join(self) -> int:
         """Wait for the process to end, and return its exit code or the negated signal number."""
-        _, status = os.waitpid(self.pid, 0)
+        _, status = reap(self.pid, 0)
         os.close(self.sentinel)
         self.connection.close()
         return os.waitstatus_to_exitcode(status)
@@ -101,7 +102,7 @@ def end_orphans(but: Collection[Child], while_waiting: Callable[[], None] = lamb
             while not wait([sentinel], WAIT_SECONDS):
                 while_waiting()
             os.close(sentinel)
-            os.waitpid(pid, 0)
+            reap(pid, 0)
 
 
 def _children() -> set[int]:
