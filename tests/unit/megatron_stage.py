@@ -361,9 +361,9 @@ class MegatronStage:
             first.device.node, Finalized(CheckpointId(step, self.plan.generation), first, 9)
         )
 
-    def script_ends(self, step: int, rank: int = 0, *, is_early: bool = False) -> None:
+    def script_ends(self, step: int, rank: int = 0, **how: bool) -> None:
         member = self.ranks[rank]
-        self.report(member.device.node, ScriptEnded(self.plan.generation, member, step, is_early))
+        self.report(member.device.node, ScriptEnded(self.plan.generation, member, step, **how))
 
     def weights_differ(self, step: int, sound_before: int) -> None:
         first, found = self.ranks[0], (AnomalyKind.WEIGHTS, Diagnosis.PERSISTENT, Remedy.ROLLBACK)

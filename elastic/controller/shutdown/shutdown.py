@@ -86,8 +86,10 @@ class Shutdown:
     def record_script_end(self, ended: ScriptEnded, now: float) -> None:
         """Record that a rank's training script has ended. Ignore ranks of reduced-TP replicas."""
         plan = self._job.plans[ended.generation]
+        if ended.is_alone:
+            self._cannot_save = f"the script has exited on {ended.member.device}"
         # The first rank reports its checkpoint before it reports the end.
-        if ended.member == plan.whole_placement[0].member:
+        elif ended.member == plan.whole_placement[0].member:
             self._ended = ended, now
         elif self._ended is None and ended.member not in plan.guest_members:
             self._ended = ended, now + self._job.limits.quiesce_timeout_seconds

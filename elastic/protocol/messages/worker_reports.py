@@ -273,6 +273,9 @@ class ScriptEnded(msgspec.Struct, frozen=True, tag="ScriptEnded", array_like=Tru
     is_unfinished: bool = False
     """Whether a command without hooks has left iterations to train, although no signal ended it.
     Its `step` is then the last one that it has saved, or -1."""
+    is_alone: bool = False
+    """Whether any one rank says instead that it has left the script after SIGTERM, and has waited
+    in vain for the others. Its `step` then means nothing."""
 
 
 class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=True):

@@ -19,9 +19,11 @@ MARK: Final = signal.SIGRTMAX - 3
 Other processes can see which signals it catches, but not with which handlers."""
 follows_last_save: Final = threading.Event()
 """Set once the running step is over, and the loop will call the handler when it has saved."""
-_is_saving: Final = threading.Event()
+is_saving: Final = threading.Event()
 handled: Final = threading.Event()
 """Set once the handler has been called. An exit after that does not mean that the job is done."""
+is_ending: Final = threading.Event()
+"""Set while the handler runs, and for good once it has raised, or the script has ended after it."""
 forwarded: Final = threading.Event()
 """Set once the rank only lives on for the sake of the handler."""
 exits_in_order: Final = threading.Event()
@@ -45,7 +47,11 @@ class _Followed:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         handled.set()
+        was_ending = is_ending.is_set()
+        is_ending.set()
         self.handler(number, frame)
+        if not was_ending:
+            is_ending.clear()
 
 
 def follow_new_handler() -> bool:
@@ -74,11 +80,11 @@ def _deliver_in_step() -> None:
 @contextmanager
 def postponed() -> Iterator[None]:
     """Deliver nothing during a save, which the handler might cut short or begin again."""
-    _is_saving.set()
+    is_saving.set()
     try:
         yield
     finally:
-        _is_saving.clear()
+        is_saving.clear()
     if forwarded.is_set():
         deliver()
 
@@ -90,7 +96,7 @@ def awaits_delivery() -> bool:
 
 def deliver() -> None:
     """Have the main thread run the handler, unless a cluster manager's own signal has done so."""
-    if _is_saving.is_set():
+    if is_saving.is_set():
         deliver_soon()
     elif awaits_delivery():
         # The handler may call the one that it has replaced.

@@ -51,6 +51,7 @@ from everstep.trainer.megatron_loop.base.errors import (
 )
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.rank.confirmation import confirm_facts
+from everstep.trainer.megatron_loop.rank.exit_watch import ExitWatch
 from everstep.trainer.megatron_loop.rank.global_batch import batch_plan, divide_global_batch
 from everstep.trainer.megatron_loop.rank.later_training import TRAINS_AGAIN, LaterTraining
 from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
@@ -178,6 +179,7 @@ class _InFullReplica(Generation):
         self._steps: StepCoordinator | None = steps
         """It is None from the script's second call of `pretrain` on."""
         self._later = LaterTraining(assignment, link, watch, self._end_first_call)
+        self._exit_watch = ExitWatch(assignment, link, self._interruption)
         if baseline.is_new:
             confirm_facts(assignment, link, self._interruption, steps.do_without_snapshots)
         hooks.attach(AfterTraining(steps.report_last_save))
@@ -244,6 +246,8 @@ class _InFullReplica(Generation):
         # The script may have caught the error of an aborted collective, and returned.
         self._interruption.check()
         self._resources.callback(_refuse_to_stay)
+        if sigterm.handled.is_set():
+            sigterm.is_ending.set()
         if sigterm.forwarded.is_set() and self._steps is not None:
             # The job would otherwise end on an older snapshot than the handler's checkpoint.
             self._steps.report_last_save()
@@ -256,6 +260,7 @@ class _InFullReplica(Generation):
         if steps := self._steps:
             steps.receive(message)
         self._later.receive(message)
+        self._exit_watch.receive(message)
 
 
 class _InGuest(Generation):

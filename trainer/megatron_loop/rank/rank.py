@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
 
 from setproctitle import setproctitle
 
+from everstep.elastic.linux.shared_memory import name_semaphores
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ConnectionLost,
@@ -184,6 +185,7 @@ class Rank:
         setproctitle(assignment.title)
         how = RESTARTS if assignment.megatron.holders else STARTS
         sigterm.handled.clear()
+        sigterm.is_ending.clear()
         sigterm.follows_last_save.clear()
         exit_signal.reset()
         print(mark_of(assignment.rank, assignment.plan.generation, how))
@@ -513,6 +515,7 @@ def _forward_signals(message: Received) -> None:
 
 def _set_up_process() -> None:
     python_exit.follow()
+    name_semaphores()
     # The job's output follows the log, and a rank may be killed at any time.
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     outlive_managers_signals()

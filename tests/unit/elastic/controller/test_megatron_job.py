@@ -415,6 +415,21 @@ def test_a_stop_has_the_ranks_save_and_exit(start):
     assert (stage.finish.outcome, stage.finish.reason) == ("saved", "SIGTERM")
 
 
+@pytest.mark.parametrize("rank", [0, 1, -1])
+def test_after_sigterm_the_lone_exit_of_any_rank_ends_the_job(start, rank):
+    stage = start()
+    stage.commit(4)
+    stage.handle(StopRequested("SIGTERM", save=True, is_urgent=True))
+    assert not stage.sent(Quiesce)
+    stage.script_ends(0, rank, is_alone=True)
+    (order,) = stage.sent(Quiesce)
+    assert order.urgent and order.after_sigterm
+    stage.answer()
+    write(stage)
+    assert (stage.finish.outcome, stage.finish.reason) == ("saved", "SIGTERM")
+    assert stage.plan.generation == 1
+
+
 def test_after_a_failure_during_a_stop_the_snapshot_is_written_and_the_job_ends(start):
     stage = start()
     stage.commit(4)
