@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any, NoReturn
 
-from everstep.elastic.linux.shared_memory import unregister_forks
+from everstep.elastic.linux.shared_memory import reap, unregister_forks
 from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
 from everstep.elastic.run_files.output import print_to, survive_lost_output
@@ -155,7 +155,7 @@ def _fork(requests: socket.socket, descriptor: int, agent: int) -> None:
         requests.close()
         _fork_worker(descriptor, agent)
     os.close(descriptor)
-    _, status = os.waitpid(between, 0)
+    _, status = reap(between, 0)
     if os.WIFSIGNALED(status):
         raise ChildProcessError("The intermediate process was killed before it forked the worker.")
     if status != 0:

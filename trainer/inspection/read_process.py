@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import psutil
 
+from everstep.elastic.linux.shared_memory import remove_files_of
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.trainer.inspection.private_files import MAX_BYTES, PrivateFiles
 from everstep.trainer.megatron_loop.base.children import Child, end_orphans, run_and_exit
@@ -135,5 +136,5 @@ def _kill_descendants() -> None:
     for process in stopped:
         with suppress(psutil.Error):
             process.kill()
-    psutil.wait_procs(trackers, _TRACKER_SECONDS)
+    psutil.wait_procs(trackers, _TRACKER_SECONDS, lambda ended: remove_files_of(ended.pid))
     end_orphans(but=())
