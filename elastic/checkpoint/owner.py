@@ -64,8 +64,8 @@ class Owner:
     @property
     def path(self) -> str:
         """The path or URL at which the job's owner file belongs now."""
-        present = (place for needed, place in _places(self.folder) if not _is_absent(needed))
-        return join(next(present, self.folder), self.name + SUFFIX)
+        place = next(_stand_ins(self.folder), "") if _is_absent(self.folder) else ""
+        return join(place or self.folder, self.name + SUFFIX)
 
     def write(self, state: str = CLAIMS) -> bool:
         """Rewrite the owner file, and return whether that succeeded."""
@@ -102,7 +102,7 @@ class Owner:
         self._leave_stand_ins()
 
     def _leave_stand_ins(self, but: str = "") -> None:
-        for _, place in _places(self.folder)[1:]:
+        for place in _stand_ins(self.folder):
             if (path := join(place, self.name + SUFFIX)) != but:
                 with suppress(OSError):
                     Path(path).unlink()
@@ -125,7 +125,7 @@ class Owner:
         """
 
         def runs(name: str) -> bool:
-            paths = (join(place, name + SUFFIX) for _, place in _places(self.folder))
+            paths = (join(place, name + SUFFIX) for place in _stand_ins(self.folder))
             path = next(filter(os.path.exists, paths), join(self.folder, name + SUFFIX))
             return runs_at(_address(before[name]), path)
 
@@ -226,14 +226,14 @@ def _address(text: str) -> str:
     return text.partition("\n")[2] if text.startswith(HOLDS) else ""
 
 
-def _places(folder: str) -> list[tuple[str, str]]:
-    """Return where owner files may be, best first, each after the directory that it needs."""
-    places = [(folder, folder)]
+def _stand_ins(folder: str) -> Iterator[str]:
+    """Yield where the owner files of a directory may be until it exists, nearest first."""
     path = Path(folder)
     for above in path.parents if path.is_absolute() else ():
-        name = xxh3_64_hexdigest(os.fsencode(path.relative_to(above)))
-        places.append((str(above), str(above / f".everstep-lock-{name}")))
-    return places
+        # This also keeps an automounter from searching for the name.
+        if os.access(above, os.W_OK):
+            name = xxh3_64_hexdigest(os.fsencode(path.relative_to(above)))
+            yield str(above / f".everstep-lock-{name}")
 
 
 def _is_absent(folder: str) -> bool:
@@ -248,7 +248,7 @@ def _owner_files(folder: str) -> dict[str, str] | None:
     """Return the text of each owner file by owner name, or None if they cannot be read."""
     found: dict[str, str] = {}
     # In this order, a file that moves is seen at least once.
-    for _, place in reversed(_places(folder)):
+    for place in reversed([folder, *_stand_ins(folder)]):
         if (texts := _owner_files_in(place)) is None and place == folder:
             return None
         found |= texts or {}
