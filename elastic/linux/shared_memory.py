@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
-from _posixshmem import shm_unlink
+from _posixshmem import shm_unlink  # type: ignore[import-not-found]
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
