@@ -50,7 +50,6 @@ def test_a_job_saves_without_hooks_and_takes_them_back(tmp_path):
 @pytest.mark.chaos
 def test_hooks_whose_saves_still_fail_come_back_only_once(tmp_path):
     # Stock Megatron needs Transformer Engine's Adam to resume a distributed optimizer.
-    options = {"nodes": 2, "settings": ["store.kind=etcd"], "transformer_engine": True}
-    job, whys = run_on_refusing_storage(tmp_path, lasts=True, **options)
+    job, whys = run_on_refusing_storage(tmp_path, lasts=True, transformer_engine=True)
     assert [*map(bool, whys)] == [True, False, True]
     assert not job.entries("checkpoint") and latest_iteration(tmp_path / "saved") >= 20
