@@ -43,15 +43,16 @@ def die_in_collectives(folder):
             raise RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED")
         ones.item()
 
-    def exit_late(status, plain=supervisor.exit_like_child):
+    def report_late(plain, *args):
         deaths = len([*folder.glob("launched *")])
         if deaths < len(DEATHS):
             journal = folder / "run/journal.jsonl"
             until(lambda: journal.read_text().count('"connection_lost"') >= deaths, str)
-        plain(status)
+        return plain(*args)
 
     StepCoordinator.step_begins = begin
-    supervisor.exit_like_child = exit_late
+    supervisor.exit_like_child = partial(report_late, supervisor.exit_like_child)
+    supervisor.outlive = partial(report_late, supervisor.outlive)
 
 
 @pytest.mark.chaos
