@@ -48,7 +48,8 @@ FIRST_RETRY_FRACTION = 1 / 60
 """The time until a failed save is retried, as a fraction of checkpoint.timeout_seconds. It doubles
 with each failure, up to that timeout."""
 REFUSALS = 3
-"""The number of saves in a row that must be refused before the hooks are suspected."""
+"""The number of saves in a row that must be refused before the hooks are suspected. They must also
+span checkpoint.timeout_seconds, since storage may refuse calls during an outage."""
 FRESH_STEPS = 3
 """The steps after a new checkpoint in which ranks that cannot save may be asked to pause."""
 
@@ -109,8 +110,8 @@ class Saves:
         self._last_failure: tuple[CheckpointId, str] = INITIAL, ""
         self._failed: tuple[CheckpointId, float] | None = None
         """The latest failed save and its time, until another save is requested."""
-        self._refusals: list[str] = []
-        """The errors of the latest failed saves, as far back as none may be an outage."""
+        self._refusals: list[tuple[float, str]] = []
+        """The times and errors of the latest failed saves, as far back as all were refused."""
         self._is_untested = False
         self.ended_plan = 0
         """The latest generation in which a rank has said that an error in a save ends it."""
@@ -272,7 +273,7 @@ class Saves:
                 and not self.holds(entry.step - 1)
             ):
                 self._failures = entry.failures
-                self._note_cause(entry.reason)
+                self._note_cause(entry.reason, entry.at)
                 self._failed = CheckpointId(entry.step, entry.generation), entry.at
 
     # Requests for saves.
@@ -391,16 +392,19 @@ class Saves:
         self._settle_request(checkpoint)
         self._failed = checkpoint, now
         self._last_failure = checkpoint, reason
-        self._note_cause(reason)
+        self._note_cause(reason, now)
         return self._count_failure(checkpoint.step, checkpoint.generation, reason)
 
-    def _note_cause(self, reason: str) -> None:
-        self._refusals = [*self._refusals, reason][-REFUSALS:] if is_refused_save(reason) else []
+    def _note_cause(self, reason: str, at: float) -> None:
+        self._refusals = [*self._refusals, (at, reason)] if is_refused_save(reason) else []
 
     @property
     def why_refused(self) -> str:
         """The error with which saves keep failing although storage answers, or ""."""
-        return self._refusals[0] if len(self._refusals) == REFUSALS else ""
+        if len(self._refusals) < REFUSALS:
+            return ""
+        (first_at, reason), (last_at, _) = self._refusals[0], self._refusals[-1]
+        return reason if last_at - first_at >= self._settings.timeout_seconds else ""
 
     def failure(self, after: int) -> str | None:
         """Return the error of the last failed save, if it was for a step later than `after`.

@@ -35,7 +35,8 @@ def run_on_refusing_storage(folder, *, lasts, **options):
     script.write_text(
         SCRIPT.replace("runpy.run_path", f"{fault}\nif __name__ == '__main__':\n    runpy.run_path")
     )
-    job = run_job(folder, *FLAGS, gpus=1, script=script, **options)
+    patience = ["checkpoint.timeout_seconds=15"]
+    job = run_job(folder, *FLAGS, gpus=1, script=script, settings=patience, **options)
     assert job.run.exit_code == 18, job.run.output
     return job, [each["obstacles"].get("hooks") for each in job.entries("restart")]
 

@@ -1,7 +1,7 @@
 """A job whose saves fail with its hooks tries without them, unless storage is at fault."""
 
 import pytest
-from megatron_stage import LIMITS, MegatronStage, shape_of
+from megatron_stage import LIMITS, SAVES, MegatronStage, shape_of
 
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.controller.base.errors import CANNOT_SAVE, ENDS_RANK
@@ -28,6 +28,15 @@ def trained(**rules):
 def save_fails(stage, reason, step=9):
     member = stage.ranks[0]
     stage.report(0, SaveFailed(CheckpointId(step, stage.plan.generation), member, reason))
+
+
+def fail_saves_for_long(stage, reason):
+    for _ in range(2):
+        save_fails(stage, reason)
+        stage.wait(SAVES.timeout_seconds / 2)
+    assert not stage.sent(Quiesce)
+    save_fails(stage, reason)
+    stage.wait()
 
 
 def raise_in_saves(stage, error=ERROR, *, says=True):
@@ -68,23 +77,28 @@ def test_an_outage_that_ends_the_ranks_in_a_save_gets_no_attempt():
 
 
 @pytest.mark.parametrize("reason", [REFUSED, "ChildProcessError: the asynchronous saver hung"])
-def test_three_refused_saves_lead_to_the_attempt_once_the_snapshot_is_written(reason):
+def test_lasting_refusals_lead_to_the_attempt_once_the_snapshot_is_written(reason):
     stage = trained()
-    for _ in range(3):
-        assert not stage.sent(Quiesce)
-        save_fails(stage, reason)
-        stage.wait()
+    fail_saves_for_long(stage, reason)
     stage.answer()
     assert stage.finish is None
     stage.write_snapshot()
     assert reason in stage.finish.relaunch.error and stage.plan.generation == 1
 
 
+def test_refusals_that_pass_within_the_patience_for_outages_cost_nothing():
+    stage = trained()
+    for _ in range(10):
+        save_fails(stage, REFUSED)
+        stage.wait(SAVES.timeout_seconds / 20)
+    stage.finalize(9)
+    stage.wait()
+    assert not stage.sent(Quiesce) and stage.finish is None
+
+
 def test_storage_that_refuses_the_snapshot_too_gets_no_attempt():
     stage = trained()
-    for _ in range(3):
-        save_fails(stage, REFUSED)
-    stage.wait()
+    fail_saves_for_long(stage, REFUSED)
     stage.answer()
     while not stage.finish:
         assert stage.sent(WriteSnapshot)
@@ -107,9 +121,7 @@ def test_storage_that_refuses_the_snapshot_too_gets_no_attempt():
 )
 def test_a_job_trains_on_if_dropping_its_hooks_cannot_help(reason, rules):
     stage = trained(**rules)
-    for _ in range(6):
-        save_fails(stage, reason)
-        stage.wait()
+    fail_saves_for_long(stage, reason)
     assert not stage.sent(Quiesce) and stage.finish is None
 
 
