@@ -12,6 +12,7 @@ from typing import Final
 from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded, SnapshotRequested
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink, Received
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.interruption import Interruption
@@ -47,7 +48,7 @@ class ExitWatch:
             self._interruption.wait(seconds=1.0)
             if self._interruption.has_come or sigterm.forwarded.is_set():
                 return
-            is_leaving = sigterm.is_ending.is_set() and not sigterm.is_saving.is_set()
+            is_leaving = sigterm.is_ending.is_set() and not _is_saving()
             seconds = seconds + 1 if is_leaving else 0
         assignment = self._assignment
         sender = assignment.plan.generation, assignment.spec.member
@@ -56,3 +57,8 @@ class ExitWatch:
             f"The script began to exit on rank {assignment.rank} after SIGTERM, and has not ended "
             f"on all ranks {seconds} s later, so they are stopped."
         )
+
+
+def _is_saving() -> bool:
+    # A handler may be waiting for an asynchronous save.
+    return sigterm.is_saving.is_set() or library.current().is_saving()

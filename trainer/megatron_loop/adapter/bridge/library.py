@@ -87,7 +87,7 @@ class Bridge(library.Library):
     def is_saving(self) -> bool:
         from megatron.bridge.training.checkpointing import is_empty_async_queue
 
-        return not is_empty_async_queue(self.state)
+        return self.state is not None and not is_empty_async_queue(self.state)
 
     def wait_for_saves(self) -> None:
         from megatron.bridge.training.checkpointing import maybe_finalize_async_save
