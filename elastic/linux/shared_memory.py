@@ -22,7 +22,12 @@ def name_semaphores() -> None:
     """Give multiprocessing's semaphores names by which `remove_files_of` finds them."""
     import multiprocessing
 
-    vars(multiprocessing.current_process())["_config"]["semprefix"] = f"/everstep-{os.getpid()}"
+    vars(multiprocessing.current_process())["_config"]["semprefix"] = f"/{_prefix(os.getpid())}"
+
+
+def _prefix(pid: int) -> str:
+    # Containers that share /dev/shm may have the same process IDs.
+    return f"everstep-{Path('/proc/self/ns/pid').stat().st_ino}-{pid}"
 
 
 def unregister_forks() -> None:
@@ -41,7 +46,7 @@ def remove_files_of(pid: int) -> None:
     """Remove a dead process's semaphores, and its file of OpenMP."""
     _unregister(pid)
     with suppress(OSError):
-        for path in FOLDER.glob(f"sem.everstep-{pid}-*"):
+        for path in FOLDER.glob(f"sem.{_prefix(pid)}-*"):
             path.unlink()
 
 
