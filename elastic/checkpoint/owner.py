@@ -27,7 +27,7 @@ from uuid import uuid4
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import join, open_location, read_file
-from everstep.elastic.linux.file_systems import raising_only_outages
+from everstep.elastic.linux.file_systems import raising_only_outages, refresh_names
 from everstep.elastic.linux.threads import Beats, heartbeat
 
 SUFFIX = ".owner"
@@ -110,10 +110,14 @@ class Owner:
 
     def is_missing(self) -> bool:
         """Return whether the owner file stays missing for longer than a rewrite may take."""
-        return all(
-            (found := _owner_files(self.folder)) is not None and self.name not in found
-            for _ in _polls()
-        )
+        for _ in _polls():
+            # NFS may still deny that the script has made the directory to which the file has moved.
+            for place in _stand_ins(self.folder):
+                refresh_names(Path(place).parent)
+            found = _owner_files(self.folder)
+            if found is None or self.name in found:
+                return False
+        return True
 
     def claim(
         self, notify: Callable[[str], None], runs_at: Callable[[str, str], bool] = lambda *_: False
