@@ -398,6 +398,7 @@ class Term:
             await asyncio.sleep(TICK_SECONDS)
             asked_at = self._monotonic()
             await self._store.get(leader_key(self._job))
+            overdue = await self._roll.overdue()
             silent = self._monotonic() - asked_at
             if silent > OUTAGE_SECONDS:
                 self.enqueue(Outage(silent + OUTAGE_SECONDS))
@@ -405,7 +406,7 @@ class Term:
             if self._deaf_ticks * TICK_SECONDS > DEAF_SECONDS:
                 raise LeaseLost(f"Its watch of the store was silent for {DEAF_SECONDS:g} s.")
             self.enqueue(Tick())
-            for life in await self._roll.overdue():
+            for life in overdue:
                 self._lose(life)
             if self._is_quiesce_overwritten and (order := self._newest_quiesce):
                 # A retried write has landed late, and would mislead a new agent or leader.
