@@ -112,14 +112,15 @@ class FaultInjection(StrEnum):
     With `state: product`, the GPU fails its burn-in matmul test regardless of `at_step`, and `heal`
     does not return it to the job."""
     NAN_LOSS = "nan_loss"
-    """One forward pass of the target GPU returns NaN, before the script's loss function. With
-    `persistent: true`, every forward pass does so until the GPU is removed, and with
-    `probability: 0.01`, one microbatch in a hundred does. `seed` chooses other draws. With
-    `gradients_only: true`, the loss stays right, and the backward pass goes wrong instead."""
+    """The model returns NaN in one forward pass of the target GPU. With `persistent: true`, it does
+    so in every forward pass until the GPU is removed, and with `probability: 0.01`, in one
+    microbatch in a hundred. `seed` chooses other draws. With `gradients_only: true`, the loss stays
+    right, and the backward pass goes wrong instead."""
     SPIKE = "spike"
-    """The output of the target GPU's forward pass is multiplied by the required argument `factor`,
-    such as 1e5, before the script's loss function. The other arguments are those of `nan_loss`, so
-    `factor: 1e12` with `gradients_only: true` gives a huge gradient norm and a normal loss."""
+    """The model's output on the target GPU is multiplied by the required argument `factor`, such as
+    1e5. The other arguments are those of `nan_loss`, so `factor: 1e12` with `gradients_only: true`
+    gives a huge gradient norm and a normal loss. No matrix product is wrong, so nothing proves the
+    GPU faulty, and a spike that repeats counts as the data's."""
     XID = "xid"
     """The GPU reports the XID error in the required argument `code`, such as 95. If the target is a
     node, an NVSwitch reports a fatal error, which removes the node. An injected XID 79 removes only

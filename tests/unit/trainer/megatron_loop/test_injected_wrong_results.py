@@ -70,14 +70,41 @@ def test_no_draw_is_captured_in_a_cuda_graph(monkeypatch):
     assert not struck(rank_with(spike(probability=0.9)))
 
 
+class Wrapper(torch.nn.Module):
+    def __init__(self, module):
+        super().__init__()
+        self.module = module
+
+    def forward(self, *inputs):
+        return self.module(*inputs)
+
+
+def forward_pass(fault, model, forward_step):
+    points = fault_points.FaultPoints(rank_with(fault), 3)
+    schedule = points.in_schedule(lambda forward_step_func: forward_step_func(None, model), 3)
+    return schedule(forward_step_func=forward_step)
+
+
 @pytest.mark.parametrize(("gradients_only", "loss"), [(True, 2), (False, 16)])
-def test_a_fault_can_spoil_the_gradients_and_spare_the_loss(gradients_only, loss):
-    weight = torch.ones((), requires_grad=True)
-    points = fault_points.FaultPoints(rank_with(spike(gradients_only=gradients_only)), 3)
-    schedule = points.in_schedule(lambda forward_step_func: forward_step_func(), 3)
-    output, _ = schedule(forward_step_func=lambda: (2 * weight, None))
-    output.backward()
-    assert (output.item(), weight.grad.item()) == (loss, 16)
+def test_a_fault_spoils_the_output_or_the_gradients_inside_the_model(gradients_only, loss):
+    weight, seen = torch.ones((), requires_grad=True), []
+
+    def forward_step(_, model):
+        output = model(2 * weight)
+        seen.append(output.item())
+        output.register_hook(lambda gradient: seen.append(gradient.item()))
+        return output
+
+    model = Wrapper(torch.nn.Identity())
+    forward_pass(spike(gradients_only=gradients_only), model, forward_step).backward()
+
+    assert (seen, weight.grad.item()) == ([loss, 1], 16)
+    assert not model.module._forward_hooks
+
+
+def test_a_fault_spoils_the_first_of_several_outputs():
+    outputs = torch.ones(()), torch.ones(())
+    assert forward_pass(spike(), torch.nn.Identity(), lambda _, model: model(outputs)) == (8, 1)
 
 
 def test_the_arguments_of_a_command_line_reach_the_ranks():

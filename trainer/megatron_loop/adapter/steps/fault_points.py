@@ -21,7 +21,7 @@ class FaultInjector(Protocol):
     """The interface through which Megatron's loop triggers injected faults.
 
     The methods' argument `run` is 1 for this process's first attempt at a step, 2 for its first
-    rerun, and so on.
+    replay or rerun, and so on.
     """
 
     @property
@@ -97,18 +97,26 @@ class FaultPoints:
 
     def _with_faults(self, forward: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(forward)
-        def faulty(*args: Any, **kwargs: Any) -> Any:
+        def faulty(iterator: Any, chunk: nn.Module, *args: Any, **kwargs: Any) -> Any:
             self._fire(FaultPhase.FORWARD)
-            output, loss = self._injector.slowed(self._step, partial(forward, *args, **kwargs))
-            # This precedes the script's loss function, which has Megatron's checks of the loss.
-            return self._spoiled(output) if isinstance(output, Tensor) else output, loss
+            work = partial(forward, iterator, chunk, *args, **kwargs)
+            # A replay runs only the model again, so an error outside it would pass for the data's.
+            with _unwrapped(chunk).register_forward_hook(self._spoil_output, prepend=True):
+                return self._injector.slowed(self._step, work)
 
         return faulty
+
+    def _spoil_output(self, _model: nn.Module, _inputs: object, output: Any) -> Any:
+        if type(output) is tuple and output and isinstance(output[0], Tensor):
+            return self._spoiled(output[0]), *output[1:]
+        return self._spoiled(output) if isinstance(output, Tensor) else output
 
     def _spoiled(self, output: Tensor) -> Tensor:
         backward = self._injector.gradient_factor(self._step) if output.requires_grad else 1.0
         if backward != 1.0:
             output.register_hook(lambda gradient: gradient * backward)
+            # Whoever watches the returned tensor still sees the gradient that the loss has sent.
+            output = output.clone()
         forward = self._injector.output_factor(self._step)
         return output if forward == 1.0 else output * forward
 
@@ -166,6 +174,13 @@ class FaultPoints:
         if self._unfinalized is not None:
             for moment in moments:
                 self._injector.fire(FaultPhase.CHECKPOINT, self._unfinalized, moment=moment)
+
+
+def _unwrapped(chunk: nn.Module) -> nn.Module:
+    """Return the model inside Megatron's wrappers for data parallelism and precision."""
+    while isinstance(inner := getattr(chunk, "module", None), nn.Module):
+        chunk = inner
+    return chunk
 
 
 def _master_weights(optimizer: Any) -> Tensor:
