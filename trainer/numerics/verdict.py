@@ -1,0 +1,113 @@
+"""Decides what the replays of a step say about its NaN or spike. This module is pure.
+
+A replay computes the step's passes again on the same GPUs, with every matrix product checked. Each
+rank compares its own readings, which are its outputs and the norms of its gradient buckets, and the
+worst comparison on any rank counts. The first row of the table that applies gives the verdict.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from enum import Enum
+from typing import Final, NamedTuple
+
+REPLAYS: Final = 2
+SAME_SPIKE: Final = math.log(2)
+"""The distance below which a replay has had the first run's spike, whatever its kernels' order."""
+AGREEMENT: Final = 20
+"""How many times nearer to each other than to the first run two replays must be to outvote it."""
+FARTHEST: Final = math.log(1e6)
+"""The distance between a number and a NaN. None is larger, so that `AGREEMENT` keeps its force."""
+ENOUGH_PROOFS: Final = 2
+MOST_FAULTY: Final = 2
+"""If more GPUs than this give proofs in one step, or all do, the check itself is at fault."""
+
+
+class Verdict(Enum):
+    """The cause of a NaN or a spike. The value is a clause that says why."""
+
+    FAULTY = "the replay has proven matrix products wrong"
+    DATA = "a replay gave the same result, so the data or the model is the cause"
+    UNDECIDED = "the replays cannot tell whether the result is wrong"
+    TRANSIENT = "two replays agree on a lower result"
+
+
+class Replay(NamedTuple):
+    """What a replay has shown on all ranks together."""
+
+    rise: float
+    """The largest reading as a multiple of its median. That of a NaN is infinite."""
+    from_first: float
+    """Its `distance` from the step's first run."""
+    from_previous: float
+    """Its `distance` from the run before it."""
+    has_stranger: bool = False
+    """Whether it drew from a generator whose state in the first run is unknown."""
+    proofs: tuple[int, ...] = ()
+    """The rank of each wrong product."""
+
+
+class Evidence(NamedTuple):
+    """The `rise` of a step's first run on a number of `ranks`, and its `replays` so far."""
+
+    rise: float
+    ranks: int
+    replays: tuple[Replay, ...] = ()
+
+    @property
+    def proofs(self) -> Counter[int]:
+        """The number of wrong products of each rank, unless too many ranks have some."""
+        counts = Counter(rank for replay in self.replays for rank in replay.proofs)
+        is_systematic = len(counts) > MOST_FAULTY or 1 < len(counts) == self.ranks
+        return Counter() if is_systematic else counts
+
+    @property
+    def faulty(self) -> list[int]:
+        """The ranks that are proven to compute wrongly."""
+        return sorted(rank for rank, count in self.proofs.items() if count >= ENOUGH_PROOFS)
+
+    @property
+    def repeats(self) -> bool:
+        """Whether a replay without a wrong product had the same spike."""
+        sound = (it for it in self.replays if self.proofs.keys().isdisjoint(it.proofs))
+        return any(it.from_first < SAME_SPIKE for it in sound)
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether the replays have computed the same as each other, and lack the spike."""
+        last = self.replays[-1]
+        return (
+            not any(it.has_stranger for it in self.replays)
+            and last.from_previous <= last.from_first / AGREEMENT
+            and all(it.rise < self.rise / 2 for it in self.replays)
+        )
+
+
+_TABLE: Final[tuple[tuple[Callable[[Evidence], object], Verdict | None], ...]] = (
+    (lambda it: it.faulty, Verdict.FAULTY),
+    (lambda it: it.repeats, Verdict.DATA),
+    (lambda it: len(it.replays) < REPLAYS, None),
+    (lambda it: it.is_outvoted, Verdict.TRANSIENT),
+    (lambda _: True, Verdict.UNDECIDED),
+)
+
+
+def verdict_on(evidence: Evidence) -> Verdict | None:
+    """Return the cause of a step's NaN or spike, or None if that takes another replay."""
+    return next(verdict for applies, verdict in _TABLE if applies(evidence))
+
+
+def distance(one: Sequence[float], other: Sequence[float]) -> float:
+    """Return the logarithm of the largest ratio between a rank's readings in two runs."""
+    if len(one) != len(other):
+        return FARTHEST
+    return max(map(_distance, one, other), default=0.0)
+
+
+def _distance(one: float, other: float) -> float:
+    low, high = sorted(abs(it) if math.isfinite(it) else math.inf for it in (one, other))
+    if low == high:
+        return 0.0
+    return min(math.log(high / low), FARTHEST) if low else FARTHEST
