@@ -5,8 +5,8 @@ newer orders. Workers get orders only from their agent, so this pure filter prot
 cannot drop every copy, because a controller repeats some orders on purpose.
 
 The orders that are not named here are safe by themselves. `Quiesce`, plans, `WarmSpares`,
-`RunPairTest` and `SnapshotRequested` carry their generation, `Leave` names the agent's life,
-`StorageHolds` only delays deadlines, and the rest change nothing the second time.
+`RunPairTest`, `ScrutinyChanged` and `SnapshotRequested` carry their generation, `Leave` names the
+agent's life, `StorageHolds` only delays deadlines, and the rest change nothing the second time.
 """
 
 from __future__ import annotations

@@ -115,6 +115,7 @@ from everstep.elastic.protocol.plan_history import (
     rank_setup_of,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
+from everstep.elastic.protocol.proofs import ProofsFound, ScrutinyChanged
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.health.classify import Fenced
@@ -338,7 +339,7 @@ class AgentMachine:
                 return [events.SendToWorkers(event, self.devices.members)]
             case SaveRequested() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
-            case SnapshotRequested() | StorageHolds():
+            case SnapshotRequested() | StorageHolds() | ScrutinyChanged():
                 return [self._send_to_ready(event)]
             case WarmSpares():
                 idle = tuple(member for member in self.devices.ready if member in event.members)
@@ -603,7 +604,7 @@ class AgentMachine:
                 return self._add_report(member, message)
             case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
                 return self._add_report(member, message)
-            case OwnFilesObserved():
+            case OwnFilesObserved() | ProofsFound():
                 return self._add_report(member, message)
             case UpdateChecked():
                 self.orders.record_answer(message)

@@ -38,6 +38,7 @@ from everstep.elastic.protocol.messages import (
     WorkerStatus,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
+from everstep.elastic.protocol.proofs import ProofsFound
 from everstep.elastic.protocol.topology import Member
 from everstep.health.liveness import Stalled
 from everstep.health.throttle_reasons import ThrottleReasons
@@ -142,6 +143,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, watched=report)
         case OwnFilesObserved():
             return replace(status, own_files=report)
+        case ProofsFound():
+            return replace(status, proofs=report)
         case GuestsRefused():
             return replace(status, guests_refused=report)
         case RecoveryChecked():

@@ -106,6 +106,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
+from everstep.elastic.protocol.proofs import ScrutinyChanged
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 
 __all__ = [
@@ -234,6 +235,7 @@ AgentMessage = (
     | RunPairTest
     | HealRequested
     | ProfileRequested
+    | ScrutinyChanged
 )
 Order = (
     Quiesce
@@ -251,6 +253,7 @@ Order = (
     | WarmSpares
     | StorageHolds
     | RunPairTest
+    | ScrutinyChanged
     | ScaleState
     | FailureRecord
     | Stop

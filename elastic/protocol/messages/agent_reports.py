@@ -29,6 +29,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     UserCodeSlow,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
+from everstep.elastic.protocol.proofs import ProofsFound
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FailureEvent
@@ -265,6 +266,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     trained: StepTrained | None = None
     watched: CommandWatched | None = None
     own_files: OwnFilesObserved | None = None
+    proofs: ProofsFound | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

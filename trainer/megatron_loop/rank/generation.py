@@ -49,6 +49,7 @@ from everstep.trainer.megatron_loop.base.errors import (
     describe,
     is_lost_peer,
 )
+from everstep.trainer.megatron_loop.base.proofs import Proofs
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.rank.confirmation import confirm_facts
 from everstep.trainer.megatron_loop.rank.exit_watch import ExitWatch
@@ -93,6 +94,7 @@ class Generation(ABC):
         self._watch = watch
         self._interruption = watch.interruption
         self._world = World(assignment, self._interruption)
+        self._proofs = Proofs(assignment, link, self._interruption)
         self._resources = ExitStack()
 
     def activate(self) -> None:
@@ -120,9 +122,9 @@ class Generation(ABC):
     def running(self) -> AbstractContextManager[None]:
         """Return the context in which the rest of the script runs, and which handles its end."""
 
-    @abstractmethod
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
+        self._proofs.receive(message)
 
     def close(self) -> None:
         """Release all that belongs to the plan, once the GPU is idle. Raises CannotStay."""
@@ -175,7 +177,9 @@ class _InFullReplica(Generation):
             hooks.attach(BatchRecorder(assignment, batch_plan(assignment)))
         self._votes = votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
-        steps = StepCoordinator(assignment, link, watch, votes, guests, self._resources)
+        steps = StepCoordinator(
+            assignment, link, watch, votes, guests, self._proofs, self._resources
+        )
         self._steps: StepCoordinator | None = steps
         """It is None from the script's second call of `pretrain` on."""
         self._later = LaterTraining(assignment, link, watch, self._end_first_call)
@@ -257,6 +261,7 @@ class _InFullReplica(Generation):
         python_exit.finalize_objects()
 
     def receive(self, message: Received) -> None:
+        super().receive(message)
         if steps := self._steps:
             steps.receive(message)
         self._later.receive(message)
@@ -301,9 +306,6 @@ class _InGuest(Generation):
                     raise GuestUnfit(f"in a guest at {sizes}, {bug.summary}") from None
                 raise GuestUnfit(f"a guest at {sizes} raised {describe(error)}") from None
             raise
-
-    def receive(self, message: Received) -> None:
-        """Do nothing, because a guest takes its orders from rank 0."""
 
 
 def _refuse_to_stay() -> None:

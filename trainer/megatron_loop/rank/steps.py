@@ -55,6 +55,7 @@ from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import Paused
 from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
+from everstep.trainer.megatron_loop.base.proofs import Proofs
 from everstep.trainer.megatron_loop.checkpoints.loading import (
     check_load,
     chosen_iteration,
@@ -133,12 +134,14 @@ class StepCoordinator:
         watch: RankMonitor,
         votes: Votes,
         guests: GuestCheck,
+        proofs: Proofs,
         resources: ExitStack,
     ) -> None:
         self._assignment = assignment
         self._link = link
         self._watch = watch
         self._guests = guests
+        self._proofs = proofs
         self._interruption = watch.interruption
         self._may_stay = assignment.config.megatron.may_stay
         gpus = len(assignment.plan.placement)
