@@ -4,7 +4,6 @@
 
 These are real training runs that ended well, so none should be rolled back. They have no gradient
 norms, and most list only every fifth iteration. Each listed value counts as one step here.
-Reruns are counted without the backoff, which depends on times that the curves do not have.
 """
 
 from __future__ import annotations
@@ -17,8 +16,8 @@ from pathlib import Path
 
 from benchmarks.lib.common import run_main
 from everstep.elastic.config.numerics import SpikeConfig
-from everstep.trainer.numerics.backoff import HUGE_RISE
 from everstep.trainer.numerics.loss_curve import LossCurve
+from everstep.trainer.numerics.trigger import LARGE_RISE
 
 CASES = "tests/functional_tests/test_cases"
 MIN_VALUES = 400
@@ -45,7 +44,7 @@ def main() -> None:
     settings, curves = SpikeConfig(), list(long_curves(cases))
     if not curves:
         parser.error(f"{cases} has no long loss curves. Give the root of a Megatron-LM checkout.")
-    spikes = rollbacks = reruns = 0
+    spikes = rollbacks = large = 0
     largest = 0.0
     for name, losses in curves:
         print(f"{name}: {len(losses):,} values", flush=True)
@@ -56,12 +55,12 @@ def main() -> None:
                 above = f"loss {loss:.3f} is above {reading.bounds.loss:.3f}"
                 print(f"    iteration {iteration}: {above} ({reading.in_a_row} in a row)")
             spikes += reading.in_a_row == 1
-            reruns += reading.unexplained_rise >= HUGE_RISE
+            large += reading.rise.loss >= LARGE_RISE
             largest = max(largest, reading.rise.loss)
             rollbacks += reading.in_a_row == settings.patience
     values = sum(len(losses) for _, losses in curves)
     print(f"{len(curves)} curves, {values:,} values: {spikes} spikes, {rollbacks} rollbacks")
-    print(f"Reruns: {reruns} with default settings, and {spikes} with a policy")
+    print(f"Losses that are high enough for a replay: {large}")
     print(f"The largest loss was {largest:.2f} times its recent level.")
     if rollbacks:
         raise SystemExit(1)

@@ -1,7 +1,7 @@
 """Follows a job's loss curve, and tells when a spike begins and when it is over.
 
-This module is pure. All that a curve knows, but for its `backoff`, follows from its `points`, so a
-new process continues where an old one stopped by adding them again.
+This module is pure. All that a curve knows follows from its `points`, so a new process continues
+where an old one stopped by adding them again.
 
 A step is a spike by the detector's rule, or if it has risen to a multiple of the recent level. The
 detector gets used to high values within a few steps, whereas such a rise never enters the level.
@@ -16,13 +16,11 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.trainer.numerics.backoff import HUGE_RISE, LARGE_RISE, Backoff, Rise
 from everstep.trainer.numerics.spike import FIRST_VALUES, Bounds, SpikeDetector
+from everstep.trainer.numerics.trigger import LARGE_RISE
 
 LONGEST_SPIKE: Final = 2000
 """The number of steps after which a value that has not come down counts as the new normal."""
-USUAL_STEPS: Final = 9
-"""The number of latest steps whose median is the usual value."""
 LEVEL_STEPS: Final = 32
 """The number of latest steps without a large rise whose median is the level."""
 
@@ -43,6 +41,13 @@ class Point(NamedTuple):
         return math.isnan(self.grad_norm)
 
 
+class Rise(NamedTuple):
+    """A step's loss and gradient norm as multiples of their recent levels, or 0 without a level."""
+
+    loss: float = 0.0
+    grad_norm: float = 0.0
+
+
 class Reading(NamedTuple):
     """A step's result compared with the earlier ones. `kind` is None if it is normal."""
 
@@ -53,15 +58,9 @@ class Reading(NamedTuple):
     """The number of consecutive spikes up to this step by the detector's rule, which is the one
     that a policy follows. `first` is the step of the first."""
     first: int = 0
-    is_borderline: bool = False
-    """Whether a normal result is nearer to a bound than to the usual value."""
     rise: Rise = Rise()
-    unexplained_rise: float = 0.0
-    """The factor that decides on a rerun: that of a large rise, unless the backoff covers it."""
     begins_spike: bool = False
     """Whether it is news. A large rise is not, if the detector is used to such rises."""
-    huge_in_a_row: int = 0
-    """The number of consecutive steps up to this one with a huge rise."""
 
     def __str__(self) -> str:
         step, loss, norm = self.point
@@ -88,14 +87,12 @@ class LossCurve:
         """The first step of a spike from which the loss or the norm has not recovered. This
         outlasts the detector's alarms, which end once its trend has caught up. The norm counts
         only with a large rise, since a smaller batch may well double it for good."""
-        self.backoff = Backoff()
         self._normal = Bounds(math.inf, math.inf)
         self._loss_level = _Level()
         self._norm_level = _Level()
         self._first = 0
         self._window = settings.window
         self._last_spike = -math.inf
-        self._huge_in_a_row = 0
 
     def add(self, step: int, loss: float, grad_norm: float) -> Reading:
         """Judge the next step. One without a finite norm, as in a float16 overflow, is ignored."""
@@ -123,13 +120,8 @@ class LossCurve:
         kind = AnomalyKind.NAN if math.isnan(point.loss + point.grad_norm) else AnomalyKind.INF
         in_a_row = self._detector.in_a_row
         first = self._first if in_a_row else point.step
-        finite = self.add(*point).rise
-        rise = Rise(
-            finite.loss if math.isfinite(point.loss) else math.inf,
-            finite.grad_norm if math.isfinite(point.grad_norm) else math.inf,
-        )
-        factor = math.inf if point.ruins_weights else self.backoff.unexplained(rise)
-        return Reading(point, kind, None, in_a_row + 1, first, rise=rise, unexplained_rise=factor)
+        self.add(*point)
+        return Reading(point, kind, None, in_a_row + 1, first)
 
     def _accept_as_normal(self) -> None:
         self.spike_since = None
@@ -147,7 +139,6 @@ class LossCurve:
         loss_level = self._loss_level.value
         norm_level = self._norm_level.value
         rise = Rise(loss / loss_level, norm / norm_level)
-        self._huge_in_a_row = self._huge_in_a_row + 1 if max(rise) >= HUGE_RISE else 0
         large = Bounds(LARGE_RISE * loss_level, LARGE_RISE * norm_level)
         bounds = Bounds(min(by_rule.loss, large.loss), min(by_rule.grad_norm, large.grad_norm))
         kind = by_rule.exceeded_by(loss, norm)
@@ -162,26 +153,11 @@ class LossCurve:
         elif not self._normal.exceeded_by(loss, norm):
             self.spike_since = None
         if kind is None:
-            is_borderline = self._is_borderline(point, bounds)
-            return Reading(point, None, bounds, is_borderline=is_borderline, rise=rise)
+            return Reading(point, None, bounds, rise=rise)
         if in_a_row <= 1:
             self._first = step
-        return Reading(
-            point,
-            kind,
-            bounds,
-            in_a_row,
-            self._first,
-            rise=rise,
-            unexplained_rise=self.backoff.unexplained(rise),
-            begins_spike=in_a_row == 1 or step - self._last_spike > self._window,
-            huge_in_a_row=self._huge_in_a_row,
-        )
-
-    def _is_borderline(self, point: Point, bounds: Bounds) -> bool:
-        _, losses, norms = zip(*(self.points[i] for i in range(-USUAL_STEPS, 0)), strict=True)
-        halfway = Bounds((median(losses) + bounds.loss) / 2, (median(norms) + bounds.grad_norm) / 2)
-        return halfway.exceeded_by(point.loss, point.grad_norm) is not None
+        begins_spike = in_a_row == 1 or step - self._last_spike > self._window
+        return Reading(point, kind, bounds, in_a_row, self._first, rise, begins_spike)
 
 
 class _Level:

@@ -8,10 +8,11 @@ worst comparison on any rank counts. The first row of the table that applies giv
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
+
+from everstep.elastic.protocol.proofs import ENOUGH_PROOFS
 
 REPLAYS: Final = 2
 SAME_SPIKE: Final = math.log(2)
@@ -20,9 +21,6 @@ AGREEMENT: Final = 20
 """How many times nearer to each other than to the first run two replays must be to outvote it."""
 FARTHEST: Final = math.log(1e6)
 """The distance between a number and a NaN. None is larger, so that `AGREEMENT` keeps its force."""
-ENOUGH_PROOFS: Final = 2
-MOST_FAULTY: Final = 2
-"""If more GPUs than this give proofs in one step, or all do, the check itself is at fault."""
 
 
 class Verdict(Enum):
@@ -50,28 +48,21 @@ class Replay(NamedTuple):
 
 
 class Evidence(NamedTuple):
-    """The `rise` of a step's first run on a number of `ranks`, and its `replays` so far."""
+    """The `rise` of a step's first run, and its `replays` so far."""
 
     rise: float
-    ranks: int
     replays: tuple[Replay, ...] = ()
 
     @property
-    def proofs(self) -> Counter[int]:
-        """The number of wrong products of each rank, unless too many ranks have some."""
-        counts = Counter(rank for replay in self.replays for rank in replay.proofs)
-        is_systematic = len(counts) > MOST_FAULTY or 1 < len(counts) == self.ranks
-        return Counter() if is_systematic else counts
-
-    @property
-    def faulty(self) -> list[int]:
-        """The ranks that are proven to compute wrongly."""
-        return sorted(rank for rank, count in self.proofs.items() if count >= ENOUGH_PROOFS)
+    def proofs(self) -> list[int]:
+        """The rank of each wrong product. If several ranks have some, the check is at fault."""
+        ranks = [rank for replay in self.replays for rank in replay.proofs]
+        return ranks if len({*ranks}) == 1 else []
 
     @property
     def repeats(self) -> bool:
         """Whether a replay without a wrong product had the same spike."""
-        sound = (it for it in self.replays if self.proofs.keys().isdisjoint(it.proofs))
+        sound = (it for it in self.replays if not (it.proofs and self.proofs))
         return any(it.from_first < SAME_SPIKE for it in sound)
 
     @property
@@ -85,8 +76,8 @@ class Evidence(NamedTuple):
         )
 
 
-_TABLE: Final[tuple[tuple[Callable[[Evidence], object], Verdict | None], ...]] = (
-    (lambda it: it.faulty, Verdict.FAULTY),
+_TABLE: Final[tuple[tuple[Callable[[Evidence], bool], Verdict | None], ...]] = (
+    (lambda it: len(it.proofs) >= ENOUGH_PROOFS, Verdict.FAULTY),
     (lambda it: it.repeats, Verdict.DATA),
     (lambda it: len(it.replays) < REPLAYS, None),
     (lambda it: it.is_outvoted, Verdict.TRANSIENT),

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import random
 from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset
 
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
@@ -26,8 +23,6 @@ RANDOM_SETTINGS: Final = (
     "moe_router_force_load_balancing",
 )
 SAMPLES_READ_TWICE: Final = 32
-READ_SECONDS: Final = 30.0
-_CHANGES_SAMPLES: Final = "the data set changes a sample each time it is read"
 
 
 def precision() -> str:
@@ -93,7 +88,6 @@ class TrainingData:
 
     def __init__(self) -> None:
         self._dataset: Any = None
-        self._collate: Any = default_collate
 
     def find(self) -> None:
         """Watch the loaders that are built from now on."""
@@ -102,7 +96,6 @@ class TrainingData:
             call()
             if self._dataset is None:
                 self._dataset = call.arguments.get("dataset")
-                self._collate = call.arguments["self"].collate_fn
 
         hooks.replace(DataLoader, "__init__", wrap(DataLoader.__init__, build))
 
@@ -117,59 +110,7 @@ class TrainingData:
             is_fixed = all(_contents(dataset[n]) == _contents(dataset[n]) for n in indexes)
         except Exception as error:  # It may work only in the loader's workers.
             return f"the samples could not be read again to compare them ({type(error).__name__})"
-        return "" if is_fixed else _CHANGES_SAMPLES
-
-    def why_samples_vary(self) -> str:
-        """Return why a loader at the right position may yet give other samples, or "".
-
-        A child process reads them, because that may advance generators that training still uses.
-        """
-        dataset = self._dataset
-        # An IterableDataset has no position other than its loader's state.
-        if dataset is None or isinstance(dataset, IterableDataset):
-            return ""
-
-        def are_pairs_equal(samples: list[Any]) -> bool:
-            batches = [_contents(self._collate([sample])) for sample in samples]
-            return batches[::2] == batches[1::2]
-
-        try:
-            if _is_stock(dataset) and self._collate is default_collate:
-                return ""
-            loader = DataLoader(
-                dataset,
-                batch_size=2 * SAMPLES_READ_TWICE,
-                sampler=sorted(2 * [*range(min(SAMPLES_READ_TWICE, len(dataset)))]),
-                num_workers=1,
-                collate_fn=are_pairs_equal,
-                worker_init_fn=_reopen_files,
-                timeout=READ_SECONDS,
-                multiprocessing_context="fork",
-                generator=torch.Generator(),
-            )
-            return "" if all(list(loader)) else _CHANGES_SAMPLES
-        except Exception as error:
-            return f"the samples could not be read again to compare them ({type(error).__name__})"
-
-
-def _reopen_files(_: int) -> None:
-    """Stop sharing the offsets of input files with the parent, whose buffers rely on them."""
-    for link in list(Path("/proc/self/fd").iterdir()):
-        number = int(link.name)
-        with suppress(OSError):
-            if link.is_file() and fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
-                with link.open("rb", buffering=0) as own:
-                    own.seek(os.lseek(number, 0, os.SEEK_CUR))
-                    os.dup2(own.fileno(), number)
-
-
-def _is_stock(dataset: Any) -> bool:
-    """Return whether this is one of Megatron's GPT data sets, whose samples are fixed."""
-    # The methods of built-in types, such as a list, have no module.
-    module = getattr(type(dataset).__getitem__, "__module__", None)
-    if module == "megatron.core.datasets.blended_dataset":
-        return all(map(_is_stock, dataset.datasets))
-    return bool(module == type(dataset).__module__ == "megatron.core.datasets.gpt_dataset")
+        return "" if is_fixed else "the data set changes a sample each time it is read"
 
 
 def _contents(sample: Any) -> list[Any]:

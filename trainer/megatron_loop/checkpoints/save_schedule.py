@@ -40,7 +40,7 @@ class Steps(Protocol):
     done: int
     has_loop_ended: bool
 
-    def vouch_for_save(self, step: int, *, is_extra: bool) -> None:
+    def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have found the state fit to be saved."""
 
     def exchange_metrics(self, name: str) -> None:
@@ -148,7 +148,7 @@ class SaveSchedule:
         clock = self._assignment.spec.clock
         began = clock.now()
         with sigterm.postponed(), self._watch.during(Activity.SAVING):
-            self._steps.vouch_for_save(step, is_extra=self._is_extra)
+            self._steps.vouch_for_save(step)
             if not self._is_extra and self._saver.is_redirected():
                 with self._saver.unmanaged():
                     yield

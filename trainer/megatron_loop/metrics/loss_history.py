@@ -23,12 +23,10 @@ from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.numerics.backoff import Backoff
 from everstep.trainer.numerics.loss_curve import LossCurve, Point
 
 LOSS_CURVE: Final = "loss curve"
-BACKOFF: Final = "rerun backoff"
-"""The names of the curve's points and of its backoff among a snapshot's values."""
+"""The name of the curve's points among a snapshot's values."""
 READ_SECONDS: Final = 5.0
 
 
@@ -36,13 +34,11 @@ class _Line(msgspec.Struct):
     step: int
     loss: float | None
     grad_norm: float | None
-    rerun_backoff: Backoff | None = None
 
 
 def encode(curve: LossCurve) -> dict[str, str]:
     """Return a curve as a snapshot stores it. Another thread may be adding to it."""
-    parts = {LOSS_CURVE: list(curve.points), BACKOFF: curve.backoff}
-    return {name: msgspec.json.encode(part).decode() for name, part in parts.items()}
+    return {LOSS_CURVE: msgspec.json.encode(list(curve.points)).decode()}
 
 
 def restore(
@@ -57,9 +53,8 @@ def restore(
     steps = range(max(0, before - curve.span, *begun), before)
     if LOSS_CURVE in saved:
         points = msgspec.json.decode(saved[LOSS_CURVE], type=list[Point])
-        curve.backoff = msgspec.json.decode(saved.get(BACKOFF, "[]"), type=Backoff)
     elif steps:
-        points, curve.backoff = _read_in_time(assignment.logs.parent / STEPS, steps)
+        points = _read_in_time(assignment.logs.parent / STEPS, steps)
     else:
         return
     for point in points:
@@ -67,19 +62,15 @@ def restore(
             curve.add(*point)
 
 
-def _read_in_time(path: Path, steps: range) -> tuple[list[Point], Backoff]:
+def _read_in_time(path: Path, steps: range) -> list[Point]:
     """Read a curve in another thread, because training must not hang with the run's storage."""
-    read: queue.SimpleQueue[tuple[list[Point], Backoff]] = queue.SimpleQueue()
-
-    def read_both() -> None:
-        read.put((read_points(path, steps), read_backoff(path, steps)))
-
-    threading.Thread(target=read_both, daemon=True).start()
+    read: queue.SimpleQueue[list[Point]] = queue.SimpleQueue()
+    threading.Thread(target=lambda: read.put(read_points(path, steps)), daemon=True).start()
     try:
         return read.get(timeout=READ_SECONDS)
     except queue.Empty:
         say(f"WARNING: Spike detection starts over, because reading {path} takes too long.")
-        return [], Backoff()
+        return []
 
 
 def read_points(path: Path, steps: range) -> list[Point]:
@@ -88,14 +79,6 @@ def read_points(path: Path, steps: range) -> list[Point]:
     return [
         Point(it.step, it.loss or 0.0, it.grad_norm) for it in lines if it.grad_norm is not None
     ]
-
-
-def read_backoff(path: Path, steps: range) -> Backoff:
-    """Return the backoff after the last of `steps` that a steps.jsonl has."""
-    backoff = None
-    for line in _read_lines(path, steps):
-        backoff = line.rerun_backoff
-    return backoff or Backoff()
 
 
 def _read_lines(path: Path, steps: range) -> Iterator[_Line]:

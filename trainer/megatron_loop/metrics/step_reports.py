@@ -26,7 +26,6 @@ from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.metrics import loss_history
-from everstep.trainer.numerics.backoff import Backoff
 from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
 from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
 
@@ -74,21 +73,6 @@ class StepReports:
     def unreported(self) -> list[Future[StepDone]]:
         """The unsent step reports. A snapshot stores them, so restarted ranks can send them."""
         return list(self._waiting.values())
-
-    @property
-    def has_committed(self) -> bool:
-        """Whether this plan has reported a step."""
-        return self._committed_at is not None
-
-    @property
-    def uncommitted(self) -> list[Reading]:
-        """The results that votes have brought, of steps that are not yet reported."""
-        return [reading for _, reading in self._received.values()]
-
-    @property
-    def uncommitted_seconds(self) -> float:
-        """The time of the steps that a recovery may have to repeat."""
-        return sum(done.result().compute_seconds for done in self._waiting.values())
 
     @cached_property
     def _peak_flops(self) -> float | None:
@@ -180,7 +164,7 @@ class StepReports:
         return done
 
     def _judged(self, done: StepDone, *, has_loss: bool, is_skipped: bool) -> StepDone:
-        """Add a step to the loss curve, and note in its report whether a spike or backoff lasts."""
+        """Add a step to the loss curve, and note in its report whether a spike lasts."""
         if not self._has_loss:
             return done
         metrics = done.step_metrics
@@ -188,14 +172,8 @@ class StepReports:
         point = Point(done.step, metrics.loss if has_loss else 0.0, metrics.grad_norm)
         # Megatron skips the update after an overflow in float16, which is part of normal training.
         is_sound = is_skipped or math.isfinite(point.loss + point.grad_norm)
-        reading = curve.add(*point) if is_sound else curve.not_finite(point)
-        self._unsent[done.step] = reading
-        rerun = self._assignment.plan.pending_rerun
-        rerun_seconds = done.at - rerun.since if rerun and rerun.step == done.step else 0.0
-        curve.backoff = curve.backoff.after(reading.rise, done.compute_seconds, rerun_seconds)
-        backoff = curve.backoff if curve.backoff.seconds else None
-        metrics = replace(metrics, spike_since=curve.spike_since, rerun_backoff=backoff)
-        return replace(done, step_metrics=metrics)
+        self._unsent[done.step] = curve.add(*point) if is_sound else curve.not_finite(point)
+        return replace(done, step_metrics=replace(metrics, spike_since=curve.spike_since))
 
     def _judged_again(self, done: StepDone) -> StepDone:
         """Add a step to the loss curve that earlier ranks have accepted."""
@@ -204,7 +182,6 @@ class StepReports:
         metrics = done.step_metrics
         curve = self._curve
         self._unsent[done.step] = curve.add(done.step, metrics.loss, metrics.grad_norm)
-        curve.backoff = Backoff(*metrics.rerun_backoff or ())
         return replace(done, step_metrics=replace(metrics, spike_since=curve.spike_since))
 
     def result_of(self, step: int) -> StepResult:

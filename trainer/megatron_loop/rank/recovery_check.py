@@ -54,8 +54,6 @@ class RecoveryCheck:
         self._dispute: Dispute | None = None
         self._withheld: tuple[RecoveryVerdict, ...] = ()
         """The verdicts on the disputed step, which wait for the second step."""
-        self.has_passed = False
-        """Whether this plan has reproduced a known result."""
         self._defect = ""
         """What this rank's audit has found in the first step that failed it."""
         self._data = repeatability.TrainingData()
@@ -154,7 +152,6 @@ class RecoveryCheck:
     ) -> None:
         assignment = self._assignment
         self._verdicts |= {verdict.kind: verdict for verdict in verdicts}
-        self.has_passed = verdicts[0].outcome.has_passed
         if assignment.reports_for_all:
             generation = assignment.plan.generation
             member = assignment.spec.member

@@ -6,8 +6,9 @@ interrupts either of them, the step has no snapshot, and is redone together with
 votes carry the orders to save a checkpoint, exit, or pause for a new plan, and `step_end` decides
 what follows from them.
 
-They also bring each step's loss, one step late. If it is suspect, the step's snapshot is withheld,
-and the ranks abandon both steps. Only a save or an evaluation waits for the loss at once.
+They also bring each step's loss, one step late. If it is a NaN, or the user's policy objects to it,
+the step's snapshot is withheld, and the ranks abandon both steps. Only a save, or an evaluation in
+a job with a policy, waits for the loss at once.
 """
 
 from __future__ import annotations
@@ -68,13 +69,12 @@ from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
 from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
 from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
-from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, readings_in
+from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
 from everstep.trainer.megatron_loop.rank.peaks import Peaks
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
-from everstep.trainer.megatron_loop.reruns.gate import RerunGate
+from everstep.trainer.megatron_loop.reruns.gate import RerunGate, Withheld
 from everstep.trainer.megatron_loop.reruns.reruns import Reruns
-from everstep.trainer.megatron_loop.reruns.suspect_steps import Withheld
 from everstep.trainer.megatron_loop.snapshots.own_state import OwnState
 from everstep.trainer.megatron_loop.snapshots.replica_states import ReplicaStates
 from everstep.trainer.megatron_loop.snapshots.resume import Resume
@@ -210,7 +210,7 @@ class StepCoordinator:
         prepare_load(assignment, self._load_early, votes)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
         self._judges_losses = assignment.config.rerun.judges_losses
-        self._gate = RerunGate(assignment, self._loop, self._reruns, self._reports, self)
+        self._gate = RerunGate(assignment, self._reruns, self)
         self._first_iteration = FirstIterationTimer(assignment)
         # The ranks look for a sign of trouble themselves, before the first snapshot.
         why = assignment.config.megatron.never_snapshots or self._check.why_no_snapshots
@@ -218,12 +218,8 @@ class StepCoordinator:
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
-        if isinstance(message, SaveRequested) and message.last:
-            self._gate.job_ends()
-        elif isinstance(message, SnapshotRequested):
+        if isinstance(message, SnapshotRequested):
             self._schedule.receive(message)
-            if message.is_urgent:
-                self._gate.job_ends()
         elif isinstance(message, Quiesce):
             self._wants_pause = True
         # This comes last, because it may wake the main thread from `_heed_exit_signal`.
@@ -233,17 +229,6 @@ class StepCoordinator:
     def takes_snapshots(self) -> bool:
         """Whether the ranks take snapshots at present."""
         return self._snapshots is not None and self._snapshots.are_on
-
-    @property
-    def distrusts_snapshots(self) -> bool:
-        """Whether this rank knows a reason not to load a snapshot."""
-        assert self._snapshots is not None
-        return bool(self._snapshots.problem) or self._check.doubts_snapshots
-
-    @property
-    def has_passed_check(self) -> bool:
-        """Whether this plan has reproduced a known result."""
-        return self._check.has_passed
 
     def do_without_snapshots(self, why: str) -> None:
         """Recover from checkpoints from now on, as `SnapshotSchedule.give_up` describes."""
@@ -258,7 +243,6 @@ class StepCoordinator:
 
     def _begin_loading(self, state: TrainingState) -> None:
         self._state = state
-        self._gate.state_built(state)
         if not self._is_loading:
             self._is_loading = True
             why_hooks = corrections.why_needed(self._assignment.plan.resume_step)
@@ -304,7 +288,6 @@ class StepCoordinator:
         self._snapshots = self._schedule.start(
             self._state.optimizer, self._loggers, self._resources
         )
-        self._resources.callback(self._gate.suspects.close)
         hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
         if self._resume is not None:
             self._state.load_random_states()
@@ -442,7 +425,7 @@ class StepCoordinator:
         )
         if why := self._check.why_no_snapshots:
             self.do_without_snapshots(why)
-        self._gate.step_logged(done)
+        self._gate.step_logged(step, logged.grad_norm)
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
 
     @contextmanager
@@ -452,8 +435,7 @@ class StepCoordinator:
         self._peaks.before("an evaluation")
         self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
-            if self._gate.before_evaluation():
-                self._schedule.ask()
+            self._gate.before_evaluation()
             yield
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
@@ -467,9 +449,9 @@ class StepCoordinator:
         self._peaks.before("a save")
         return self._saves.saving(step)
 
-    def vouch_for_save(self, step: int, *, is_extra: bool) -> None:
+    def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have vouched for the state (`soundness`) and seen its loss."""
-        self._gate.before_save(step, is_extra=is_extra)
+        self.exchange_metrics("sound")
         if self._snapshots is not None and self._can_read_state:
             # A checkpoint commits its step too, and would be loaded rather than a snapshot.
             self._snapshots.check_weights(step)
@@ -584,7 +566,6 @@ class StepCoordinator:
         if exit_signal.asks_to_exit():
             generation = self._assignment.plan.generation
             self._saves.request = SaveRequested(generation, self.done, "a signal", last=True)
-            self._gate.job_ends()
 
     def _has_unreported_save(self, step: int) -> bool:
         """Return whether `step` is on disk, although a recovery could go back a whole interval.
@@ -595,12 +576,6 @@ class StepCoordinator:
         return is_saved and self._schedule.is_spaced_by_choice
 
     # Snapshots and votes.
-
-    def uncommitted(self) -> list[Reading]:
-        """Return the accepted steps that a recovery may still repeat."""
-        saved = max(self._saver.newest, self._saver.newest_non_persistent)
-        kept = max(saved, self._gate.kept_evaluation)
-        return [it for it in self._reports.uncommitted if it.point.step > kept]
 
     def commit_now(self) -> None:
         """Wait until all ranks have a snapshot of the newest step. All ranks must call this."""
@@ -637,7 +612,7 @@ class StepCoordinator:
         # Without a pending vote, one has just been counted.
         if (vote := self._vote) is None or not self._judges_losses:
             return vote if self._may_stay else None
-        return self._gate.suspects.proof(lambda: readings_in(vote.result().metrics))
+        return self._gate.proof(vote)
 
     def complete_snapshots(self) -> None:
         """Wait until the agents have all snapshots before a suspect step. All ranks call this."""
@@ -660,7 +635,7 @@ class StepCoordinator:
 
     def _receive_metrics(self, metrics: bytes) -> None:
         """Take in a vote's metrics. If a step in them must be abandoned, this never returns."""
-        if suspect := self._gate.suspects.to_abandon(readings_in(metrics)):
+        if suspect := self._gate.to_abandon(metrics):
             self._saves.finish_before_rerun()
             self._reruns.carry_out(*suspect)
         self._reports.receive(metrics)
@@ -715,7 +690,6 @@ class StepCoordinator:
 
     def loop_exits(self) -> None:
         """Secure the checkpoint with which the job exits early."""
-        self._gate.job_ends()
         self._saves.secure_last()
         self._files.finish()
 
@@ -769,7 +743,6 @@ class StepCoordinator:
         return ScriptEnded(*sender, self.done, self._loop.has_exited)
 
     def _report_remaining(self) -> None:
-        self._gate.job_ends()
         self._watch.show(Activity.SAVING)
         self._count_vote()
         # Without --save the last step is stored nowhere, so guests must stop before it is reported.

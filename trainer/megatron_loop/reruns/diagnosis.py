@@ -1,17 +1,15 @@
-"""Decides what a run of a suspect step proves. This module is pure.
+"""Decides what the rerun of a step from a snapshot proves. This module is pure.
 
-A suspect step runs again on the same GPUs, and then without those that may have caused its result.
-These reruns start from a snapshot, and follow the one that Megatron makes for its own checks. The
-data is to blame only once no single GPU can explain all runs, and then the user's `Policy` decides.
+Such a rerun follows a NaN that no replay has removed, or a result for which Megatron's own checks
+would end the job. The step runs again on the same GPUs, and then without those that may have caused
+its result. The data is to blame only once no single GPU can explain all runs, and then the user's
+`Policy` decides.
 
-A result that is gone in its rerun counts against a GPU only if the job has passed a `control`. But
-a GPU that is always wrong fails that too, so three wrong runs in a row need none. The last of them
-starts from the same snapshot as the run on other GPUs, so a recovery has reset both alike.
+A recovery resets whatever state everstep cannot see, such as a private random generator, and that
+alone can make a NaN vanish. So a GPU is blamed only for a wrong run that started from the same
+snapshot as the normal run on other GPUs.
 
 In each of the two tables, the first row that applies gives the verdict.
-
-Fewer replicas round differently, so a job without a policy repeats a `correct` step once more on
-all GPUs, and keeps torchrun's bits.
 """
 
 from __future__ import annotations
@@ -19,25 +17,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from statistics import fmean
+from itertools import chain
 from typing import Final, NamedTuple
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
-from everstep.trainer.megatron_loop.reruns.control import Control
-from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
-from everstep.trainer.numerics.backoff import HUGE_RISE, LARGE_RISE
 from everstep.trainer.numerics.loss_curve import Reading
 
 NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
-NORM_STANDS_OUT: Final = 1.5
-"""The factor by which a replica's gradient norm must exceed all others to make it a suspect."""
-BEYOND_ROUNDING: Final = 4.0
-"""The factor between two spikes from the same state that no nondeterministic kernel explains."""
-BEYOND_DROPOUT: Final = 20.0
-"""The same for two runs with other random numbers."""
 MAX_FAILURES: Final = 16
 """The number of wrong runs after which the diagnosis of a step is given up."""
 
@@ -67,37 +56,34 @@ class Run(NamedTuple):
     """One run of a step, on which all ranks agree. `kind` is None if its result is normal."""
 
     kind: AnomalyKind | None
-    replicas: Sequence[ReplicaResult]
+    replicas: Sequence[tuple[Member, ...]]
+    """The workers of each replica. Replicas that share experts or sequences count as one."""
     reading: Reading | None = None
     """The loss and the gradient norm, unless Megatron's checks have ended the step before them."""
     finding: Finding = Finding.PASSED
     rejecting: tuple[Member, ...] = ()
-    """The workers on which these checks failed."""
-    control: Control = Control()
+    """The workers on which these checks failed, or whose own result was not finite."""
+    is_first: bool = True
+    """Whether the plan began with this step."""
     takes_snapshots: bool = True
     knows_history: bool = True
     """Whether Megatron's spike checks still have the values of earlier steps to compare with."""
-    may_vary: bool = False
-    """Whether each recovery may give the step other samples or random numbers."""
-    has_doubtful_data: bool = False
-    """The same, even if a control has passed. A loader may be exact only at some positions."""
 
-    @property
-    def is_huge(self) -> bool:
-        """Whether a wrong result is far beyond the usual spikes."""
-        return self.reading is None or max(self.reading.rise) >= HUGE_RISE
+    def replicas_of(self, members: Sequence[Member]) -> list[tuple[Member, ...]]:
+        """Return the replicas that have any of these workers."""
+        given = set(members)
+        return [replica for replica in self.replicas if not given.isdisjoint(replica)]
 
     @property
     def sources(self) -> tuple[Member, ...] | None:
         """The workers of which one explains the result, () if it takes several, or None."""
-        if self.reading is not None:
-            return _source_of(self.reading, self.replicas)
         if self.finding is Finding.REPEATED:
             # The checksums of Megatron's rerun show where they got it from.
             return self.rejecting
-        rejecting = set(self.rejecting)
-        groups = (it.members for it in self.replicas if not rejecting.isdisjoint(it.members))
-        return tuple(member for group in groups for member in group)
+        broken = self.replicas if len(self.replicas) == 1 else self.replicas_of(self.rejecting)
+        if self.reading is not None and len(broken) != 1:
+            return () if broken else None
+        return tuple(member for replica in broken for member in replica)
 
     @property
     def seen(self) -> WrongRun | None:
@@ -108,8 +94,7 @@ class Run(NamedTuple):
             return WrongRun()
         sources = self.sources
         devices = None if sources is None else tuple(member.device for member in sources)
-        loss, norm = (it if math.isfinite(it) else 0.0 for it in self.reading.point[1:])
-        return WrongRun(devices, loss, norm, is_rejected=False, is_huge=self.is_huge)
+        return WrongRun(devices, is_rejected=False)
 
 
 @dataclass(frozen=True)
@@ -120,63 +105,9 @@ class _Case:
     rerun: PendingRerun
 
     @property
-    def _changes(self) -> list[float]:
-        """The factors by which the loss and the gradient norm have grown, as far as known."""
-        was_finite = self.rerun.kind not in NOT_FINITE
-        if was_finite == (self.run.kind in NOT_FINITE):
-            return [math.inf if was_finite else 0.0]
-        if self.run.reading is None:
-            return []
-        old = self.rerun.seen
-        new = self.run.reading.point
-        # A loss that may be negative has no meaningful ratio.
-        pairs = (new.loss, old.loss), (new.grad_norm, old.grad_norm)
-        return [now / before for now, before in pairs if now > 0 and before > 0]
-
-    @property
-    def is_exact(self) -> bool:
-        """Whether both runs had the same weights, samples and random numbers."""
-        if not self.rerun.has_same_layout:
-            return False
-        if self.run.control.leaves_same_state(self.rerun.step):
-            return True
-        return self.rerun.has_same_weights and not self.run.may_vary
-
-    @property
-    def _tolerance(self) -> float:
-        return BEYOND_ROUNDING if self.is_exact else BEYOND_DROPOUT
-
-    @property
-    def is_far_worse(self) -> bool:
-        return any(change > self._tolerance for change in self._changes)
-
-    @property
-    def is_far_better(self) -> bool:
-        is_lower = any(change < 1 / self._tolerance for change in self._changes)
-        return is_lower and not self.is_far_worse
-
-    @property
-    def has_improved(self) -> bool:
-        """Whether the worst is gone, and not just smaller by chance while other suspects ran."""
-        return self.is_far_better and not (self.run.is_huge and self.untested())
-
-    @property
-    def differs(self) -> bool:
-        """Whether this run is wrong in a way of its own."""
-        return self.run.finding is Finding.TRANSIENT or self.is_far_worse or self.is_far_better
-
-    @property
-    def is_borderline(self) -> bool:
-        reading = self.run.reading
-        return reading is not None and reading.is_borderline and not self.is_far_better
-
-    @property
     def lacks_history(self) -> bool:
         """Whether the check that found a spike has nothing to compare its rerun with."""
-        if self.run.knows_history or self.rerun.kind in NOT_FINITE:
-            return False
-        reading = self.run.reading
-        return self.rerun.seen.is_rejected or reading is None or reading.bounds is None
+        return not (self.run.knows_history or self.rerun.kind in NOT_FINITE)
 
     @property
     def has_overflowed(self) -> bool:
@@ -184,33 +115,16 @@ class _Case:
         return reading is not None and not math.isfinite(reading.point.grad_norm)
 
     @property
-    def doubts_layout(self) -> bool:
-        """Whether other random numbers explain a better result as well as other GPUs do."""
-        return self.rerun.lacks_control and not self.run.control.has_passed
-
-    @property
     def is_layout_likelier(self) -> bool:
         """Whether it takes several faulty GPUs to explain what other random numbers explain too."""
-        is_alike = self.rerun.has_same_layout or self.run.control.has_passed
-        return self.rerun.seen.sources == () and not is_alike
-
-    @property
-    def may_be_chance(self) -> bool:
-        """Whether other samples have an ordinary spike too, on GPUs that are not always wrong."""
-        has_failed_control = self.run.control.has_passed is False
-        return has_failed_control and not (self.run.is_huge or self.has_tried_to_move)
+        return self.rerun.seen.sources == () and not self.rerun.has_same_layout
 
     @property
     def needs_third_run(self) -> bool:
-        """Whether the next recovery alone might end an error that has now come twice."""
-        control = self.run.control
-        if self.has_tried_to_move or (control.is_repeatable and not self.run.has_doubtful_data):
-            return False
-        # These two follow a wrong run that `failures` does not count.
-        if self.rerun.is_counted or control.is_at(self.rerun.step):
-            return False
+        """Whether the run on other GPUs would start from a later snapshot than this one has."""
         # Without snapshots, this run and the next begin at the same checkpoint anyway.
-        return self.rerun.failures == 1 and self.run.takes_snapshots
+        is_later = self.run.takes_snapshots and not self.run.is_first
+        return is_later and self.rerun.failures == 1 and not self.has_tried_to_move
 
     @property
     def has_tried_to_move(self) -> bool:
@@ -219,23 +133,15 @@ class _Case:
     def absent(self) -> tuple[Member, ...]:
         return self.rerun.suspects
 
-    def earlier_sources(self) -> tuple[Member, ...]:
-        devices = set(self.rerun.seen.sources or ())
-        return self.rerun.suspects or tuple(it for it in self._members() if it.device in devices)
-
     def sources(self) -> tuple[Member, ...]:
         sources = self.run.sources
-        return self._members() if sources is None else sources
+        return tuple(chain(*self.run.replicas)) if sources is None else sources
 
     def untested(self) -> tuple[Member, ...]:
         """Return the workers that may have caused both this run's error and the earlier ones."""
         devices = set(self.rerun.untested)
-        sources = set(self.sources())
-        groups = (it.members for it in self.run.replicas if not sources.isdisjoint(it.members))
-        return tuple(member for group in groups for member in group if member.device in devices)
-
-    def _members(self) -> tuple[Member, ...]:
-        return tuple(member for replica in self.run.replicas for member in replica.members)
+        members = chain(*self.run.replicas_of(self.sources()))
+        return tuple(member for member in members if member.device in devices)
 
 
 class _Row(NamedTuple):
@@ -245,8 +151,6 @@ class _Row(NamedTuple):
     reason: str
     suspects: Callable[[_Case], tuple[Member, ...]] = lambda _: ()
 
-
-_OTHER_MASKS: Final = "fewer replicas may draw other random numbers, so the suspects try these too"
 
 _IF_NORMAL: Final = (
     _Row(
@@ -262,18 +166,11 @@ _IF_NORMAL: Final = (
         "the result cannot be checked again, because no snapshot had earlier values",
     ),
     _Row(
-        lambda case: case.is_borderline and case.rerun.has_moved,
-        Diagnosis.CORRECT,
-        Remedy.CONTINUE,
-        "it was nearly a spike on other GPUs too",
-    ),
-    _Row(
-        lambda case: case.is_borderline or case.rerun.is_settled,
+        lambda case: case.rerun.lacks_control,
         Diagnosis.UNDECIDED,
-        Remedy.CONTINUE,
-        "the rerun was nearly a spike too, so rounding may explain the difference",
+        Remedy.REDO,
+        "fewer replicas may draw other random numbers, so the suspects try these too",
     ),
-    _Row(lambda case: case.doubts_layout, Diagnosis.UNDECIDED, Remedy.REDO, _OTHER_MASKS),
     _Row(
         lambda case: case.rerun.has_moved and case.is_layout_likelier,
         Diagnosis.UNDECIDED,
@@ -295,19 +192,6 @@ _IF_NORMAL: Final = (
         _Case.absent,
     ),
     _Row(
-        lambda case: not case.run.control.is_repeatable,
-        Diagnosis.UNDECIDED,
-        Remedy.CONTINUE,
-        "the rerun was normal, but no GPU is blamed, because it has reproduced no known iteration",
-    ),
-    _Row(
-        lambda case: case.is_exact,
-        Diagnosis.TRANSIENT,
-        Remedy.CONTINUE,
-        "the rerun from the same state was normal",
-        _Case.earlier_sources,
-    ),
-    _Row(
         lambda _: True,
         Diagnosis.TRANSIENT,
         Remedy.CONTINUE,
@@ -321,31 +205,6 @@ _IF_WRONG: Final = (
         Diagnosis.UNDECIDED,
         Remedy.HALT,
         f"{MAX_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
-    ),
-    _Row(
-        lambda case: case.doubts_layout and case.has_improved,
-        Diagnosis.UNDECIDED,
-        Remedy.REDO,
-        _OTHER_MASKS,
-    ),
-    _Row(
-        lambda case: case.rerun.has_moved and case.has_improved,
-        Diagnosis.PERSISTENT,
-        Remedy.REDO,
-        "it was far worse on the GPUs that were left out, so the step is repeated without them",
-        _Case.absent,
-    ),
-    _Row(
-        lambda case: case.rerun.is_settled and not case.differs,
-        Diagnosis.CORRECT,
-        Remedy.HALT,
-        "other GPUs have confirmed it, so check the data and the learning rate",
-    ),
-    _Row(
-        lambda case: case.may_be_chance,
-        Diagnosis.UNDECIDED,
-        Remedy.HALT,
-        "the rerun had a spike too, and a job that does not repeat its results cannot test GPUs",
     ),
     _Row(
         lambda case: case.needs_third_run and case.sources(),
@@ -368,14 +227,7 @@ _IF_WRONG: Final = (
         _Case.untested,
     ),
     _Row(
-        lambda case: case.rerun.has_moved and case.is_far_worse and case.sources(),
-        Diagnosis.UNDECIDED,
-        Remedy.REDO,
-        "it was far worse on other GPUs, so these are left out next",
-        _Case.sources,
-    ),
-    _Row(
-        lambda case: case.differs,
+        lambda case: case.run.finding is Finding.TRANSIENT,
         Diagnosis.UNDECIDED,
         Remedy.REDO,
         "the rerun was wrong in another way, so the step is repeated",
@@ -426,25 +278,3 @@ def _after_megatrons_rerun(run: Run) -> RerunVerdict | None:
         reason = "the in-place rerun gave the same result, so the step is repeated after a recovery"
         return RerunVerdict(Diagnosis.UNDECIDED, Remedy.REDO, run.rejecting, reason)
     return None
-
-
-def _source_of(reading: Reading, replicas: Sequence[ReplicaResult]) -> tuple[Member, ...] | None:
-    """Return the one replica that explains a result, () if it takes several, or None if unknown."""
-    if len(replicas) == 1:
-        return replicas[0].members
-    *_, second, worst = sorted(replicas, key=lambda it: it.grad_norm)
-    by_norm = worst.members if worst.grad_norm > NORM_STANDS_OUT * second.grad_norm else None
-    # The data may raise one replica's loss while a GPU of another spoils the gradients.
-    rise = reading.rise.grad_norm if math.isfinite(reading.point.grad_norm) else 0.0
-    if (by_norm and rise >= LARGE_RISE) or (not worst.grad_norm and rise >= HUGE_RISE):
-        return by_norm
-    if broken := [it for it in replicas if not math.isfinite(it.loss + it.grad_norm)]:
-        return broken[0].members if len(broken) == 1 else ()
-    if reading.kind in NOT_FINITE:
-        return None
-    if reading.bounds and reading.kind is AnomalyKind.SPIKE and any(it.loss for it in replicas):
-        *others, highest = sorted(replicas, key=lambda it: it.loss)
-        halfway = (reading.bounds.loss + reading.point.loss) / 2
-        return highest.members if fmean(it.loss for it in others) <= halfway else ()
-    is_in_several = worst.grad_norm and reading.kind is AnomalyKind.GRAD_NORM
-    return by_norm or (() if is_in_several else None)

@@ -1,13 +1,14 @@
-"""Tells all ranks what each replica computed in a step, which may never go wrong again."""
+"""Tells all ranks which workers had a NaN in a step, before the reduction spread it."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
+from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
 from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult, of_replicas
 from everstep.trainer.numerics.rank_result import RankResult
 
 GuestResults = Callable[[int], list[RankResult]]
@@ -20,8 +21,6 @@ class ReplicaEvidence:
     def __init__(self, assignment: RankContext, guest_results: GuestResults) -> None:
         self._assignment = assignment
         self._guest_results = guest_results
-        self._measures_until = assignment.megatron.watch_until
-        """Until then, local gradient norms are computed, so that an error names its replica."""
         self._local = LocalResults(self._is_measured)
         hooks.attach(self._local)
 
@@ -30,19 +29,16 @@ class ReplicaEvidence:
         """The error that Megatron would have raised on this rank for a NaN in the latest step."""
         return self._local.error
 
-    def of(self, step: int) -> list[ReplicaResult]:
-        """Return the results of one of the last two steps. All ranks must call this."""
+    def not_finite_on(self, step: int) -> tuple[Member, ...]:
+        """Return the workers with a NaN in one of the last two steps. All ranks must call this."""
         plan = self._assignment.plan
         ranks = self._local.of_ranks(step) + self._guest_results(step)
         results = {member: ranks[plan.megatron_rank(place)] for place, member in plan.placement}
-        groups = [
-            {member: results[member] for replica in group for _, member in plan.rows[replica]}
-            for group in self._assignment.replica_groups
-        ]
-        return of_replicas(groups)
+        by_norm = [it for it, own in results.items() if not math.isfinite(own.grad_norm or 0.0)]
+        # Norms come first, because older scripts report the mean loss of all replicas.
+        return tuple(by_norm or (it for it in results if not math.isfinite(results[it].loss_sum)))
 
     def _is_measured(self, step: int) -> bool:
         rerun = self._assignment.plan.pending_rerun
         # The plan may begin before the suspect step, and a faulty GPU may then fail earlier.
-        is_repeated = rerun is not None and step <= rerun.step
-        return is_repeated or self._assignment.spec.clock.now() < self._measures_until
+        return rerun is not None and step <= rerun.step

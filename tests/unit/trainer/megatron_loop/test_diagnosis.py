@@ -1,4 +1,4 @@
-"""What the ranks conclude from a spike, and what the user's policy makes of it."""
+"""What the ranks conclude from a rerun, and what the user's policy makes of it."""
 
 import json
 import math
@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.planning.verdicts import TOLERANCES
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -17,12 +16,9 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load, load_settings
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
 from everstep.trainer.megatron_loop.metrics.loss_history import read_points
-from everstep.trainer.megatron_loop.reruns.control import Control
 from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict, Run, diagnose
 from everstep.trainer.megatron_loop.reruns.policy import Policy
-from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
-from everstep.trainer.numerics.backoff import Rise
-from everstep.trainer.numerics.loss_curve import Point, Reading
+from everstep.trainer.numerics.loss_curve import Point, Reading, Rise
 from everstep.trainer.numerics.spike import Bounds
 
 SPIKE = Reading(Point(50, 9.0, 1.0), AnomalyKind.SPIKE, Bounds(4.0, 2.0), 1, 50)
@@ -31,7 +27,8 @@ B = (Member(DeviceId(0, 1), 1),)
 MOVED = PendingRerun(50, AnomalyKind.NAN, A, has_moved=True)
 STAYED = replace(MOVED, has_moved=False)
 AFTER_TRANSIENT = replace(STAYED, suspects=(), is_counted=True)
-PASSED = Control(passed_before=True)
+NAN = Reading(Point(50, 3.0, math.nan), AnomalyKind.NAN, None, 1, 50)
+SECOND_RUN = replace(STAYED, suspects=())
 
 
 def policy(choice, skips=0, **kwargs):
@@ -40,21 +37,65 @@ def policy(choice, skips=0, **kwargs):
 
 
 @pytest.mark.parametrize(
-    ("chosen", "can_repeat", "expected"),
+    ("chosen", "expected"),
     [
-        (policy(None), True, [None, None, None]),
-        (policy("continue"), True, ["redo", None, None]),
-        (policy("rollback"), True, ["redo", None, "rollback"]),
-        (policy("rollback"), False, [None, None, "rollback"]),
-        (policy("rollback", skips=30), True, [None, None, "rollback"]),
-        (policy("skip_batch", skips=15), True, ["skip", None, None]),
-        (policy("skip_batch", skips=16), True, [None, None, None]),
+        (policy(None), [None, None, None]),
+        (policy(None, on_undecided="exit"), [None, None, None]),
+        (policy("continue"), [None, None, None]),
+        (policy("halt"), ["halt", None, None]),
+        (policy("rollback"), [None, None, "rollback"]),
+        (policy("skip_batch", enabled=False), ["skip", None, None]),
+        (policy("skip_batch", skips=15), ["skip", None, None]),
+        (policy("skip_batch", skips=16), [None, None, None]),
     ],
 )
-def test_only_the_first_step_of_a_lasting_spike_is_repeated(chosen, can_repeat, expected):
-    readings = (SPIKE._replace(in_a_row=count) for count in (1, 2, 3))
-    found = (chosen.at_first_sight(reading, can_repeat=can_repeat) for reading in readings)
+def test_only_a_policy_abandons_a_finite_spike_and_none_reruns_it(chosen, expected):
+    huge = SPIKE._replace(rise=Rise(1e6, 1e6))
+    readings = (huge._replace(in_a_row=count) for count in (1, 2, 3))
+    found = (chosen.at_first_sight(reading, can_repeat=True) for reading in readings)
     assert [each and each.remedy for each in found] == expected
+
+
+def test_a_policy_reports_what_the_replays_have_found():
+    replayed = RerunVerdict(Diagnosis.CORRECT, Remedy.CONTINUE, (), "it repeats")
+    found = policy("skip_batch").at_first_sight(SPIKE, can_repeat=True, replayed=replayed)
+    assert found == ("correct", "skip", (), "it repeats")
+
+
+@pytest.mark.parametrize(
+    ("chosen", "can_repeat", "loss", "norm", "expected"),
+    [
+        (policy(None), True, 3.0, math.nan, "redo"),
+        (policy(None), True, math.nan, 1.0, None),
+        (policy(None), True, 3.0, math.inf, None),
+        (policy(None), False, 3.0, math.nan, None),
+        (policy(None, enabled=False), True, 3.0, math.nan, None),
+        (policy("continue"), True, 3.0, math.inf, "redo"),
+        (policy("continue"), False, 3.0, math.nan, "skip"),
+    ],
+)
+def test_a_nan_is_rerun_only_if_the_job_cannot_train_on_it(
+    chosen, can_repeat, loss, norm, expected
+):
+    reading = NAN._replace(point=Point(50, loss, norm))
+    found = chosen.at_first_sight(reading, can_repeat=can_repeat)
+    assert (found and found.remedy) == expected
+
+
+@pytest.mark.parametrize(
+    ("chosen", "reading", "expected"),
+    [
+        (policy(None), NAN, "halt"),
+        (policy(None), NAN._replace(point=Point(50, math.nan, 1.0)), "continue"),
+        (policy("continue"), NAN._replace(point=Point(50, math.nan, 1.0)), "skip"),
+        (policy(None), SPIKE, "continue"),
+    ],
+)
+def test_only_a_policy_or_ruined_weights_keep_a_rerun_from_being_trained_on(
+    chosen, reading, expected
+):
+    found = RerunVerdict(Diagnosis.CORRECT, Remedy.HALT, (), "")
+    assert chosen.after_rerun(found, reading).remedy == expected
 
 
 @pytest.mark.parametrize(
@@ -73,34 +114,32 @@ def test_a_nan_is_never_applied(chosen, expected):
 
 
 @pytest.mark.parametrize(
-    ("kind", "first", "second", "expected"),
+    ("broken", "expected"),
     [
-        ("spike", (3, 1), (15, 1), ("undecided", "redo", B)),
-        ("spike", (8, 1), (10, 1), ("correct", "halt", ())),
-        ("grad_norm", (3, 9), (4, 1), ("undecided", "redo", A)),
-        ("grad_norm", (3, 9), (3, 8), ("correct", "halt", ())),
-        ("grad_norm", (3, 0), (3, 0), ("undecided", "redo", A + B)),
-        ("nan", (3, math.nan), (3, 1), ("undecided", "redo", A)),
+        (B, ("undecided", "redo", B)),
+        (A + B, ("correct", "halt", ())),
+        ((), ("undecided", "redo", A + B)),
     ],
 )
-def test_a_replica_is_suspect_only_if_it_alone_explains_the_result(kind, first, second, expected):
-    replicas = [ReplicaResult(A, *first), ReplicaResult(B, *second)]
-    reading = SPIKE._replace(kind=AnomalyKind(kind))
-    rerun = PendingRerun(50, reading.kind, (), has_moved=False)
-    assert diagnose(Run(reading.kind, replicas, reading, control=PASSED), rerun)[:3] == expected
+def test_a_replica_is_suspect_only_if_it_alone_may_explain_the_nan(broken, expected):
+    assert diagnose(Run(NAN.kind, [A, B], NAN, rejecting=broken), SECOND_RUN)[:3] == expected
 
 
 @pytest.mark.parametrize(
-    ("reading", "expected"),
+    ("norm", "rerun", "expected"),
     [
-        (Reading(Point(50, 3.0, 1.0)), "fence"),
-        (Reading(Point(50, 3.9, 1.0), is_borderline=True), "continue"),
-        (Reading(Point(50, 9.0, math.nan)), "continue"),
+        pytest.param(1.0, MOVED, "fence", id="normal"),
+        pytest.param(math.nan, MOVED, "continue", id="overflow in float16"),
+        pytest.param(
+            1.0,
+            replace(MOVED, has_same_layout=False, control=(B[0].device,)),
+            "redo",
+            id="other random numbers",
+        ),
     ],
 )
-def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, expected):
-    rerun = PendingRerun(50, AnomalyKind.SPIKE, A, has_moved=True)
-    assert diagnose(Run(None, [], reading), rerun).remedy == expected
+def test_gpus_are_removed_only_if_others_get_a_normal_result_alike(norm, rerun, expected):
+    assert diagnose(Run(None, [], Reading(Point(50, 3.0, norm))), rerun).remedy == expected
 
 
 @pytest.mark.parametrize(
@@ -109,7 +148,7 @@ def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, ex
         (Finding.PASSED, None, None),
         (Finding.PASSED, AFTER_TRANSIENT, None),
         (Finding.PASSED, MOVED, ("persistent", "fence", A)),
-        (Finding.PASSED, STAYED, ("transient", "continue", A)),
+        (Finding.PASSED, STAYED, ("transient", "continue", ())),
         (Finding.TOLERATED, MOVED, ("undecided", "continue", ())),
         (Finding.TRANSIENT, None, ("transient", "redo", B)),
         (Finding.TRANSIENT, AFTER_TRANSIENT, ("undecided", "redo", B)),
@@ -119,70 +158,24 @@ def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, ex
         (Finding.REPEATED, AFTER_TRANSIENT, ("undecided", "redo", B)),
         (Finding.REPEATED, MOVED, ("correct", "halt", ())),
         (Finding.REPEATED, replace(MOVED, untested=(B[0].device,)), ("undecided", "redo", B)),
-        (Finding.REPEATED, replace(MOVED, kind=AnomalyKind.SPIKE), ("undecided", "redo", B)),
         (Finding.REPEATED, STAYED, ("undecided", "halt", B)),
     ],
 )
 def test_what_a_finding_of_megatrons_checks_means(finding, rerun, expected):
     kind = AnomalyKind.NAN if finding in (Finding.TRANSIENT, Finding.REPEATED) else None
-    found = diagnose(Run(kind, [ReplicaResult(B, 0, 0)], None, finding, B, PASSED), rerun)
+    found = diagnose(Run(kind, [B], None, finding, B), rerun)
     assert (found and found[:3]) == expected
-
-
-@pytest.mark.parametrize(("kind", "loss"), [("spike", 30.0), ("nan", math.nan)])
-def test_one_replicas_odd_loss_does_not_hide_the_gradients_of_another(kind, loss):
-    reading = SPIKE._replace(point=Point(50, loss, 5e11), kind=AnomalyKind(kind))
-    reading = reading._replace(rise=Rise(10, 5e11))
-    replicas = [ReplicaResult(A, loss, 1.0), ReplicaResult(B, 3.0, 1e12)]
-    assert Run(reading.kind, replicas, reading).sources == B
-
-
-def test_a_rerun_that_may_have_had_other_samples_names_no_suspects():
-    run = Run(None, [], control=PASSED, may_vary=True)
-    assert diagnose(run, STAYED)[:3] == ("transient", "continue", ())
 
 
 def test_a_nan_in_all_replicas_that_vanishes_on_a_few_spares_fences_nobody():
     rerun = replace(MOVED, suspects=A + B, seen=WrongRun(sources=()), has_same_layout=False)
-    assert diagnose(Run(None, [], control=PASSED), rerun)[:3] == ("undecided", "continue", ())
+    assert diagnose(Run(None, []), rerun)[:3] == ("undecided", "continue", ())
 
 
-def control_with(loss, before=None, has_same_layout=True):
-    control = Control(before, KnownStep(49, 3.0, 1.0))
-    return control.after(
-        KnownStep(49, loss, 1.0), TOLERANCES["tf32"], has_same_layout=has_same_layout
-    )
-
-
-@pytest.mark.parametrize(
-    ("control", "expected"),
-    [
-        pytest.param(control_with(3.0), ("transient", A), id="same bits"),
-        pytest.param(control_with(3.0001, before=False), ("transient", ()), id="other rounding"),
-        pytest.param(control_with(3.1, before=True), ("undecided", ()), id="other result"),
-        pytest.param(control_with(math.nan), ("undecided", ()), id="NaN"),
-        pytest.param(Control(), ("undecided", ()), id="none"),
-    ],
-)
-def test_a_vanished_spike_counts_only_after_a_control(control, expected):
-    found = diagnose(Run(None, [], control=control), replace(STAYED, has_same_weights=False))
-    assert (found.diagnosis, found.suspects) == expected
-
-
-def test_an_ordinary_spike_after_a_failed_control_is_left_to_the_policy():
-    run = Run(SPIKE.kind, [ReplicaResult(A, 9.0, 1.0)], SPIKE, control=control_with(3.1))
-    assert diagnose(run, PendingRerun(50, SPIKE.kind, (), False))[:3] == ("undecided", "halt", ())
-
-
-def test_another_result_in_another_layout_casts_no_doubt_on_the_script():
-    assert control_with(3.1, before=True, has_same_layout=False).is_repeatable
-
-
-@pytest.mark.parametrize("doubt", [{}, {"control": PASSED, "has_doubtful_data": True}])
-def test_a_job_that_may_not_repeat_its_samples_tries_other_gpus_after_three_wrong_runs(doubt):
-    run = Run(SPIKE.kind, [ReplicaResult(A, 9.0, 1.0)], SPIKE, **doubt)
-    reruns = (PendingRerun(50, SPIKE.kind, (), False, failures=count) for count in (1, 2))
-    assert [diagnose(run, rerun).suspects for rerun in reruns] == [(), A]
+def test_other_gpus_are_tried_only_after_a_wrong_run_from_the_same_snapshot():
+    run = Run(NAN.kind, [A], NAN, is_first=False)
+    reruns = SECOND_RUN, replace(SECOND_RUN, failures=2)
+    assert [diagnose(run, rerun)[1:3] for rerun in reruns] == [("redo", ()), ("redo", A)]
 
 
 def test_a_spike_that_cannot_be_seen_again_fences_nobody():

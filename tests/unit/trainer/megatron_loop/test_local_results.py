@@ -11,7 +11,6 @@ import torch
 
 from everstep.trainer.megatron_loop.adapter.reruns import local_results
 from everstep.trainer.megatron_loop.adapter.wrapping import wrap
-from everstep.trainer.megatron_loop.reruns.replica_results import of_replicas
 from everstep.trainer.numerics.rank_result import RankResult
 
 UNKNOWN = RankResult()
@@ -127,25 +126,3 @@ def test_megatrons_error_is_held_back_only_if_all_ranks_will_see_the_nan(megatro
     for unseen in ({}, 0, 1.0), ({}, 0, None), ({}, 1, nan), None:
         with pytest.raises(RuntimeError, match="found NaN"):
             train(passes, result=unseen)
-
-
-def test_a_replica_has_the_loss_of_its_last_stage_and_the_norm_of_all():
-    stages = {"first": RankResult(grad_norm=3), "last": RankResult(16, 8, 4)}
-    assert of_replicas([stages]) == [(("first", "last"), 2, 5)]
-
-
-@pytest.mark.parametrize(
-    ("ranks", "losses", "norms"),
-    [
-        pytest.param([(2, 1, 5), (3, 1, None)], [2, 3], [0, 0], id="one has stopped measuring"),
-        pytest.param([(2, 1, 5), ()], [0, 0], [0, 0], id="one knows nothing"),
-        pytest.param([(nan, 1, inf), ()], [nan, 0], [inf, 0], id="a NaN speaks for itself"),
-        pytest.param([(9, 1, 5), (9, 1, 6)], [0, 0], [5, 6], id="an all-reduced loss"),
-        pytest.param([(nan, 1, nan), (nan, 1, 6)], [0, 0], [nan, 6], id="an all-reduced NaN"),
-        pytest.param([(nan, 1, nan)] * 2, [nan] * 2, [nan] * 2, id="bad data in both"),
-    ],
-)
-def test_values_that_cannot_be_compared_are_unknown(ranks, losses, norms):
-    replicas = of_replicas([{number: RankResult(*it)} for number, it in enumerate(ranks)])
-    assert [it.loss for it in replicas] == pytest.approx(losses, nan_ok=True)
-    assert [it.grad_norm for it in replicas] == pytest.approx(norms, nan_ok=True)

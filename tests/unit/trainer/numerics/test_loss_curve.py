@@ -73,7 +73,18 @@ def test_an_overflow_neither_is_a_spike_nor_ends_one():
     assert curve.add(302, 9.0, 1.0).in_a_row == 2
 
 
-def test_a_result_just_below_the_bound_is_borderline():
-    usual = steady_curve().add(300, 3.0, 1.0)
-    assert not usual.is_borderline
-    assert steady_curve().add(300, usual.bounds.loss, 1.0).is_borderline
+def test_huge_norms_keep_the_spike_open_and_do_not_raise_the_level():
+    curve = steady_curve()
+    assert all(curve.add(step, 3.0, 5e11).rise.grad_norm > 1e11 for step in range(300, 600))
+    assert curve.spike_since == 300
+
+
+def test_a_norm_that_never_comes_down_becomes_the_level():
+    curve = steady_curve()
+    *_, last = (curve.add(step, 3.0, 1e4) for step in range(300, LONGEST_SPIKE + 1000))
+    assert (last.rise.grad_norm, curve.spike_since) == (1, None)
+
+
+def test_a_loss_around_zero_and_a_missing_norm_have_no_level():
+    curve = LossCurve(SpikeConfig(window=32))
+    assert not any(any(curve.add(step, step % 3 - 0.9, 0).rise) for step in range(500))

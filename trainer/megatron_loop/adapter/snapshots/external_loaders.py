@@ -61,11 +61,6 @@ class ExternalLoaders:
         """The training iterators that do not start at the number of consumed samples."""
 
     @property
-    def are_used(self) -> bool:
-        """Whether the training samples come from an external loader."""
-        return bool(self._external)
-
-    @property
     def can_restore(self) -> bool:
         """Whether each such loader has a state, which need not be all that decides its samples."""
         return all(isinstance(it, _Tracked) and it.has_state for it in self._external)

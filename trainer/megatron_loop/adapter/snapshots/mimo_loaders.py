@@ -93,16 +93,6 @@ class ReplicaLoaders:
         """Whether a snapshot would now lose a position that a checkpoint can keep."""
         return any(own.lacks_savable_position for own in self._tracked.values())
 
-    @property
-    def are_used(self) -> bool:
-        """Whether the training samples come from an external loader."""
-        return any(loaders.are_used for loaders in self._tracked.values())
-
-    @property
-    def can_restore(self) -> bool:
-        """Whether training would continue with the right samples after a recovery."""
-        return all(own.can_restore for own in self._tracked.values())
-
     def positions(self) -> dict[int, Any]:
         """Return the read positions of each replica's data loaders, for a snapshot."""
         return {replica: own.positions()["positions"] for replica, own in self._tracked.items()}

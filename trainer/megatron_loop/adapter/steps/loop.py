@@ -153,12 +153,6 @@ class TrainingLoop(ABC):
         minutes = self._library.training_settings()[-1].exit_duration_in_mins or math.inf
         return 60 * minutes - (time.time() - self._job_started + CLOCK_SKEW_SECONDS)  # noqa: TID251
 
-    def do_flags_save(self, iteration: int) -> bool:
-        """Return whether the flags explain a save, which a script or fork may also decide on."""
-        interval = self._library.arguments().save_interval
-        is_periodic = bool(interval) and iteration % interval == 0
-        return is_periodic or self._do_flags_exit(iteration) or self._is_finished()
-
     @abstractmethod
     def save(self) -> None:
         """Save a checkpoint, as --save-interval does. All ranks must call it."""
