@@ -20,7 +20,7 @@ import yaml
 from deploy.alerts import Thresholds
 from deploy.queries import Jobs
 from deploy.rules import rule_file
-from everstep.trainer.config.earlier_releases import NEVER_USED
+from everstep.trainer.config.earlier_releases import NEVER_USED, RETIRED
 from everstep.trainer.config.schema import json_schema
 
 CHART = Path(__file__).resolve().parents[1] / "helm" / "everstep"
@@ -66,7 +66,7 @@ def schema() -> dict[str, Any]:
     del job["required"], definitions["TrainConfig"]["required"]
     # The chart fills in script.path from its value `script`.
     del definitions["ScriptConfig"]["required"]
-    for section, names in NEVER_USED.items():
+    for section, names in (*NEVER_USED.items(), *RETIRED.items()):
         definition = job["properties"][section]["$ref"].rpartition("/")[2]
         definitions[definition]["properties"] |= {name: {"deprecated": True} for name in names}
     # Helm reads an unquoted 1e-5 as a number, which the chart turns back into a string.

@@ -30,8 +30,7 @@ above, and an [update](updates.md) lifts those of layouts.
 | GPUs, nodes or reduced TP, by the table above | 10 minutes (`health.flap_window_seconds`), and \
 {GROWTH} times as long after each relapse, up to a day. The ban is lifted at once if the error \
 comes back without the suspect. |
-| GPUs that had too many [transient errors](numerics.md) | `rerun.transient_window_seconds` after \
-the last one |
+| GPUs without which a [repeated NaN](numerics.md) was gone | `rerun.transient_window_seconds` |
 | A GPU that fails again within `health.flap_window_seconds` of its return (*quarantine*) | \
 `health.quarantine_seconds`, and twice as long each time, up to `health.quarantine_max_seconds` |
 | A node that fails the pair test | Until it passes. It is tested again after the same times as in \

@@ -15,23 +15,22 @@ from everstep.elastic.config.base import Seconds, Settings
 class RerunConfig(Settings):
     """The handling of a suspect step: one whose loss or gradient is not finite, or is a spike."""
 
-    transients_before_report: int = Field(default=3, ge=1, le=1_000_000)
-    """Number of transient errors (wrong results that a rerun does not reproduce) within
-    rerun.transient_window_seconds at which a GPU is removed from the job."""
     transient_window_seconds: Seconds = 86_400.0
-    """Seconds for which a transient error counts against its GPU."""
+    """Seconds for which a wrong result is held against its GPUs. After a transient error, more of
+    their matrix products are checked for that long. GPUs on which a NaN repeated, and without which
+    it was gone, stay out of the job for that long, also after a requeue."""
     on_correct_result: Literal["continue", "skip_batch", "rollback", "halt"] | None = None
-    """What to do when all reruns of a suspect step agree, which means that the data or the model is
-    the cause. `continue` applies the update, or skips it if it is not finite. `skip_batch` skips
-    the update. `rollback` rolls back at least rerun.rollback_steps steps, and skips the samples
-    from there to the suspect step. `halt` ends the job with exit code 17.
+    """What to do about a NaN or a spike that no GPU explains, so that the data or the model is the
+    cause. `continue` applies the update, or skips it if it is not finite. `skip_batch` skips the
+    update. `rollback` rolls back at least rerun.rollback_steps steps, and skips the samples from
+    there to the suspect step. `halt` ends the job with exit code 17. A spike that is too small to
+    be replayed counts as one of the data.
 
-    If null, the job reruns only NaNs, infinities, 1,000-fold rises and what Megatron's own checks
-    reject. It trains on spikes that no GPU explains, and halts at a NaN."""
+    If null, the job trains on such a spike, and halts at a NaN."""
     on_undecided: Literal["continue", "exit"] = "continue"
-    """What to do when no other GPU can rerun a step with a NaN or a spike. `continue` treats the
-    result as correct. `exit` ends the job with exit code 16, so that you can resume it on other
-    GPUs.
+    """What to do when a NaN, or a result that Megatron's checks reject, repeats and no other GPU
+    can rerun its step. `continue` treats the result as correct. `exit` ends the job with exit code
+    16, so that you can resume it on other GPUs.
 
     GPUs are identified by node number and index, so a new host with the old number counts as the
     same GPUs. Add a spare instead."""
@@ -46,8 +45,8 @@ class RerunConfig(Settings):
     rollback_window_steps: int = Field(default=1000, ge=1, le=10**9)
     """Number of steps for which a rollback counts toward rerun.max_rollbacks."""
     enabled: bool = True
-    """Rerun an iteration with a NaN or a spike from a snapshot, to find a GPU that computes
-    wrongly. If false, a spike is only reported, or rerun.on_correct_result applies at once. What
+    """Replay an iteration with a NaN or a fivefold rise, and check the GPUs' results while the job
+    trains. If false, a spike is only reported, or rerun.on_correct_result applies at once. What
     Megatron's own checks reject is still rerun, unless the script has `--rerun-mode disabled`."""
 
     @property

@@ -19,7 +19,7 @@ It connects the parts in this folder, which add the following to the phases that
 - **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`).
 - **One table** decides what follows a failed plan (`policy`), such as a ban or a pause (`retries`).
 - **Storage that hangs** suspends all deadlines, and may cost a node (`hung_storage`).
-- **A wrong result** leads to a rerun or a halt (`wrong_results`, `rerun_controls`).
+- **A wrong result** leads to a rerun or a halt (`wrong_results`, `suspects`).
 - **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
 - **The command or the size may change** while the job runs (`updates`, `planned_changes`).
 - **The script ends the job**, and to end sooner the job first saves (`ending`, `ending_table`).
@@ -51,9 +51,8 @@ from everstep.elastic.controller.recovery.repeated_steps import RepeatedSteps
 from everstep.elastic.controller.recovery.state_choice import StateChoice
 from everstep.elastic.controller.recovery.training_on import TrainingOn
 from everstep.elastic.controller.recovery.warm_ups import WarmUps
-from everstep.elastic.controller.results.flaky_gpus import FlakyGpus
-from everstep.elastic.controller.results.rerun_controls import RerunControls
 from everstep.elastic.controller.results.rollbacks import Rollbacks
+from everstep.elastic.controller.results.suspects import Suspects
 from everstep.elastic.controller.results.wrong_results import WrongResults
 from everstep.elastic.controller.shutdown.shutdown import Shutdown
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
@@ -147,10 +146,9 @@ class HookedJob(Job):
         # What goes wrong.
         self._terminations = Terminations(self, states, self._requests)
         self._rollbacks = Rollbacks(self, states, end)
-        self._flaky = FlakyGpus(self, policy)
-        self._controls = controls = RerunControls(self)
-        self._results = WrongResults(self, policy, states, end, self._rollbacks, self._flaky)
-        self._problems = Problems(self, policy, states, checks, controls, self._results)
+        self._suspects = Suspects(self, policy)
+        self._results = WrongResults(self, policy, states, end, self._rollbacks, self._suspects)
+        self._problems = Problems(self, policy, states, checks, self._results)
         self._hung = HungRanks(self, self.errors)
         self._hung_storage = HungStorage(self, policy)
 
@@ -171,9 +169,7 @@ class HookedJob(Job):
         self._state_choice = StateChoice(
             self, saves, states, self._search, self._rollbacks, self._results, end
         )
-        repeats = RepeatedSteps(
-            self, self.updates, states, checks, controls, self._results, self._in_place
-        )
+        repeats = RepeatedSteps(self, self.updates, states, checks, self._results, self._in_place)
         self._plan_choice = PlanChoice(
             self,
             policy,
@@ -291,8 +287,7 @@ class HookedJob(Job):
         self.saves.recall(journaled, self.plans)
         self._pauses.recall(journaled)
         self._states.recall(journaled)
-        self._flaky.recall(journaled, now)
-        self._controls.recall(journaled)
+        self._suspects.recall(journaled)
         result = self._rollbacks.recall(journaled)
         if not self.plans:
             return result
@@ -456,7 +451,7 @@ class HookedJob(Job):
         is_safe = not self._states.is_unsaved(state)
         self.saves.are_given_up = self.policy.record.cannot_save and is_safe
         if not self.plans:
-            self._flaky.ban_again(now)
+            self._suspects.ban_again(now)
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
 
         choice = self._plan_choice.choose(state, now, is_trial=self._next_trial is not None)
@@ -504,9 +499,7 @@ class HookedJob(Job):
         plan = self._warm_ups.annotate_plan(plan)
         plan = self._states.annotate_plan(plan, now)
         plan = self.policy.annotate_plan(plan)
-        plan = self._flaky.annotate_plan(plan, now)
         self._results.carry_over(plan)
-        plan = self._controls.annotate_plan(plan, is_rerun=self._results.awaits_rerun)
         result = self.policy.store()
         measured = self._calibration.annotate_plan(plan)
         measured = self._memory.annotate_plan(measured)

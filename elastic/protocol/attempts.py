@@ -7,7 +7,6 @@ from enum import StrEnum
 import msgspec
 
 from everstep.elastic.protocol.bans import Ban
-from everstep.elastic.protocol.journal.training import ErrorCountedEntry
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 
@@ -160,7 +159,6 @@ class FailureRecord(msgspec.Struct, frozen=True, tag="FailureRecord", array_like
     """The bans that have recently expired. The next ban of the same subject lasts longer."""
     has_banned: bool = False
     """Whether the job has ever had a ban, so that the journal's list of them may be out of date."""
-    transients: tuple[ErrorCountedEntry, ...] = ()
     recoveries: int = 0
     """The number of recoveries that count toward health.max_recoveries."""
     generation: int = 0

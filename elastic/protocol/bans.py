@@ -14,10 +14,6 @@ REPORT_BUG: Final = "report that bug to everstep's developers"
 """The end of the remedy for whatever a job has lost through everstep's own fault."""
 STANDBY_CONTEXTS: Final = "CUDA contexts in standby processes"
 """The feature that a job does without once a rank has run out of memory beside one."""
-_OLD_REMEDY_OF_TRIAL: Final = (
-    "other suspects still train, so if the errors stop, have these GPUs checked"
-)
-"""Up to 0.8.0, a stored ban had only this remedy to show that it `is_on_trial`."""
 
 
 class Subject(StrEnum):
@@ -81,10 +77,6 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the feature that the ranks must not use, as for a bug."""
     is_on_trial: bool | msgspec.UnsetType = msgspec.UNSET
     """True if the GPUs are only a part of the suspects of wrong results, which take turns."""
-
-    def __post_init__(self) -> None:
-        if self.is_on_trial is msgspec.UNSET and self.remedy == _OLD_REMEDY_OF_TRIAL:
-            msgspec.structs.force_setattr(self, "is_on_trial", True)
 
     @property
     def what(self) -> str:

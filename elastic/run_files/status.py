@@ -182,8 +182,6 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The step times, if the job is much slower than before on as many GPUs, or ended that way."""
     injected_suspects: tuple[str, ...] = ()
     """The slow, degraded or quarantined GPUs in which an injected fault has fired."""
-    watch_until: float | None = None
-    """The Unix time until which every step gets a snapshot, to trace the next transient error."""
     warnings: tuple[str, ...] = ()
     """What the controllers have found wrong with the cluster, such as the places of etcd's pods."""
     flag_changes: tuple[FlagChange, ...] = ()
@@ -202,7 +200,6 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     failed = stats.failed_save
     seconds = stats.time_breakdown.seconds(now)
     placed = set(stats.members.values())
-    watch_until = plan.watch_until or 0.0 if plan else 0.0
     progress = stats.recent.progress(stats.updated.get("train.steps", steps))
     if progress is not None and condition in ENDED:
         progress = msgspec.structs.replace(progress, seconds_left=None)
@@ -284,7 +281,6 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         waits_until=stats.waits_until or None if condition not in ENDED else None,
         snapshot_on_disk=stats.written.step if stats.written else None,
         injected_suspects=_injected_suspects(stats),
-        watch_until=watch_until if watch_until > now and condition not in ENDED else None,
         degraded_gpus=tuple(
             gpu
             for node in stats.ready

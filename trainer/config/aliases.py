@@ -15,7 +15,6 @@ ALIASES: Final = {
     "train.batch_ramp": "train.batch_size_schedule",
     "train.batch_tolerance": "train.max_deferred_fraction",
     "checkpoint.alarm_after": "checkpoint.alert_after_failures",
-    "rerun.transients_before_report": "rerun.transient_error_threshold",
     "rerun.on_undecided": "rerun.on_inconclusive",
     "health.corroboration_seconds": "health.failure_attribution_seconds",
     "health.max_fruitless_recoveries": "health.max_recoveries_without_progress",

@@ -6,7 +6,7 @@ Up to 0.9, everstep also had a training loop of its own, the frozen loop (docs/m
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from everstep.trainer.config.schema import schema_at
@@ -18,6 +18,8 @@ NEVER_USED: Final = {
     "checkpoint": ("retry_after_failure",),
 }
 """The settings that were written for a Megatron job, although only the frozen loop read them."""
+RETIRED: Final = {"rerun": ("transients_before_report", "transient_error_threshold")}
+"""The settings that users could choose up to 0.9. They are still accepted, and have no effect."""
 
 
 def is_of_frozen_loop(settings: Mapping[str, Any]) -> bool:
@@ -52,7 +54,13 @@ def upgraded(settings: Mapping[str, Any]) -> dict[str, Any]:
         if tree.get("rerun", {}).get("on_correct_result") == "continue":
             # That was the default, and must not count as the user's choice.
             tree["rerun"]["on_correct_result"] = None
-    for section, names in NEVER_USED.items():
+    return without(NEVER_USED, without(RETIRED, tree))
+
+
+def without(unused: Mapping[str, Collection[str]], settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return nested `settings` without those that `unused` lists by section."""
+    tree = dict(settings)
+    for section, names in unused.items():
         if isinstance(values := tree.get(section), dict):
             tree[section] = {name: value for name, value in values.items() if name not in names}
     return tree

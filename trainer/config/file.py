@@ -34,7 +34,13 @@ from everstep.elastic.config.yaml_file import (
 )
 from everstep.elastic.run_files.secret_files import revealed
 from everstep.trainer.config.aliases import ALIASES, name_in
-from everstep.trainer.config.earlier_releases import is_of_frozen_loop, needs_migration, upgraded
+from everstep.trainer.config.earlier_releases import (
+    RETIRED,
+    is_of_frozen_loop,
+    needs_migration,
+    upgraded,
+    without,
+)
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
 
@@ -90,7 +96,7 @@ def with_overrides(settings: dict[str, Any], overrides: Sequence[str]) -> dict[s
     _resolve_aliases(tree)
     for override in overrides:
         _apply(tree, override)
-    return dict(_meant(tree, ()))
+    return dict(_meant(without(RETIRED, tree), ()))
 
 
 def overridden(overrides: Sequence[str]) -> dict[str, Any]:

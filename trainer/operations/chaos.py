@@ -37,7 +37,6 @@ from everstep.trainer.operations.running_job import LOOK_SECONDS, RunningJob
 FORGIVING = (
     "health.quarantine_seconds=0.1",
     "health.quarantine_max_seconds=0.1",
-    "rerun.transients_before_report=1000000",
 )
 """The setting overrides for a job whose GPUs fail repeatedly on purpose."""
 

@@ -342,8 +342,6 @@ def _of_anomalies(entry: JournalEntry) -> str | None:
     match entry:
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES:
             return f"WARNING: Spike: {spike_of(entry)}"
-        case AnomalyEntry(action=Remedy.CONTINUE, passed_control=False):
-            return f"WARNING: {spike_of(entry)}"
     return None
 
 

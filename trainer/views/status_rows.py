@@ -253,9 +253,6 @@ def _snapshot_rows(status: JobStatus) -> Rows:
     interval = status.snapshot_interval
     cause = status.snapshot_interval_cause
     yield "snapshots", snapshots_of(copies, interval, None, cause)
-    if status.watch_until is not None:
-        how = f"a snapshot after every iteration until {time_of_day(status.watch_until)}"
-        yield "close watch", f"{how}, because wrong results have vanished in their reruns"
     if status.snapshot_buffers:
         cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
         if status.snapshot_overhead is not None:

@@ -283,7 +283,6 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
         caught_up_samples=megatron_part.caught_up * shape.micro_batch_size or UNSET,
         recomputed_layers=recomputed.layers or UNSET,
         recomputes_swiglu=recomputed.swiglu or UNSET,
-        watch_until=megatron_part.watch_until or UNSET,
     )
 
 

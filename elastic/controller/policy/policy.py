@@ -46,7 +46,6 @@ from everstep.elastic.protocol.journal.failures import (
     SnapshotNotLoadedEntry,
 )
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
-from everstep.elastic.protocol.journal.training import ErrorCountedEntry
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
@@ -337,10 +336,6 @@ class FailurePolicy:
         ]
         self._change(bans=tuple(bans))
         self._expire([ban for ban in bans if ban.recoveries == 0])
-
-    def keep_transients(self, errors: Iterable[ErrorCountedEntry]) -> None:
-        """Replace the wrong results that count against GPUs."""
-        self._change(transients=tuple(errors))
 
     # The network.
 

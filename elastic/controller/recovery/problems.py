@@ -12,7 +12,6 @@ from everstep.elastic.controller.base.journal_entries import describe_refusal, u
 from everstep.elastic.controller.policy.evidence import outage_in
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.policy.table import DAY
-from everstep.elastic.controller.results.rerun_controls import RerunControls
 from everstep.elastic.controller.results.wrong_results import WrongResults
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.states import States
@@ -42,7 +41,6 @@ class Problems:
         policy: FailurePolicy,
         states: States,
         checks: RecoveryChecks,
-        controls: RerunControls,
         results: WrongResults,
     ) -> None:
         self._job = job
@@ -50,7 +48,6 @@ class Problems:
         self._evidence = policy.evidence
         self._states = states
         self._checks = checks
-        self._controls = controls
         self._results = results
         self._restart_for: str | None = None
         """The reason why the latest plan's ranks have stopped, if no worker failed."""
@@ -111,8 +108,6 @@ class Problems:
         if verdict.stops_ranks and self._restart_for is None:
             self._stop_for(f"the recovery {verdict.kind.phrase} did not pass its check", now)
         entries = self._checks.record(checked)
-        if verdict.outcome.has_passed:
-            self._controls.is_repeatable = True
         self._policy.collect(now)
         return entries
 
@@ -173,11 +168,9 @@ class Problems:
         result = job.anomalies.record(anomaly)
         if not result:
             return []
-        is_current = self._is_current(anomaly.generation)
-        if is_current:
-            self._controls.record(anomaly)
-        result += self._results.count(anomaly, now, is_repeatable=self._controls.is_repeatable)
-        if not is_current:
+        result += self._results.record_blame(anomaly)
+        is_redone_in_place = anomaly.remedy is Remedy.REDO and not anomaly.needs_controller
+        if is_redone_in_place or not self._is_current(anomaly.generation):
             return result
         if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK, Remedy.HALT):
             # Without snapshots, errors in ever other steps could keep the job from advancing.

@@ -1,13 +1,11 @@
 """Lets the next plan begin at an earlier state, to repeat a known step. This module is pure.
 
-A new kind of recovery does so for its check (`recovery_checks`), and a rerun for its control
-(`rerun_controls`).
+A new kind of recovery does so for its check (`recovery_checks`).
 """
 
 from __future__ import annotations
 
 from everstep.elastic.controller.recovery.in_place import InPlace
-from everstep.elastic.controller.results.rerun_controls import RerunControls
 from everstep.elastic.controller.results.wrong_results import WrongResults
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.states import States
@@ -28,7 +26,6 @@ class RepeatedSteps:
         updates: Updates,
         states: States,
         checks: RecoveryChecks,
-        controls: RerunControls,
         results: WrongResults,
         in_place: InPlace,
     ) -> None:
@@ -36,7 +33,6 @@ class RepeatedSteps:
         self._updates = updates
         self._states = states
         self._checks = checks
-        self._controls = controls
         self._results = results
         self._in_place = in_place
 
@@ -52,14 +48,9 @@ class RepeatedSteps:
         """Add its check to `plan`, which was made from `situation` to load `state`."""
         states = self._states
         self._checks.follow_command(self._updates.applied)
-        if self._controls.is_repeatable is False:
-            self._checks.forget_verified()
-        if self._job.ending or is_trial or states.rollback:
+        if self._job.ending or is_trial or states.rollback or self._results.awaits_rerun:
             check = self._checks.without_repeat(plan, is_trial=is_trial)
             loaded = state
-        elif self._results.awaits_rerun:
-            check = self._checks.without_repeat(plan)
-            loaded = self._controls.state_to_load(state, states.loadable(), states.committed, now)
         else:
             has_warm_spare = self._in_place.has_warm_spare(plan)
             check, loaded = states.to_check(plan, state, has_warm_spare=has_warm_spare)

@@ -1,8 +1,9 @@
 """What a job does about a wrong result. This module is pure.
 
-The ranks name the remedy: rerun the step, skip it, roll back, or halt. A rerun passes from plan to
-plan until its step is committed or given up. `rollbacks` carries out skips and rollbacks.
-`flaky_gpus` counts the errors that a rerun did not have.
+The ranks name the remedy: rerun the step, skip it, roll back, or halt. They ask for a rerun only
+if they cannot settle a NaN, or what Megatron's checks reject, inside its step. It passes from plan
+to plan until its step is committed or given up. `rollbacks` carries out skips and rollbacks, and
+`suspects` bans the GPUs that a rerun has blamed.
 """
 
 from __future__ import annotations
@@ -10,17 +11,14 @@ from __future__ import annotations
 import dataclasses
 import zlib
 from collections.abc import Collection
-from functools import partial
 
 from everstep.elastic.controller.base.events import Effect
-from everstep.elastic.controller.policy.evidence import MAX_SUSPECTS
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.policy.restrictions import banned_gpus, can_spare
-from everstep.elastic.controller.results.flaky_gpus import FlakyGpus, groups_of
 from everstep.elastic.controller.results.rollbacks import Rollbacks
+from everstep.elastic.controller.results.suspects import Suspects, groups_of
 from everstep.elastic.controller.shutdown.shutdown import Shutdown
 from everstep.elastic.controller.snapshots.states import States
-from everstep.elastic.controller.state.anomalies import anomaly_entry
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.anomalies import MAX_PARTS, AnomalyKind, Diagnosis, Remedy, WrongRun
@@ -43,14 +41,14 @@ class WrongResults:
         states: States,
         end: Shutdown,
         rollbacks: Rollbacks,
-        flaky: FlakyGpus,
+        suspects: Suspects,
     ) -> None:
         self._job = job
         self._states = states
         self._end = end
         self._rollbacks = rollbacks
         self._policy = policy
-        self._flaky = flaky
+        self._suspects = suspects
         self._is_rerunning = False
         self.outcome = "halted"
         """How the job ends if the failure policy halts it after the latest plan."""
@@ -70,8 +68,7 @@ class WrongResults:
     def why_new_processes(self) -> str:
         """The reason why the next plan's rerun may use no process that has run the script, or "".
 
-        A job that reruns every spike cannot afford a restart for each. But a NaN may linger in a
-        process.
+        A NaN may linger in a process.
         """
         if (rerun := self._job.pending_reruns.open or self._rerun) is None:
             return ""
@@ -109,7 +106,7 @@ class WrongResults:
             since=anomaly.began_at,
             seen=self._seen(anomaly, plan),
             layout=_layout_of(plan),
-            is_counted=anomaly.diagnosis is Diagnosis.TRANSIENT,
+            is_counted=not anomaly.is_open,
         )
         suspects = {member.device for member in anomaly.suspects if anomaly.is_open}
         if last is None or last.step != anomaly.step:
@@ -131,7 +128,7 @@ class WrongResults:
         rerun = dataclasses.replace(rerun, since=last.since, failures=again.failures)
         if last.has_moved:
             # No earlier suspect explains this run, so GPUs on trial that stood in come first.
-            suspects = suspects & banned_gpus(self._trials) or suspects
+            suspects = suspects & banned_gpus(self._suspects.trials) or suspects
         shape = self._job.shape
         tested = {member.device for member in last.suspects}
         if last.is_control and tested < suspects and len(groups_of(plan, shape, suspects)) > 1:
@@ -152,7 +149,7 @@ class WrongResults:
         # If Megatron's checks fail in several replicas, no single GPU is to be found.
         if len(groups) == 1 or not rerun.seen.is_rejected:
             half = [device for group in groups[: max(1, len(groups) // 2)] for device in group]
-            spared = self._flaky.sparable(half, now)
+            spared = self._sparable(half, now)
             part = spared if len(spared) * MAX_PARTS >= len(part) else part
         members = {member.device: member for member in plan.members}
         return dataclasses.replace(
@@ -161,6 +158,13 @@ class WrongResults:
             untested=tuple(sorted(suspects.difference(part))),
             control=self._control_for(set(part), plan, rerun),
         )
+
+    def _sparable(self, devices: list[DeviceId], now: float) -> list[DeviceId]:
+        """Return `devices`, halved until the job can spare them."""
+        situation = dataclasses.replace(self._job.situation(now), guests_paused=RERUN_PENDING)
+        while devices and not can_spare(self._job, situation, set(devices)):
+            devices = devices[: len(devices) // 2]
+        return devices
 
     def _control_for(
         self, part: set[DeviceId], plan: Plan, rerun: PendingRerun
@@ -190,10 +194,6 @@ class WrongResults:
                 sources = ()
             elif is_wider or not anomaly.suspects:
                 sources = groups[0]
-        is_watched = anomaly.at < plan.megatron.watch_until
-        if sources is None and is_watched and len(plan.members) <= MAX_SUSPECTS:
-            # No later error will say more, so only leaving replicas out can.
-            sources = [member.device for member in plan.members]
         return seen._replace(sources=None if sources is None else tuple(sorted(sources)))
 
     def _give_up_rerun(self) -> None:
@@ -205,7 +205,8 @@ class WrongResults:
         job = self._job
         settings = self._job.anomalies.settings
         self._rollbacks.rule_out(anomaly.step, cause)
-        is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
+        # Other GPUs would not settle a spike that was too small to be replayed.
+        is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED and anomaly.seen is not None
         self.outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
         if anomaly.seen and not (anomaly.seen.is_rejected or settings.has_policy):
             # Those two exit codes are Megatron's, whose reruns the script has turned off.
@@ -216,35 +217,9 @@ class WrongResults:
         self._give_up_rerun()
         self._policy.evidence.add(Error(ErrorKind.RESULT, cause, anomaly.at, step=anomaly.step))
 
-    def count(self, anomaly: Anomaly, now: float, *, is_repeatable: bool | None) -> list[Effect]:
-        """Count the error that `anomaly` shows to be gone, if any, against its possible sources."""
-        self._flaky.record(anomaly_entry(anomaly))
-        plan = self._job.plans.get(anomaly.generation)
-        if plan is None or anomaly.remedy not in (Remedy.REDO, Remedy.CONTINUE, Remedy.FENCE):
-            return []
-        count = partial(self._flaky.count, anomaly, plan, now)
-        rerun = plan.pending_rerun
-        is_redone = anomaly.remedy is Remedy.REDO
-        if is_redone and anomaly.diagnosis is Diagnosis.TRANSIENT:
-            # Megatron has rerun it in place.
-            return count(self._seen(anomaly, plan), is_exact=True)
-        if rerun is None or rerun.is_counted:
-            return []
-        # An error on the way takes the place of this one, which nobody will look at again.
-        is_replaced = is_redone and anomaly.step < rerun.step
-        is_normal = anomaly.step == rerun.step and anomaly.seen is None and not is_redone
-        if is_repeatable is None and (is_replaced or is_normal) and not rerun.has_moved:
-            # Without a control it counts against no GPU, and only toward a close watch.
-            return count(rerun.seen._replace(sources=None), is_exact=False)
-        if is_replaced:
-            return count(rerun.seen, is_exact=False) if is_repeatable else []
-        if anomaly.diagnosis not in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT):
-            return []
-        if rerun.has_moved:
-            sources = *(member.device for member in anomaly.suspects), *rerun.untested
-            return count(rerun.seen._replace(sources=sources), is_exact=True, has_repeated=True)
-        # The ranks name suspects only after an exact rerun.
-        return count(rerun.seen, is_exact=bool(anomaly.suspects))
+    def record_blame(self, anomaly: Anomaly) -> list[Effect]:
+        """Ban the GPUs that `anomaly` blames after a rerun without them."""
+        return self._suspects.record(anomaly)
 
     def _leave_corrupt_weights(self, anomaly: Anomaly, cause: str) -> list[Effect]:
         """Roll back without skipping any data, which is not to blame."""
@@ -264,15 +239,11 @@ class WrongResults:
         rerun = self._job.pending_reruns.open or self._rerun
         return rerun is not None and rerun.tests_gpus
 
-    @property
-    def _trials(self) -> list[Ban]:
-        return [ban for ban in self._policy.record.bans if ban.is_on_trial]
-
     def bans_in(self, situation: PlannerInput) -> tuple[Ban, ...]:
         """Return the job's bans, except of GPUs on trial that must stand in for other suspects."""
         bans = self._policy.record.bans
         rerun = self._job.pending_reruns.open or self._rerun
-        trials = self._trials
+        trials = self._suspects.trials
         if not (trials and rerun and rerun.tests_gpus):
             return bans
         if can_spare(self._job, situation, banned_gpus(trials) | rerun.sitting_out):
@@ -304,9 +275,7 @@ class WrongResults:
         pending = self._job.pending_reruns
         rerun = self._rerun
         if pending.open is None and rerun is not None and rerun.step >= plan.resume_step:
-            # A failure may have come between the verdict and the step's commit.
-            has_counted = self._flaky.has_counted(max(self._job.plans), rerun.step)
-            pending.order(dataclasses.replace(rerun, is_counted=rerun.is_counted or has_counted))
+            pending.order(rerun)
         if (rerun := pending.open) is not None:
             is_first = all(map(plan.skips, range(plan.resume_step, rerun.step)))
             rerun = dataclasses.replace(

@@ -139,15 +139,11 @@ class RecoveryChecks:
         if command != self._command:
             self._command = command
             self._checked_changes = set()
-            self._keep_only([it for it in self._verdicts.values() if self.why_not(it.kind)])
-
-    def forget_verified(self) -> None:
-        """Check the verified kinds again, because a step has since failed to repeat."""
-        self._keep_only([it for it in self._verdicts.values() if not it.outcome.has_passed])
-
-    def _keep_only(self, verdicts: Sequence[RecoveryVerdict]) -> None:
-        """Forget the other verdicts, and that the job has ever repeated a step exactly."""
-        self._verdicts = {it.kind: replace(it, is_deterministic=False) for it in verdicts}
+            self._verdicts = {
+                kind: replace(verdict, is_deterministic=False)
+                for kind, verdict in self._verdicts.items()
+                if self.why_not(kind)
+            }
 
     def choose(
         self,

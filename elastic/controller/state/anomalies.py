@@ -6,8 +6,6 @@ process is killed, which is then handled as an ordinary failure.
 
 from __future__ import annotations
 
-from msgspec import UNSET
-
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
@@ -87,5 +85,4 @@ def anomaly_entry(anomaly: Anomaly) -> AnomalyEntry:
         began_at=anomaly.began_at,
         diagnosed_at=anomaly.at,
         reason=anomaly.reason,
-        passed_control=UNSET if anomaly.passed_control is None else anomaly.passed_control,
     )

@@ -6,6 +6,7 @@ its agent lists it as ready.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 
@@ -143,6 +144,16 @@ class Membership:
     def damaged_nodes(self) -> frozenset[int]:
         """Return the nodes that will have to drain for the repair of a GPU."""
         return frozenset(node for node, agent in self._agents.items() if agent.needs_repair)
+
+    def physical_names(self) -> dict[DeviceId, str]:
+        """Return a name for each GPU that stays the same if its node gets another number."""
+        names = {device: str(device) for device in self.devices}
+        for device in self.devices:
+            if agent := self.agents.get(device.node):
+                names[device] = dict(agent.gpus).get(device) or f"{agent.host}/{device.index}"
+        # Several agents may share a host.
+        times = Counter(names.values())
+        return {it: name if times[name] == 1 else str(it) for it, name in names.items()}
 
     def nodes_on(self, hosts: Sequence[str]) -> tuple[int, ...]:
         """Return the nodes that run on these hosts, in the order of the hosts."""

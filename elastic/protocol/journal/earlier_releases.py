@@ -1,4 +1,4 @@
-"""Recognizes the journal entries that only the frozen loop of releases up to 0.9 wrote.
+"""Recognizes the journal entries that only releases up to 0.9 wrote, mostly in their frozen loop.
 
 None of them changes a run's steps, incidents or outcome, so readers pass over them.
 """
@@ -13,6 +13,7 @@ _RETIRED: Final = (
     "checkpoint_interval",
     "checkpoint_skipped",
     "disks_awaited",
+    "error_counted",
     "groups_not_kept",
     "last_checkpoint_awaited",
     "replicas_differ",

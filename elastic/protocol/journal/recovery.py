@@ -131,8 +131,6 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """The most layers that a rank recomputes to fit into memory, beyond the script's settings."""
     recomputes_swiglu: bool | UnsetType = UNSET
     """Whether ranks also recompute the activation functions of their MLPs."""
-    watch_until: float | UnsetType = UNSET
-    """The time until which every step gets a snapshot, to trace the next transient error."""
 
 
 class PhaseDoneEntry(JournalEntry, frozen=True, kw_only=True, tag="phase_done"):

@@ -2,8 +2,6 @@
 
 from typing import Literal
 
-from msgspec import UNSET, UnsetType
-
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.ntp.layout.ranges import Range
 
@@ -35,12 +33,13 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     """The time of the diagnosis."""
     reason: str
     """A description of the anomaly and its diagnosis."""
-    passed_control: bool | UnsetType = UNSET
-    """Whether the rerun reproduced an iteration whose result was known, if it repeated one."""
 
 
-class ErrorCountedEntry(JournalEntry, frozen=True, kw_only=True, tag="error_counted"):
-    """A NaN or a spike was gone in a rerun, and counts for `rerun.transient_window_seconds`."""
+class GpusBlamedEntry(JournalEntry, frozen=True, kw_only=True, tag="gpus_blamed"):
+    """A wrong result repeated on some GPUs, and was gone without them.
+
+    Later allocations of the run do without them too, for `rerun.transient_window_seconds`.
+    """
 
     identified_by = ("anomaly",)
 
@@ -49,15 +48,9 @@ class ErrorCountedEntry(JournalEntry, frozen=True, kw_only=True, tag="error_coun
     seen_at: float
     """The time of that anomaly."""
     gpus: tuple[str, ...]
-    """The GPUs that may have computed it, by UUID or else as `host/index`. Empty if unknown."""
-    share: float
-    """Their share of the work, which is the chance that a bad sample goes to them."""
-    is_exact: bool
-    """Whether other weights or random numbers are ruled out as the reason why it was gone."""
-    has_repeated: bool
-    """Whether it had repeated on these GPUs, and was gone only without some of them."""
-    is_huge: bool
-    """Whether it was not finite, or far beyond the spikes that data commonly causes."""
+    """The GPUs, by UUID or else as `host/index`."""
+    is_on_trial: bool
+    """Whether they are only a part of the suspects, because the job could not spare all."""
 
 
 class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):

@@ -528,7 +528,7 @@ SHOWN_FIELDS = {
     "failure": ("member", "kind", "severity"),
     "attempt_failed": ("step", "kind", "devices", "missing_gpus", "had_guests"),
     "anomaly": ("step", "kind", "diagnosis", "action", "device"),
-    "error_counted": ("gpus", "is_exact", "has_repeated"),
+    "gpus_blamed": ("gpus", "is_on_trial"),
     "hang": ("cause", "devices"),
     "checkpoint": ("step",),
 }

@@ -190,10 +190,7 @@ def test_each_mismatch_leads_to_the_next_safer_kind(stage):
     assert stage.plan.megatron.restore is None
 
 
-@pytest.mark.parametrize(
-    "forget", [RecoveryChecks.forget_verified, lambda checks: checks.follow_command(Mock())]
-)
-def test_a_mismatch_outlasts_the_evidence_that_a_job_is_deterministic(stage, forget):
+def test_a_mismatch_outlasts_the_evidence_that_a_job_is_deterministic(stage):
     train(stage, 4)
     kill_process(stage)
     repeat(stage)
@@ -202,7 +199,7 @@ def test_a_mismatch_outlasts_the_evidence_that_a_job_is_deterministic(stage, for
     fail_twice(stage, 2 * NORM)
     assert all(it.is_deterministic for it in stage.plan.megatron.verdicts)
     checks = RecoveryChecks(Mock(plan=stage.plan, pending_reruns=Mock(open=None)), 8)
-    forget(checks)
+    checks.follow_command(Mock())
     (verdict,) = checks.annotate_plan(stage.plan, None).megatron.verdicts
     assert verdict.outcome == "mismatch" and not verdict.is_deterministic
 

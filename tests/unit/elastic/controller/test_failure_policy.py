@@ -18,13 +18,13 @@ from everstep.elastic.launch.stored_status import stored_status
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.planning.shape.job_shape import GuestRules
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import StartEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import GpusBlamedEntry
 from everstep.elastic.protocol.keys import decode, encode, key_of
 from everstep.elastic.protocol.messages import (
-    Anomaly,
     ConnectionLost,
     Fence,
     SaveRequested,
@@ -132,46 +132,30 @@ def test_the_level_of_protection_follows_a_ban_of_fewer_replicas_and_its_end():
     assert ("everstep_protection_level", "reduced_tp") in shown(stage)[1]
 
 
-def three_transient_nans(stage, *devices):
-    for step in 20, 40, 60:
-        first, suspects = stage.ranks[0], tuple(stage.ready[device] for device in devices)
-        found = AnomalyKind.NAN, Diagnosis.TRANSIENT, Remedy.REDO, suspects, "", 0.0, 0.0, 0, True
-        stage.commit(step - 1)
-        stage.report(first.device.node, Anomaly(stage.plan.generation, first, step, 0, *found))
-        stage.answer()
-        stage.run()
-        stage.commit(step)
-    stage.wait()
+def after_blame(shape, successors):
+    """Return a job in a run whose earlier allocation has blamed the GPUs of node 1."""
+    blame = GpusBlamedEntry(anomaly="", seen_at=0.0, gpus=("node1/0", "node1/1"), is_on_trial=False)
+    return training(shape, successors=successors, journaled=Journaled([blame]))
 
 
 @pytest.mark.parametrize("successors", [False, True])
-def test_the_gpu_of_a_guest_stands_in_for_one_of_two_needed_suspects(successors):
+def test_job_has_no_guest_while_it_needs_a_suspect(successors):
     guests = GuestRules((1, 2), always=True)
-    stage = training(shape_of(fewest_replicas=2, guests=guests), successors=successors)
+    stage = after_blame(shape_of(fewest_replicas=2, guests=guests), successors)
     stage.kill(DeviceId(2, 0))
     stage.answer()
     stage.run()
-    assert stage.plan.guests
-    three_transient_nans(stage, DeviceId(1, 0), DeviceId(1, 1))
     assert len(stage.ranks) == 4 and not stage.plan.guests and not stage.sent(Fence)
-    assert DeviceId(1, 0) not in {rank.device for rank in stage.ranks}
+    assert DeviceId(2, 1) in {rank.device for rank in stage.ranks}
 
 
 @pytest.mark.parametrize("successors", [False, True])
 def test_suspects_that_the_job_needs_train_on_and_a_metric_names_them(successors):
-    stage = training(shape_of(fewest_replicas=3), successors=successors)
-    three_transient_nans(stage, DeviceId(1, 0), DeviceId(1, 1))
+    stage = after_blame(shape_of(fewest_replicas=3), successors)
+    stage.wait()
     assert len(stage.ranks) == 6 and not stage.sent(Fence)
     text, metrics = shown(stage)
     assert metrics["everstep_suspect_gpus_in_use", "node1/0, node1/1"] == 2 and "in use" in text
-    assert "wrong results have vanished" in text
-
-
-def test_the_last_stage_is_not_blamed_alone_for_the_nans_of_its_pipeline():
-    stage = training(shape_of(tensor=1, stages=2))
-    pipeline = [member.device for _, member in stage.plan.rows[1]]
-    three_transient_nans(stage, pipeline[-1])
-    assert {rank.device for rank in stage.ranks}.isdisjoint(pipeline) and not stage.sent(Fence)
 
 
 @pytest.mark.parametrize("restarts", [0, 2])
@@ -245,7 +229,13 @@ def test_a_node_that_always_loses_the_first_connection_is_left_out():
 
 def test_reruns_do_not_count_toward_the_limit_of_recoveries():
     stage = training(limits=LIMITS.model_copy(update={"max_recoveries": 2}))
-    three_transient_nans(stage)
+    found = AnomalyKind.NAN, Diagnosis.TRANSIENT, Remedy.REDO, (), "", 0.0, 0.0, 0, True
+    for step in 20, 40, 60:
+        stage.commit(step - 1)
+        stage.report(0, Anomaly(stage.plan.generation, stage.ranks[0], step, 0, *found))
+        stage.answer()
+        stage.run()
+    assert stage.plan.generation == 4
     assert not stage.sent(SaveRequested)
     assert not stage.sent(FailureRecord)[-1].attempts
 

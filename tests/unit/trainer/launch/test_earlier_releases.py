@@ -51,6 +51,13 @@ def test_job_file_of_an_earlier_dry_run_loads_and_is_still_checked(tmp_path):
         load(written(tmp_path, DRY_RUN.replace("grace_seconds", "grace_second")))
 
 
+@pytest.mark.parametrize("name", ["transients_before_report", "transient_error_threshold"])
+def test_retired_setting_is_accepted_in_a_file_and_as_an_override(tmp_path, name):
+    plain = load(written(tmp_path, DRY_RUN))
+    assert load(written(tmp_path, DRY_RUN), [f"rerun.{name}=5"]) == plain
+    assert load(written(tmp_path, f"{DRY_RUN}rerun: {{{name}: 5}}")) == plain
+
+
 def test_job_file_of_an_earlier_dry_run_needs_no_loop(tmp_path):
     assert load(written(tmp_path, DRY_RUN.replace(" loop: megatron,", ""))).train.steps == 10
 
