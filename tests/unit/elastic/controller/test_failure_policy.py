@@ -18,6 +18,7 @@ from everstep.elastic.launch.stored_status import stored_status
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.planning.shape.job_shape import GuestRules
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import StartEntry
@@ -25,6 +26,7 @@ from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import GpusBlamedEntry
 from everstep.elastic.protocol.keys import decode, encode, key_of
 from everstep.elastic.protocol.messages import (
+    Anomaly,
     ConnectionLost,
     Fence,
     SaveRequested,
