@@ -1,0 +1,192 @@
+"""Checks a sample of Transformer Engine's matrix products, and reports those that are proven wrong.
+
+The check only reads, on the product's own stream and right after it. Whatever waits for the product
+before it changes an operand or the output therefore waits for the check too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+from random import Random
+from typing import Any, Final, Protocol
+
+import torch
+
+from everstep.elastic.protocol.proofs import Proof
+from everstep.elastic.run_files.output import say
+from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.products import elements
+from everstep.trainer.megatron_loop.adapter.products.findings import Findings
+from everstep.trainer.megatron_loop.adapter.products.kernels import KERNELS, Product
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base.errors import describe
+from everstep.trainer.process.gpu_metrics import peak_memory
+
+SHORTEST_SECONDS: Final = 0.002
+"""Shorter products are sampled by time, or the launches of their checks would hold up the GPU."""
+ROOM_BYTES: Final = 512 << 20
+"""The memory that must be left at the job's peak, for the copies and for cuBLAS's workspaces."""
+_MOST_TRIES: Final = 8
+"""So many products in a row are tried for one that has a bound."""
+
+
+class Listener(Protocol):
+    """Says how much to check, and takes the proofs."""
+
+    @property
+    def share(self) -> float:
+        """The share of products to check, which is 0 if the check is off."""
+
+    def report(self, proof: Proof) -> None:
+        """Pass a proof on."""
+
+
+def checks_per_step(share: float, products: int, seconds: float) -> float:
+    """Return how many of a step's products to check."""
+    return max(1.0, share * min(products, seconds / SHORTEST_SECONDS))
+
+
+class Products:
+    """The check on one rank during one plan. It begins in the third step, once memory has peaked.
+
+    An error of the check itself only switches it off.
+    """
+
+    def __init__(self, listener: Listener) -> None:
+        self.findings = Findings()
+        self._listener = listener
+        self._chance = Random()
+        self._signs = lru_cache(maxsize=16)(elements.signs_for)
+        self._has_room = self._has_failed = False
+        self._step = self._steps_done = 0
+        self._seconds = 0.0
+        self._count = 0
+        """The number of products since the step began."""
+        self._due = self._stride = math.inf
+        """The count at which the next check is due, and the distance to the one after it."""
+
+    def train_step(self, call: Call) -> Any:
+        with self.sampled(library.current().iteration(call)):
+            return call()
+
+    @contextmanager
+    def sampled(self, step: int) -> Iterator[None]:
+        """Check some products of the `with` block. Their proofs are reported a step later."""
+        self._step = step
+        with self._failing_alone():
+            self._plan_checks()
+        self._count, began = 0, time.monotonic()
+        try:
+            yield
+        finally:
+            self._due = math.inf
+        self._seconds = time.monotonic() - began
+        self._steps_done += 1
+        self._report(waits=False)
+
+    @contextmanager
+    def all_checked(self) -> Iterator[None]:
+        """Check every product of the `with` block, unless the check is off."""
+        before = self._count, self._due, self._stride
+        if self._is_on():
+            self._due = self._stride = 0.0
+        try:
+            yield
+        finally:
+            self._count, self._due, self._stride = before
+
+    def wait_for_proofs(self) -> list[Proof]:
+        """Wait for all checks so far, and return the new proofs, which this has reported."""
+        return self._report(waits=True)
+
+    def _is_on(self) -> bool:
+        return self._listener.share > 0 and self._has_room and not self._has_failed
+
+    def _plan_checks(self) -> None:
+        if not (share := self._listener.share):
+            return
+        if not self._steps_done:
+            self._wrap_kernels()
+        # The optimizer allocates its state after the first step's peak, and NCCL its buffers late.
+        elif self._steps_done > 1 and self._steps_done.bit_count() == 1:
+            self._has_room = _room_at_peak() >= ROOM_BYTES
+        if self._count and self._is_on():
+            self._stride = self._count / checks_per_step(share, self._count, self._seconds)
+            self._due = self._chance.random() * self._stride
+
+    def _wrap_kernels(self) -> None:
+        extension = sys.modules.get("transformer_engine_torch")
+        # The bounds are those of NVIDIA's kernels. A script's own may compute anything on purpose.
+        for name, read in KERNELS.items() if extension and not torch.version.hip else ():
+            kernel = vars(extension).get(name)
+            home = getattr(kernel, "__globals__", {}).get("__name__", "")
+            if inspect.isbuiltin(kernel) or home.startswith("everstep."):
+                hooks.replace(extension, name, self._checked(kernel, read))
+
+    def _checked(self, kernel: Any, read: Callable[..., list[Product]]) -> Callable[..., Any]:
+        # A step has thousands of products, for which a `Call` would take too long.
+        def multiply(*args: Any, **named: Any) -> Any:
+            self._count += 1
+            if self._count <= self._due or self._has_failed:
+                return kernel(*args, **named)
+            tiles: list[elements.Tile] = []
+            with self._failing_alone():
+                if not (torch.compiler.is_compiling() or torch.cuda.is_current_stream_capturing()):
+                    products = read(args, named, self._choose_experts)
+                    tiles = [
+                        elements.choose_tile(it, len(products), self._chance) for it in products
+                    ]
+            if tiles or self._count - self._due >= _MOST_TRIES:
+                self._due += self._stride
+            result = kernel(*args, **named)
+            with self._failing_alone():
+                for tile in tiles:
+                    out = result[0].flatten(0, -2) if tile.product.out is None else tile.product.out
+                    element = elements.worst_element(tile, out, self._signs)
+                    self.findings.add(element, tile.product, out.dtype)
+            return result
+
+        return multiply
+
+    def _choose_experts(self, experts: list[int]) -> list[int]:
+        return [self._chance.choice(experts)] if experts and self._stride else experts
+
+    def _report(self, *, waits: bool) -> list[Proof]:
+        proofs = []
+        with self._failing_alone():
+            self.findings.send(self._step)
+            proofs = self.findings.proofs(waits=waits)
+        for proof in proofs:
+            self._listener.report(proof)
+        return proofs
+
+    @contextmanager
+    def _failing_alone(self) -> Iterator[None]:
+        """Keep an error from the job. One that has broken the GPU comes back in its next kernel."""
+        try:
+            with torch.no_grad():
+                yield
+        except Exception as error:
+            if not self._has_failed:
+                say(f"Switched off {PRODUCTS.name} on this GPU, because of {describe(error)}")
+            self._has_failed = True
+
+
+def _room_at_peak() -> int:
+    free, _ = torch.cuda.mem_get_info()
+    peak = peak_memory(torch.device("cuda"))
+    return free if peak is None else free + torch.cuda.memory_reserved() - peak
+
+
+PRODUCTS: Final = Feature(
+    "checks of matrix products",
+    without="A GPU that multiplies wrongly is noticed only once that causes a NaN.",
+    hooks={Products: {"train_step": Products.train_step}},
+)
