@@ -33,6 +33,7 @@ from everstep.trainer.megatron_loop.adapter.inputs import feature as inputs
 from everstep.trainer.megatron_loop.adapter.installation import MISSING_KERNELS
 from everstep.trainer.megatron_loop.adapter.layer_patterns import pattern_of
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
+from everstep.trainer.megatron_loop.adapter.products.products import PRODUCTS
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import (
     MEGATRON_LM_GUESTS,
     PADDED_GPT,
@@ -103,6 +104,7 @@ def in_order() -> tuple[Feature, ...]:
         RERUNS,
         LOCAL_NORMS,
         CHECKSUMS,
+        PRODUCTS,
         # A fault at the end of a step fires once its snapshot has begun, and is watched in turn.
         steps.FAULT_INJECTION,
         steps.HANG_DETECTION,

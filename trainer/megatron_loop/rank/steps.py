@@ -43,6 +43,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
 from everstep.trainer.megatron_loop.adapter.in_place import switches
+from everstep.trainer.megatron_loop.adapter.products.products import Products
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
@@ -142,6 +143,8 @@ class StepCoordinator:
         self._watch = watch
         self._guests = guests
         self._proofs = proofs
+        self._products = Products(proofs)
+        hooks.attach(self._products)
         self._interruption = watch.interruption
         self._may_stay = assignment.config.megatron.may_stay
         gpus = len(assignment.plan.placement)
