@@ -10,7 +10,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from itertools import chain, filterfalse
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final
@@ -99,7 +99,7 @@ def _referents(function: object) -> list[Any]:
         return [function.__func__, *_attributes(function.__self__).values()]
     if type(function) is not FunctionType:
         return [*_attributes(function).values()]
-    names, texts = _words(function.__code__)
+    names, texts = words_in(function.__code__)
     held = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
     held += map(function.__globals__.get, names)
     held += map(sys.modules.get, names)  # It may import them as it runs.
@@ -115,11 +115,12 @@ def _referents(function: object) -> list[Any]:
     return held
 
 
-def _words(code: CodeType) -> tuple[set[str], set[str]]:
+@lru_cache(maxsize=4096)
+def words_in(code: CodeType) -> tuple[set[str], set[str]]:
     """Return the names and the strings in a function, with those of the functions within it."""
     names = set(code.co_names)
     texts = {it for it in code.co_consts if isinstance(it, str)}
-    for inner in (_words(it) for it in code.co_consts if isinstance(it, CodeType)):
+    for inner in (words_in(it) for it in code.co_consts if isinstance(it, CodeType)):
         names |= inner[0]
         texts |= inner[1]
     return names, texts

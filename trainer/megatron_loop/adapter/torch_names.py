@@ -59,6 +59,19 @@ FOR_SHRINKING_MIMO: Final = (
     "torch:Tensor._version",
     "torch.autograd.graph:Node._input_metadata",
 )
+FOR_REPLAYS: Final = (
+    *in_module("torch", "Tensor._base", "Tensor._version", "_utils._flatten_dense_tensors"),
+    *in_module(
+        "torch.nn",
+        "Module._backward_hooks",
+        "Module._backward_pre_hooks",
+        "Module._buffers",
+        "Module._forward_hooks",
+        "Module._forward_pre_hooks",
+        "Module._parameters",
+    ),
+    "torch.nn.modules.module:_global_forward_hooks",
+)
 FOR_FAULT_INJECTION: Final = ("torch.cuda:_sleep",)
 FOR_RECOVERY_IN_PLACE: Final = (
     *_OF_BACKENDS,

@@ -1,4 +1,4 @@
-"""Computes the norms of a rank's own gradients, in steps for which a kernel per bucket is worth it.
+"""Computes the norms of a rank's own gradients, if a step needs them and Megatron checks none.
 
 This happens where Megatron would check a bucket, because only there are its gradients complete and
 not yet reduced. Unlike that check, it never waits for the GPU.
@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import copy
 from typing import Any, Final
-from unittest.mock import patch
 
 import torch
 from torch import Tensor
@@ -26,29 +25,36 @@ class LocalNorms:
     def __init__(self) -> None:
         self._is_attached = False
         self._norms: list[Tensor] | None = None
+        self._has_checked = False
         self._captured: list[Tensor] = []
         """The norms that a full-iteration CUDA graph computes whenever it is replayed."""
 
     @contextmanager
-    def added_to(self, norms: list[Tensor]) -> Iterator[None]:
-        """Append the norm of each bucket that the `with` block reduces."""
+    def added_to(self, norms: list[Tensor], *, has_checked: bool) -> Iterator[None]:
+        """Append the norm of each bucket that the `with` block reduces.
+
+        If the caller `has_checked` norms already, those that Megatron checks for NaNs are left out.
+        """
         if not self._is_attached:
             hooks.attach(self)
             self._is_attached = True
-        self._norms = norms
+        outer, self._norms = self._norms, norms
+        self._has_checked = has_checked
         try:
             yield
         finally:
-            self._norms = None
+            self._norms = outer
         if self._captured and not norms:
             norms.extend(torch.stack(self._captured))
 
     def start_grad_sync(self, call: Call) -> Any:
         if self._norms is None:
             return call()
-        norms = self._captured if torch.cuda.is_current_stream_capturing() else self._norms
         group = call.arguments["self"]
         config = group.ddp_config
+        if self._has_checked and config.check_for_nan_in_grad:
+            return call()
+        norms = self._captured if torch.cuda.is_current_stream_capturing() else self._norms
         megatrons_check = group.check_grads
         is_checked = config.check_for_nan_in_grad or config.check_for_large_grads
 
@@ -60,8 +66,15 @@ class LocalNorms:
         if not is_checked:
             config = copy(config)
             config.check_for_nan_in_grad = True
-        with patch.multiple(group, ddp_config=config, check_grads=measure):
+        # `mock.patch` would take ten times as long, for each bucket.
+        held = vars(group)
+        replaced = {name: held[name] for name in ("ddp_config", "check_grads") if name in held}
+        held.update(ddp_config=config, check_grads=measure)
+        try:
             return call()
+        finally:
+            del held["check_grads"]
+            held.update(replaced)
 
 
 def _norm_of(gradients: Tensor) -> Tensor:

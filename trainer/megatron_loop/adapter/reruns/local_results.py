@@ -43,18 +43,17 @@ class _Run:
 
     step: int
     losses: list[Loss] = field(default_factory=list)
-    checked_norms: list[Tensor] = field(default_factory=list)
-    measured_norms: list[Tensor] | None = None
+    norms: list[Tensor] = field(default_factory=list)
+    is_measured: bool = False
 
     def on_host(self) -> RankResult:
         losses = [[number for part in loss for number in _numbers(part)] for loss in self.losses]
-        norms = self.measured_norms or self.checked_norms
         # A rank with only frozen parameters has no bucket to measure.
-        has_norm = bool(norms) or self.measured_norms is not None
+        has_norm = bool(self.norms) or self.is_measured
         return RankResult(
             sum(loss[0] for loss in losses),
             sum(loss[1] if len(loss) == 2 else 1.0 for loss in losses),
-            math.hypot(*(norm.item() for norm in norms)) if has_norm else None,
+            math.hypot(*(norm.item() for norm in self.norms)) if has_norm else None,
         )
 
 
@@ -69,6 +68,8 @@ class LocalResults:
         self._is_measured = is_measured
         self._norms = LocalNorms()
         self._runs = deque[_Run](maxlen=STEPS_KEPT)
+        self._sees_checks = False
+        self._replay: _Run | None = None
         self.error: RuntimeError | None = None
         """The first error that Megatron would have raised for a NaN in the latest step."""
 
@@ -91,7 +92,8 @@ class LocalResults:
         machine = megatron.get_rerun_state_machine()
         # Older versions tell their checks apart by the calling line, which a wrapper would hide.
         goes_by_line = hasattr(getattr(megatron, "Caller", None), "lineno")
-        if goes_by_line and machine.get_mode() != megatron.RerunMode.DISABLED:
+        self._sees_checks = not goes_by_line or machine.get_mode() == megatron.RerunMode.DISABLED
+        if not self._sees_checks:
             yield
             return
         scripts_own = vars(machine).get("validate_result")
@@ -108,8 +110,7 @@ class LocalResults:
         # Megatron's rerun in place replaces the first run, whose gradients it discards.
         run = self._runs[-1] = _Run(self._runs[-1].step)
         if self._is_measured(run.step):
-            run.measured_norms = []
-            with self._norms.added_to(run.measured_norms):
+            with self.all_norms():
                 reports = passes(*args, **kwargs)
             run.losses = [[*map(_copy_of, loss)] for loss in _losses_in(reports)]
         else:
@@ -119,6 +120,24 @@ class LocalResults:
         if earlier is not run and _overwrites(_losses_in(reports, most=1), earlier.losses):
             earlier.losses = []
         return reports
+
+    @contextmanager
+    def all_norms(self) -> Iterator[list[Tensor]]:
+        """Yield the list that gets the norm of each bucket, also if Megatron checks none."""
+        run = self._replay or self._runs[-1]
+        run.is_measured = True
+        with self._norms.added_to(run.norms, has_checked=self._sees_checks):
+            yield run.norms
+
+    @contextmanager
+    def unchecked(self) -> Iterator[list[Tensor]]:
+        """Like `all_norms`, for a replay. Megatron judges none of its results, and none is kept."""
+        self._replay = _Run(self._runs[-1].step)
+        try:
+            with self.all_norms() as norms:
+                yield norms
+        finally:
+            self._replay = None
 
     def own(self, step: int) -> RankResult:
         """Wait for the GPU, and return what is known of this rank's result of `step`."""
@@ -142,14 +161,14 @@ class LocalResults:
     def _validate(self, validate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = args[0] if args else kwargs.get("result")
         if not isinstance(result, Tensor) or result.numel() != 1:
-            return validate(*args, **kwargs)
-        norms = self._runs[-1].checked_norms
+            return None if self._replay else validate(*args, **kwargs)
+        norms = (self._replay or self._runs[-1]).norms
         is_norm = "local grad norm" in str(kwargs.get("message")) and not result.requires_grad
         # Megatron checks each norm twice in a row, for NaN and for Inf.
         if is_norm and not (norms and norms[-1] is result):
             norms.append(result)
         try:
-            return validate(*args, **kwargs)
+            return None if self._replay else validate(*args, **kwargs)
         except RuntimeError as error:
             if result.isfinite():
                 raise

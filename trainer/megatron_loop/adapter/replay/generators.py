@@ -1,0 +1,67 @@
+"""The states of random number generators, kept so that a replay draws the first run's numbers."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import numpy as np
+import torch
+from torch.overrides import TorchFunctionMode
+
+KINDS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
+ON_HOST: Final = (torch.default_generator, random, np.random)
+"""The global generators from which only a script's own code draws in a model."""
+
+
+class RandomState:
+    """The present state of the GPU's generators and of `others`. This does not wait for the GPU."""
+
+    def __init__(self, others: Iterable[Any] = ()) -> None:
+        from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+
+        self._tracker = get_cuda_rng_tracker()
+        self._tracked = dict(self._tracker.get_states())
+        # A tracker for CUDA graphs holds live generators instead of their states.
+        live = [it for it in self._tracked.values() if isinstance(it, torch.Generator)]
+        on_gpu = torch.cuda.default_generators[torch.cuda.current_device()]
+        self.states = {it: _state_of(it) for it in (on_gpu, *live, *others)}
+
+    def put_back(self) -> None:
+        """Make each generator draw the same numbers again."""
+        self._tracker.set_states(dict(self._tracked))
+        for generator, state in self.states.items():
+            _set_state(generator, state)
+
+
+class DrawnFrom(TorchFunctionMode):
+    """While it is entered, it notes the state of each generator that torch is first given."""
+
+    def __init__(self) -> None:
+        self.states: dict[torch.Generator, torch.Tensor] = {}
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        named = kwargs or {}
+        if (generator := named.get("generator")) is not None and generator not in self.states:
+            self.states[generator] = generator.get_state()
+        return func(*args, **named)
+
+
+def _state_of(generator: Any) -> Any:
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    if isinstance(generator, random.SystemRandom):
+        return None
+    return generator.get_state() if hasattr(generator, "get_state") else generator.getstate()
+
+
+def _set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif hasattr(generator, "set_state"):
+        generator.set_state(state)
+    elif state is not None:
+        generator.setstate(state)

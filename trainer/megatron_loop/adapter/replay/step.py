@@ -1,0 +1,188 @@
+"""Runs the passes of a recorded step again, between its first run and its update.
+
+A replay is only a witness: afterwards everything is as the first run left it, so a healthy job
+keeps its bits even if its kernels are not deterministic. Only a redo replaces the first run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from everstep.health.error_causes import ErrorCause
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
+from everstep.trainer.megatron_loop.adapter.replay.generators import DrawnFrom
+from everstep.trainer.megatron_loop.adapter.replay.model import Model
+from everstep.trainer.megatron_loop.adapter.replay.state import State
+from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
+from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
+from everstep.trainer.megatron_loop.base.errors import classify
+
+NOISE: Final = 4
+"""How many times further from a replay than the other replay the first run's outputs may be."""
+_OBSTACLES: Final = (None, *Obstacle)
+
+
+class Run(NamedTuple):
+    """What this rank has computed in one run of the passes."""
+
+    readings: tuple[float, ...]
+    """The mean size of the model's outputs, which for GPT is the loss, and the buckets' norms."""
+    rise: float
+    """The largest reading as a multiple of its median. That of a NaN is infinite."""
+    has_stranger: bool = False
+    """Whether the model has used a generator or a variable that the tape does not follow."""
+
+
+class Measured(NamedTuple):
+    """The `readings` of a run, and the sums of its `outputs`."""
+
+    readings: tuple[float, ...]
+    outputs: list[float]
+
+    @classmethod
+    def read(cls, sizes: Sizes, norms: list[Tensor]) -> Measured:
+        """Wait for the GPU, and return the values."""
+        on_gpu = sizes.sums + norms
+        values = torch.stack(on_gpu).tolist() if on_gpu else []
+        outputs = values[: len(sizes.sums)]
+        return cls((sum(outputs) / (sizes.elements or 1), *values[len(outputs) :]), outputs)
+
+
+class Recording(NamedTuple):
+    """The first run of a step."""
+
+    step: int
+    schedule: Callable[..., Any]
+    arguments: dict[str, Any]
+    before: State
+    tape: Tape
+    norms: list[Tensor]
+    reports: list[Any]
+    """The list from which Megatron will log the step's losses."""
+
+
+class Step:
+    """A step that may be replayed. All ranks must create it, and call its methods, together."""
+
+    def __init__(
+        self,
+        recording: Recording,
+        first: Measured,
+        rise_of: Callable[[tuple[float, ...]], float],
+        model: Model,
+        local: LocalResults,
+    ) -> None:
+        self.number = recording.step
+        self.first = Run(first.readings, rise_of(first.readings))
+        self._recording = recording
+        self._rise_of = rise_of
+        self._model = model
+        self._local = local
+        self._outputs = [first.outputs]
+        self._changes = recording.before.changes()
+        self._after: tuple[State, list[tuple[Tensor, Tensor]]] | None = None
+        obstacle = recording.tape.obstacle()
+        if not model.has_room_for_gradients():
+            obstacle = obstacle or Obstacle.NO_HOST_MEMORY
+        worst, has_own_code = _largest(_OBSTACLES.index(obstacle), model.has_own_code)
+        self.has_own_code = bool(has_own_code)
+        """Whether the model of any rank has modules, hooks or patches of the script's."""
+        self.why_impossible = obstacle.value if (obstacle := _OBSTACLES[int(worst)]) else ""
+        """A clause that says why no rank may call `replay`, or ""."""
+
+    def replay(self) -> Run:
+        """Run the passes again, and leave no trace of that."""
+        before = self._recording.before
+        # The mode would make torch compile each fused function again, and stock models need none.
+        drawn_from = DrawnFrom()
+        measured, _ = self._run(drawn_from if self._model.has_own_code else nullcontext())
+        has_missed = not self._changes <= before.changes()
+        for generator, state in drawn_from.states.items():
+            generator.set_state(state)
+        self._put_first_back()
+        self._outputs.append(measured.outputs)
+        has_stranger = has_missed or not drawn_from.states.keys() <= before.random.states.keys()
+        return Run(measured.readings, self._rise_of(measured.readings), has_stranger)
+
+    def redo(self) -> str:
+        """Replace the first run after two replays, or return a clause that says why it stays.
+
+        The script's loss function runs again only if the model's outputs were wrong.
+        """
+        from megatron.core.rerun_state_machine import get_rerun_state_machine
+
+        recording = self._recording
+        first, one, other = self._outputs[0], *self._outputs[-2:]
+        is_wrong = not _gap(first, other) <= NOISE * _gap(one, other)
+        needs_loss, lacks_loss = _largest(is_wrong, not recording.tape.has_loss_functions)
+        if needs_loss and lacks_loss:
+            return "the loss cannot be computed again without the script's forward_step"
+        measured, reports = self._run(nullcontext(), with_losses=bool(needs_loss))
+        old_rise, new_rise = _largest(self.first.rise, self._rise_of(measured.readings))
+        if new_rise >= old_rise / 2:
+            self._put_first_back()
+            return "the spike came back when the step was computed for its update"
+        if needs_loss:
+            recording.reports[:] = reports
+        assert self._after is not None
+        # The script may have drawn more numbers after its last call of the model.
+        self._after[0].random.put_back()
+        get_rerun_state_machine().rerun_requested = False
+        self._local.error = None
+        return ""
+
+    def _run(self, around: Any, *, with_losses: bool = False) -> tuple[Measured, list[Any]]:
+        recording = self._recording
+        if self._after is None:
+            self._after = self._model.state(is_complete=True), self._model.copy_of_gradients()
+        recording.before.put_back()
+        self._model.zero_gradients()
+        iterators = recording.arguments.get("data_iterator")
+        sizes = Sizes()
+        replaced = {
+            "forward_step_func": recording.tape.player(sizes, around, with_losses=with_losses),
+            "data_iterator": [None] * len(iterators) if isinstance(iterators, list) else None,
+        }
+        # On fewer replicas, the audit of the step's samples must see the run that has read them.
+        audited = patch.dict(vars(audit.current)) if audit.current else nullcontext()
+        with audited, self._local.unchecked() as norms, _as_own_bug():
+            reports = recording.schedule(**recording.arguments | replaced)
+        return Measured.read(sizes, norms), reports
+
+    @torch.no_grad()
+    def _put_first_back(self) -> None:
+        assert self._after is not None
+        state, gradients = self._after
+        state.put_back()
+        for gradient, copy in gradients:
+            gradient.copy_(copy)
+
+
+def _gap(one: list[float], other: list[float]) -> float:
+    return math.fsum(abs(a - b) for a, b in zip(one, other, strict=True))
+
+
+def _largest(*values: float) -> list[float]:
+    """Return the largest that any rank has of each value."""
+    shared = torch.tensor(values, dtype=torch.float64, device="cuda")
+    dist.all_reduce(shared, dist.ReduceOp.MAX)
+    return shared.tolist()
+
+
+@contextmanager
+def _as_own_bug() -> Iterator[None]:
+    """Make an error in a replay cost the job its replays, since the script ran without any."""
+    try:
+        yield
+    except Exception as error:
+        if classify(error)[0] is not ErrorCause.SCRIPT:
+            raise
+        raise AssertionError(f"A replay has raised {error!r}") from error

@@ -1,0 +1,326 @@
+"""Records the calls of the model in a step, and makes them again without the script.
+
+For each call, the tape has the arguments, the random state, and the gradient that the script's loss
+sent back. Recording never waits for the GPU. If the script does something that a replay would miss,
+the tape only notes an `Obstacle`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from dataclasses import dataclass, field, is_dataclass
+from enum import Enum
+from functools import partial
+from types import FunctionType
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from everstep.trainer.megatron_loop.adapter.replay.generators import RandomState
+
+LARGE: Final = 1 << 20
+"""The bytes from which a mask or a loss function is too large to keep for each microbatch."""
+MOST_NODES: Final = 1000
+"""The size of an autograd graph beyond which it has more than a loss function."""
+
+ForwardStep = Callable[..., tuple[Any, Any]]
+
+
+class Obstacle(Enum):
+    """A reason why a step cannot be replayed, as a clause."""
+
+    NO_HOST_MEMORY = "a host has no memory for a copy of the gradients"
+    TOO_LARGE = "the model's inputs and the gradients of its outputs take too much GPU memory"
+    CHANGED_INPUT = "an input of the model is changed in place"
+    BYPASSED = "the loss depends on the weights by another way than the model's output"
+    CHANGED_OUTPUT = "forward_step changes the model's output"
+    NOT_ONE_CALL = "forward_step does not call the model exactly once"
+    OTHER_SCHEDULE = "the step does more than run Megatron's usual schedule once"
+
+
+class _Kept:
+    """The tensors that a `value` refers to, which must stay as they are."""
+
+    def __init__(self, value: object) -> None:
+        self.tensors = _tensors_in(value)
+        self._versions = _versions(self.tensors)
+
+    @property
+    def is_intact(self) -> bool:
+        return _versions(self.tensors) == self._versions
+
+    @property
+    def has_graph(self) -> bool:
+        return any(it.requires_grad for it in self.tensors)
+
+
+@dataclass(slots=True)
+class _Entry:
+    """One call of the model."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    inputs: _Kept
+    random: RandomState
+    autocast: torch.dtype | None
+    is_passed_on: bool = False
+    """Whether `forward_step` has returned the model's output itself."""
+    gradients: dict[int, Tensor] | None = None
+    """Those of the outputs by position, or None if the stage has no loss."""
+    tokens: list[Any] = field(default_factory=list)
+    loss: tuple[Callable[..., Any], _Kept] | None = None
+    """The script's loss function, if it can be called again."""
+
+
+class Sizes:
+    """The sizes of the model's outputs in one run of the passes, still on the GPU."""
+
+    def __init__(self) -> None:
+        self.sums: list[Tensor] = []
+        self.elements = 0
+
+    def add(self, outputs: list[Tensor]) -> None:
+        """Add the sum of the absolute values of each output."""
+        for output in outputs:
+            self.sums.append(torch.linalg.vector_norm(output.detach(), 1, dtype=_wide(output)))
+            self.elements += output.numel()
+
+
+class Tape:
+    """The recording of a step, which may keep `most_bytes` of GPU memory.
+
+    The model's code may draw from the `generators`, besides those of the GPU.
+    """
+
+    def __init__(self, iterators: list[object], generators: list[Any], most_bytes: int) -> None:
+        self.sizes = Sizes()
+        self._iterators = iterators
+        self._generators = generators
+        self._bytes_left = most_bytes
+        self._counted: set[int] = set()
+        self._entries: list[_Entry] = []
+        self._obstacle: Obstacle | None = None
+        self._masks: dict[object, Tensor] = {}
+        self._masks_differ: list[Tensor] = []
+        self._calls: list[_Entry | None] = []
+        """The calls of the model in the running forward step."""
+        self._returned: tuple[Any, _Kept] | None = None
+
+    def recording(self, chunks: Iterable[nn.Module]) -> AbstractContextManager[object]:
+        """Return the context in which the schedule must run `record`."""
+        handles = ExitStack()
+        for chunk in chunks:
+            before = chunk.register_forward_pre_hook(self._enter, prepend=True, with_kwargs=True)
+            handles.callback(before.remove)
+            handles.callback(chunk.register_forward_hook(self._leave).remove)
+        return handles
+
+    def record(self, script: ForwardStep, iterator: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Run the `script`'s forward step."""
+        if iterator is not None and not any(iterator is it for it in self._iterators):
+            self.give_up(Obstacle.OTHER_SCHEDULE)
+        self._calls = calls = []
+        self._returned = None
+        result, loss_function = script(iterator, *args, **kwargs)
+        returned: tuple[Any, _Kept] | None = self._returned
+        self._returned = None
+        if len(calls) != 1 or returned is None:
+            self.give_up(Obstacle.NOT_ONE_CALL)
+            return result, loss_function
+        output, outputs = returned
+        if not outputs.is_intact:
+            self.give_up(Obstacle.CHANGED_OUTPUT)
+        if entry := calls[0]:
+            entry.is_passed_on = result is output
+        return result, loss_function and partial(self._loss, entry, outputs.tensors, loss_function)
+
+    def give_up(self, obstacle: Obstacle) -> None:
+        """Free the tape's memory, and record only the sizes of the outputs from now on."""
+        self._obstacle = self._obstacle or obstacle
+        self._entries.clear()
+        self._masks.clear()
+
+    def obstacle(self) -> Obstacle | None:
+        """Wait for the GPU, and return why the finished recording cannot be played."""
+        if any(self._masks_differ):
+            return self._obstacle or Obstacle.TOO_LARGE
+        if not all(it.inputs.is_intact for it in self._entries):
+            return Obstacle.CHANGED_INPUT
+        if not all(it.is_passed_on or it.gradients is not None for it in self._entries):
+            return Obstacle.CHANGED_OUTPUT
+        return self._obstacle
+
+    @property
+    def has_loss_functions(self) -> bool:
+        """Whether the tape can be played `with_losses`."""
+        last = (it for it in self._entries if it.gradients is not None)
+        return all(it.is_passed_on and it.loss and it.loss[1].is_intact for it in last)
+
+    def player(
+        self, sizes: Sizes, around: AbstractContextManager[object], *, with_losses: bool = False
+    ) -> ForwardStep:
+        """Return a forward step that makes the recorded calls in turn, each within `around`.
+
+        Unless it runs `with_losses`, the backward passes begin with the recorded gradients.
+        """
+        entries = iter(self._entries)
+
+        def forward_step(_: object, chunk: nn.Module, *__: object) -> tuple[Any, Any]:
+            entry = next(entries)
+            entry.random.put_back()
+            casting = torch.autocast("cuda", entry.autocast) if entry.autocast else nullcontext()
+            with around, casting:
+                output = chunk(*entry.args, **entry.kwargs)
+            if entry.gradients is None:
+                return output, None
+            sizes.add(outputs := _outputs_in(output))
+            if with_losses and entry.loss:
+                return output, entry.loss[0]
+            return output, lambda _: (_loss_with(entry.gradients, outputs), *entry.tokens, {})
+
+        return forward_step
+
+    def _enter(self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if self._obstacle:
+            self._calls.append(None)
+            return
+        given = [*map(self._shared, args)], {name: self._shared(it) for name, it in kwargs.items()}
+        autocast = torch.get_autocast_dtype("cuda") if torch.is_autocast_enabled("cuda") else None
+        entry = _Entry(*given, _Kept(given), RandomState(self._generators), autocast)
+        self._calls.append(entry)
+        self._entries.append(entry)
+        if entry.inputs.has_graph:
+            self.give_up(Obstacle.BYPASSED)
+        else:
+            self._spend(self._bytes_of(entry.inputs.tensors))
+
+    def _leave(self, _: nn.Module, __: object, output: object) -> None:
+        self._returned = output, _Kept(_outputs_in(output))
+
+    def _shared(self, value: Any) -> Any:
+        """Return the step's first attention mask for a later one, which nearly always equals it."""
+        if type(value) is not Tensor or value.dtype != torch.bool or value.numel() < LARGE:
+            return value
+        first = self._masks.setdefault((value.shape, value.device), value)
+        if first is not value:
+            self._masks_differ.append((_as_words(first) != _as_words(value)).any())
+        return first
+
+    def _bytes_of(self, tensors: list[Tensor]) -> int:
+        """Return the GPU memory that the tape would keep for `tensors`, besides what it has."""
+        sizes = {id(_whole(it)): _bytes(it) for it in tensors}
+        size = sum(sizes[it] for it in sizes.keys() - self._counted)
+        self._counted.update(sizes)
+        return size
+
+    def _spend(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            self.give_up(Obstacle.TOO_LARGE)
+
+    def _loss(
+        self,
+        entry: _Entry | None,
+        outputs: list[Tensor],
+        function: Callable[..., Any],
+        /,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        self.sizes.add(outputs)
+        self._spend(sum(it.nbytes for it in outputs if it.requires_grad))
+        if entry is None or self._obstacle:
+            return function(*args, **kwargs)
+        entry.gradients = {}
+        for number, output in enumerate(outputs):
+            if output.requires_grad:
+                output.register_hook(partial(_keep_gradient, entry.gradients, number))
+        ends = {it.grad_fn for it in outputs}
+        loss, *entry.tokens, _ = result = function(*args, **kwargs)
+        if _bypasses(loss, ends):
+            self.give_up(Obstacle.BYPASSED)
+        elif not (kept := _Kept(function)).has_graph and sum(map(_bytes, kept.tensors)) < LARGE:
+            # Only a wrong output needs the function, so a large one must not fill the tape.
+            entry.loss = function, kept
+            self._spend(self._bytes_of(kept.tensors))
+        return result
+
+
+def _keep_gradient(gradients: dict[int, Tensor], number: int, gradient: Tensor | None) -> None:
+    if gradient is not None:
+        gradients[number] = gradient.clone()
+
+
+def _loss_with(gradients: dict[int, Tensor], outputs: list[Tensor]) -> Tensor:
+    """Return a loss whose backward pass gives the `outputs` these `gradients`."""
+    loss = torch.zeros((), device="cuda")
+    for number, gradient in gradients.items():
+        outputs[number].register_hook(lambda _, it=gradient: it.clone())
+        loss = loss + outputs[number].sum()
+    return loss
+
+
+def _bypasses(loss: Any, ends: set[Any]) -> bool:
+    """Return whether a gradient flows from `loss` to any weight without passing one of `ends`."""
+    seen = {None, *ends}
+    pending = [getattr(loss, "grad_fn", None)]
+    while pending:
+        if (node := pending.pop()) not in seen:
+            if not node.next_functions or len(seen) > MOST_NODES:
+                return True
+            seen.add(node)
+            pending += (it for it, _ in node.next_functions)
+    return False
+
+
+def _tensors_in(value: Any, depth: int = 6) -> list[Tensor]:
+    if isinstance(value, Tensor):
+        return [value]
+    parts = _parts_of(value) if depth else ()
+    return [it for part in parts if part is not None for it in _tensors_in(part, depth - 1)]
+
+
+def _parts_of(value: Any) -> Iterable[Any]:
+    if isinstance(value, list | tuple | dict):
+        parts = value.values() if isinstance(value, dict) else value
+        return parts if len(parts) <= MOST_NODES else ()
+    if isinstance(value, partial):
+        return value.func, *value.args, *value.keywords.values()
+    if isinstance(value, FunctionType):
+        return *(value.__defaults__ or ()), *_cells_of(value)
+    return getattr(value, "__dict__", {}).values() if is_dataclass(value) else ()
+
+
+def _cells_of(function: FunctionType) -> Iterator[Any]:
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # The variable has no value yet.
+            yield cell.cell_contents
+
+
+def _outputs_in(output: object) -> list[Tensor]:
+    return [it for it in _tensors_in(output) if it.is_floating_point()]
+
+
+def _whole(tensor: Tensor) -> Tensor:
+    return tensor if tensor._base is None else tensor._base
+
+
+def _bytes(tensor: Tensor) -> int:
+    """Return the GPU memory that a reference to `tensor` keeps."""
+    return _whole(tensor).numel() * tensor.element_size() if tensor.is_cuda else 0
+
+
+def _versions(tensors: list[Tensor]) -> list[int]:
+    return [0 if it.is_inference() else it._version for it in tensors]
+
+
+def _as_words(mask: Tensor) -> Tensor:
+    """Return a view whose comparison takes an eighth of the memory, if there is one."""
+    fits = mask.is_contiguous() and mask.shape[-1] % 8 == mask.storage_offset() % 8 == 0
+    return mask.view(torch.int64) if fits else mask
+
+
+def _wide(tensor: Tensor) -> torch.dtype:
+    return torch.promote_types(tensor.dtype, torch.float32)
