@@ -41,6 +41,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import (
     PADDED_ROUTERS,
     REDUCED_TP,
 )
+from everstep.trainer.megatron_loop.adapter.replay.feature import REPLAYS
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
 from everstep.trainer.megatron_loop.adapter.reruns.local_norms import LOCAL_NORMS
 from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
@@ -103,6 +104,7 @@ def in_order() -> tuple[Feature, ...]:
         FSDP_SNAPSHOTS,
         RERUNS,
         LOCAL_NORMS,
+        REPLAYS,
         CHECKSUMS,
         PRODUCTS,
         # A fault at the end of a step fires once its snapshot has begun, and is watched in turn.
@@ -142,7 +144,7 @@ def switch_off(banned: Container[str]) -> None:
 
 def joint_features() -> str:
     """Name the features that are on, of those in which all ranks must take part."""
-    joint = steps.SAVE_ERRORS, SNAPSHOTS, FSDP_SNAPSHOTS, RERUNS
+    joint = steps.SAVE_ERRORS, SNAPSHOTS, FSDP_SNAPSHOTS, RERUNS, REPLAYS
     return ", ".join(feature.name for feature in joint if feature.suits_all_jobs()) or "none"
 
 
