@@ -45,7 +45,7 @@ class Remedy(StrEnum):
     """The job's response to a numerical fault, such as a NaN or a loss spike."""
 
     REDO = "redo"
-    """Use the result of the step's second run."""
+    """Compute the step again, in place or after a recovery."""
     FENCE = "fence"
     """Exclude the device, and repeat the step without it."""
     CONTINUE = "continue"
@@ -58,23 +58,10 @@ class Remedy(StrEnum):
     """End the job."""
 
 
-class KnownStep(NamedTuple):
-    """The normal result of an uncommitted step, which a rerun can repeat as its control."""
-
-    step: int
-    loss: float
-    grad_norm: float
-
-
 class WrongRun(NamedTuple):
-    """What the ranks saw in a run of a step that had a NaN or a spike."""
+    """What the ranks saw in a run of a step that had a NaN, or that Megatron rejected."""
 
     sources: tuple[DeviceId, ...] | None = None
     """The GPUs of which one may have caused it. Empty if it takes several, and None if unknown."""
-    loss: float = 0.0
-    grad_norm: float = 0.0
-    """These two are 0 unless they are known and finite."""
     is_rejected: bool = True
     """Whether a check of Megatron's found it, rather than the loss curve."""
-    is_huge: bool = True
-    """Whether it was not finite, or far beyond the spikes that data commonly causes."""

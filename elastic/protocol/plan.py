@@ -70,8 +70,6 @@ class PendingRerun:
     has_moved: bool
     untested: tuple[DeviceId, ...] = ()
     """The suspected GPUs that the job cannot spare together with the `suspects`."""
-    since: float = 0.0
-    """The time of the step's first anomaly."""
     failures: int = 1
     """The number of plans in which the step has gone wrong."""
     seen: WrongRun = WrongRun()  # noqa: RUF009
@@ -79,16 +77,12 @@ class PendingRerun:
     layout: int = 0
     """A checksum of how that run divided its batch, on which the random numbers depend."""
     has_same_layout: bool = True
-    has_same_weights: bool = True
-    """False if earlier steps had to be repeated, which nondeterministic kernels do differently."""
-    is_counted: bool = False
-    """Whether that run already counts as a transient error."""
+    is_explained: bool = False
+    """Whether that run's cause is known, so that a normal rerun has nothing to add."""
     control: tuple[DeviceId, ...] = ()
     """Other GPUs without which the job has the same smaller layout as without the suspects."""
     is_control: bool = False
     """Whether those sit out instead, so that the suspects meet that layout's random numbers."""
-    is_settled: bool = False
-    """Whether other GPUs have confirmed the result, so that this run is the one to keep."""
 
     @property
     def tests_gpus(self) -> bool:

@@ -11,7 +11,6 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from everstep.elastic.protocol.anomalies import KnownStep
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recomputed
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.proofs import Scrutiny
@@ -169,15 +168,8 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """How closely the ranks check their GPUs at first."""
     reads_other_copies: bool = False
     """Whether a rank prefers the copy of a shard that it would normally try last."""
-    watch_until: float = 0.0
-    """The time until which every step gets a snapshot and local gradient norms, so that the next
-    transient error can be proved and traced."""
     is_recovery: bool = False
     """Whether this launch has had an earlier plan."""
-    known_step: KnownStep | None = None
-    """The result that the plan's first step has had before, if it is the control of a rerun."""
-    is_repeatable: bool | None = None
-    """Whether the run has passed its latest control or a recovery check since, if it had either."""
 
     def schedule_for(self, change: int) -> tuple[int, Recomputed]:
         """Return the group and the recomputation for a step of `change` more microbatches."""

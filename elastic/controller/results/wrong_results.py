@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 import zlib
-from collections.abc import Collection
 
 from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.policy.policy import FailurePolicy
@@ -103,10 +102,9 @@ class WrongResults:
             anomaly.kind,
             suspects=(),
             has_moved=False,
-            since=anomaly.began_at,
             seen=self._seen(anomaly, plan),
             layout=_layout_of(plan),
-            is_counted=not anomaly.is_open,
+            is_explained=not anomaly.is_open,
         )
         suspects = {member.device for member in anomaly.suspects if anomaly.is_open}
         if last is None or last.step != anomaly.step:
@@ -119,13 +117,11 @@ class WrongResults:
         again = dataclasses.replace(
             last, failures=last.failures + 1, has_moved=False, is_control=False
         )
-        if anomaly.diagnosis is Diagnosis.CORRECT:
-            return dataclasses.replace(again, suspects=(), untested=(), is_settled=True)
         if last.lacks_control and anomaly.is_open and not suspects:
             return dataclasses.replace(again, is_control=True)
         if last.has_moved and (remaining := suspects.intersection(last.untested)):
             return self._without(remaining, again, plan, now)
-        rerun = dataclasses.replace(rerun, since=last.since, failures=again.failures)
+        rerun = dataclasses.replace(rerun, failures=again.failures)
         if last.has_moved:
             # No earlier suspect explains this run, so GPUs on trial that stood in come first.
             suspects = suspects & banned_gpus(self._suspects.trials) or suspects
@@ -183,18 +179,12 @@ class WrongResults:
     def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
         """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""
         seen = anomaly.seen or WrongRun()
-        sources: Collection[DeviceId] | None = seen.sources
-        if seen.is_rejected:
-            # A NaN spreads to the whole TP group, but its source may be elsewhere in the replica.
-            sources = {member.device for member in anomaly.suspects or (anomaly.member,)}
-            groups = groups_of(plan, self._job.shape)
-            groups = [group for group in groups if not sources.isdisjoint(group)]
-            is_wider = plan.stages > 1 or self._job.shape.megatron.replicas_together > 1
-            if len(groups) != 1:
-                sources = ()
-            elif is_wider or not anomaly.suspects:
-                sources = groups[0]
-        return seen._replace(sources=None if sources is None else tuple(sorted(sources)))
+        if not seen.is_rejected:
+            return seen
+        # A NaN spreads to the whole TP group, but its source may be elsewhere in the replica.
+        rejecting = {member.device for member in anomaly.suspects or (anomaly.member,)}
+        groups = [it for it in groups_of(plan, self._job.shape) if not rejecting.isdisjoint(it)]
+        return seen._replace(sources=tuple(groups[0]) if len(groups) == 1 else ())
 
     def _give_up_rerun(self) -> None:
         self._job.pending_reruns.order(None)
@@ -277,13 +267,8 @@ class WrongResults:
         if pending.open is None and rerun is not None and rerun.step >= plan.resume_step:
             pending.order(rerun)
         if (rerun := pending.open) is not None:
-            is_first = all(map(plan.skips, range(plan.resume_step, rerun.step)))
-            rerun = dataclasses.replace(
-                rerun,
-                has_same_weights=rerun.has_same_weights and is_first,
-                has_same_layout=rerun.layout == _layout_of(plan),
-            )
-            pending.order(rerun)
+            has_same_layout = rerun.layout == _layout_of(plan)
+            pending.order(dataclasses.replace(rerun, has_same_layout=has_same_layout))
         self._is_rerunning = pending.open is not None
         self.outcome = "halted"
 

@@ -23,7 +23,7 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     """`transient` (a GPU erred once), `persistent` (a GPU keeps erring), `correct` (the data or
     the model is the cause) or `undecided`."""
     action: str
-    """The job's response: `redo` (use the rerun's result), `fence` (exclude the GPU), `skip` (the
+    """The job's response: `redo` (compute the step again), `fence` (exclude the GPU), `skip` (the
     optimizer update), `continue`, `rollback` or `halt`."""
     device: str | None
     """The suspected GPU, or null unless exactly one GPU is suspected."""

@@ -8,7 +8,7 @@ from enum import StrEnum
 import msgspec
 
 from everstep.elastic.checkpoint.ids import CheckpointId
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, KnownStep, Remedy, WrongRun
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.requests import Relaunch
 from everstep.elastic.protocol.own_files import OwnFiles
@@ -147,7 +147,7 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     gpu_type: str | None = None
     """The name of the last rank's GPU, such as NVIDIA H200."""
     rerun_backoff: tuple[float, float, float, bool] | None = None
-    """A `trainer.numerics.backoff.Backoff` that lasts beyond this step."""
+    """Unused. Stored snapshots may have a value in this position."""
 
     @property
     def update_skipped(self) -> bool:
@@ -553,10 +553,6 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     """Whether the ranks are waiting to be killed, whatever the remedy is."""
     seen: WrongRun | None = None
     """The run that led to this report, unless its result was normal."""
-    known_steps: tuple[KnownStep, ...] = ()
-    """The steps with which the next rerun may begin, as its control."""
-    passed_control: bool | None = None
-    """Whether this plan has reproduced the result of its own control, if it had one."""
 
     @property
     def id(self) -> str:

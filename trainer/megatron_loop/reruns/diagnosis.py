@@ -263,7 +263,7 @@ def diagnose(run: Run, rerun: PendingRerun | None) -> RerunVerdict | None:
         return RerunVerdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), "the check is not fatal")
     if rerun is None:
         return _after_megatrons_rerun(run)
-    if run.kind is None and rerun.is_counted:
+    if run.kind is None and rerun.is_explained:
         return None
     case = _Case(run, rerun)
     row = next(row for row in (_IF_WRONG if run.kind else _IF_NORMAL) if row.applies(case))

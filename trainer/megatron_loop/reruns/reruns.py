@@ -75,7 +75,7 @@ class Reruns:
         self._has_snapshot = assignment.megatron.restore is not None
         rerun = plan.pending_rerun
         is_recovery = self._has_snapshot or plan.checkpoint is not None or rerun is not None
-        repeated = rerun.step if rerun and (rerun.tests_gpus or rerun.is_counted) else None
+        repeated = rerun.step if rerun and (rerun.tests_gpus or rerun.is_explained) else None
         self._culprits = Culprits(assignment, watch, steps.votes)
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config

@@ -26,7 +26,7 @@ A = (Member(DeviceId(0, 0), 1),)
 B = (Member(DeviceId(0, 1), 1),)
 MOVED = PendingRerun(50, AnomalyKind.NAN, A, has_moved=True)
 STAYED = replace(MOVED, has_moved=False)
-AFTER_TRANSIENT = replace(STAYED, suspects=(), is_counted=True)
+AFTER_TRANSIENT = replace(STAYED, suspects=(), is_explained=True)
 NAN = Reading(Point(50, 3.0, math.nan), AnomalyKind.NAN, None, 1, 50)
 SECOND_RUN = replace(STAYED, suspects=())
 
