@@ -419,6 +419,14 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The loss or the gradient norm jumped. Run `everstep status -v` to see the iteration.",
     )
     yield Alert(
+        "EverstepGpuComputesWrongly",
+        f"{jobs.increase('everstep:proofs_total', '1h')} > 0",
+        "0m",
+        "warning",
+        "A GPU of {{ $labels.job }} has computed a wrong result",
+        "Run `everstep status` to see the GPU, the values and the doubtful iterations.",
+    )
+    yield Alert(
         "EverstepBatchesSkipped",
         f"{jobs.increase('everstep:batches_skipped_total', '1h')} > 0",
         "0m",

@@ -316,10 +316,18 @@ FAILURES = Board(
             },
         ),
         Panel(
+            "Wrong results",
+            "Counts of the last hour. everstep status gives the GPU and the iterations.",
+            {
+                name.replace("_", " "): f"round({_last_hour(f'{name}_total')})"
+                for name in ("transient_errors", "proofs", "gpus_proven_faulty")
+            },
+        ),
+        Panel(
             "Gradient norm",
             "The norm before clipping. It often rises before a loss spike.",
             {"gradient norm": _gauge("gradient_norm")},
-            span=24,
+            span=16,
         ),
     ),
 )

@@ -26,10 +26,12 @@ from everstep.elastic.snapshots.pace import COSTLY_SECONDS_AT_RISK
 COUNTERS = {
     "batches_skipped_total": "",
     "failures_total": "kind, severity",
+    "gpus_proven_faulty_total": "",
     "journal_write_errors_total": "",
     "leader_changes_total": "",
     "loss_spikes_total": "",
     "plans_total": "action",
+    "proofs_total": "",
     "recovery_phase_seconds_sum": "phase",
     "recovery_seconds_bucket": "kind, le",
     "recovery_seconds_count": "kind",
@@ -39,6 +41,7 @@ COUNTERS = {
     "state_seconds_total": "state",
     "steps_lost_total": "reason",
     "steps_redone_total": "",
+    "transient_errors_total": "",
     "updates_skipped_total": "",
 }
 """Counters of a job, with their labels. ``everstep_x`` is recorded as ``everstep:x``."""

@@ -30,6 +30,8 @@ groups:
     expr: max by (cluster, namespace, job) (last_over_time(everstep_batches_skipped_total{}[5m]))
   - record: everstep:failures_total
     expr: max by (cluster, namespace, job, kind, severity) (last_over_time(everstep_failures_total{}[5m]))
+  - record: everstep:gpus_proven_faulty_total
+    expr: max by (cluster, namespace, job) (last_over_time(everstep_gpus_proven_faulty_total{}[5m]))
   - record: everstep:journal_write_errors_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_journal_write_errors_total{}[5m]))
   - record: everstep:leader_changes_total
@@ -38,6 +40,8 @@ groups:
     expr: max by (cluster, namespace, job) (last_over_time(everstep_loss_spikes_total{}[5m]))
   - record: everstep:plans_total
     expr: max by (cluster, namespace, job, action) (last_over_time(everstep_plans_total{}[5m]))
+  - record: everstep:proofs_total
+    expr: max by (cluster, namespace, job) (last_over_time(everstep_proofs_total{}[5m]))
   - record: everstep:recovery_phase_seconds_sum
     expr: max by (cluster, namespace, job, phase) (last_over_time(everstep_recovery_phase_seconds_sum{}[5m]))
   - record: everstep:recovery_seconds_bucket
@@ -56,6 +60,8 @@ groups:
     expr: max by (cluster, namespace, job, reason) (last_over_time(everstep_steps_lost_total{}[5m]))
   - record: everstep:steps_redone_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_steps_redone_total{}[5m]))
+  - record: everstep:transient_errors_total
+    expr: max by (cluster, namespace, job) (last_over_time(everstep_transient_errors_total{}[5m]))
   - record: everstep:updates_skipped_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_updates_skipped_total{}[5m]))
   - record: everstep:goodput:ratio_rate5m
@@ -534,6 +540,15 @@ groups:
       summary: '{{ $labels.job }} had a loss spike'
       description: The loss or the gradient norm jumped. Run `everstep status -v` to see the iteration.
       runbook: Section EverstepLossSpike of everstep's docs/runbook.md
+  - alert: EverstepGpuComputesWrongly
+    expr: sum by (cluster, namespace, job) (increase(everstep:proofs_total{}[1h])) > 0
+    for: 0m
+    labels:
+      severity: warning
+    annotations:
+      summary: A GPU of {{ $labels.job }} has computed a wrong result
+      description: Run `everstep status` to see the GPU, the values and the doubtful iterations.
+      runbook: Section EverstepGpuComputesWrongly of everstep's docs/runbook.md
   - alert: EverstepBatchesSkipped
     expr: sum by (cluster, namespace, job) (increase(everstep:batches_skipped_total{}[1h])) > 0
     for: 0m

@@ -376,6 +376,16 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: '{alertname="EverstepLossSpike", job="fires"}', value: 1}]
 
+  - name: EverstepGpuComputesWrongly
+    interval: 1m
+    input_series:
+      - {series: 'everstep_proofs_total{job="fires"}', values: '0x5 1x10'}
+      - {series: 'everstep_proofs_total{job="nearly"}', values: '1x20'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepGpuComputesWrongly"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="EverstepGpuComputesWrongly", job="fires"}', value: 1}]
+
   - name: EverstepBatchesSkipped
     interval: 1m
     input_series:

@@ -20,6 +20,7 @@ It connects the parts in this folder, which add the following to the phases that
 - **One table** decides what follows a failed plan (`policy`), such as a ban or a pause (`retries`).
 - **Storage that hangs** suspends all deadlines, and may cost a node (`hung_storage`).
 - **A wrong result** leads to a rerun or a halt (`wrong_results`, `suspects`).
+- **A GPU that is proven wrong** is removed, unless many fail the same check (`proofs`).
 - **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
 - **The command or the size may change** while the job runs (`updates`, `planned_changes`).
 - **The script ends the job**, and to end sooner the job first saves (`ending`, `ending_table`).
@@ -51,6 +52,7 @@ from everstep.elastic.controller.recovery.repeated_steps import RepeatedSteps
 from everstep.elastic.controller.recovery.state_choice import StateChoice
 from everstep.elastic.controller.recovery.training_on import TrainingOn
 from everstep.elastic.controller.recovery.warm_ups import WarmUps
+from everstep.elastic.controller.results.proofs import Proofs
 from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.results.suspects import Suspects
 from everstep.elastic.controller.results.wrong_results import WrongResults
@@ -70,6 +72,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotDamagedEntry,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import (
@@ -98,6 +101,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.proofs import ProofsFound
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
@@ -149,6 +153,7 @@ class HookedJob(Job):
         self._suspects = Suspects(self, policy)
         self._results = WrongResults(self, policy, states, end, self._rollbacks, self._suspects)
         self._problems = Problems(self, policy, states, checks, self._results)
+        self._proofs = Proofs(self, policy, states, self._rollbacks)
         self._hung = HungRanks(self, self.errors)
         self._hung_storage = HungStorage(self, policy)
 
@@ -234,6 +239,8 @@ class HookedJob(Job):
                 return self._states.record_interval(note)
             case OwnFilesObserved() if is_current:
                 return self.saves.own_files.record(note)
+            case ProofsFound():
+                return self._proofs.record(note, now)
             case SnapshotDamaged(node, snapshot, rank):
                 self.quiescence.forget_shard(node, snapshot, rank)
                 return [SnapshotDamagedEntry(node=node, step=snapshot.step, rank=rank)]
@@ -247,7 +254,10 @@ class HookedJob(Job):
         """Record a failure, or a warning about a GPU that may be about to fail."""
         if isinstance(failed, DeviceNotice):
             self._requests.record_warning(failed.failure.device)
-        return super().record_failure(failed)
+        entry = super().record_failure(failed)
+        if isinstance(entry, FailureEntry):
+            self._proofs.record_failure(entry)
+        return entry
 
     def _record_error(self, failed: Failed) -> None:
         self.errors.record_failure(failed, self.step_in_flight())
@@ -275,6 +285,7 @@ class HookedJob(Job):
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Record a wrong result that the ranks have found. `complete_if_done` acts on it."""
+        self._proofs.record_anomaly(anomaly)
         return self._problems.record_anomaly(anomaly, now)
 
     def recall(
@@ -288,6 +299,7 @@ class HookedJob(Job):
         self._pauses.recall(journaled)
         self._states.recall(journaled)
         self._suspects.recall(journaled)
+        self._proofs.recall(journaled, now)
         result = self._rollbacks.recall(journaled)
         if not self.plans:
             return result
@@ -306,6 +318,7 @@ class HookedJob(Job):
                 status.in_place_failed,
                 status.guests_refused,
                 status.own_files,
+                status.proofs,
             ):
                 if note is not None:
                     result += self.record_report(note, now)
@@ -433,6 +446,7 @@ class HookedJob(Job):
         if ends := self._end.if_script_ended():
             return result + ends
 
+        result += self._proofs.prepare_plan(now)
         effects, state = self._state_choice.choose(
             now,
             is_trial=self._next_trial is not None,
@@ -499,6 +513,7 @@ class HookedJob(Job):
         plan = self._warm_ups.annotate_plan(plan)
         plan = self._states.annotate_plan(plan, now)
         plan = self.policy.annotate_plan(plan)
+        plan = self._proofs.annotate_plan(plan, now)
         self._results.carry_over(plan)
         result = self.policy.store()
         measured = self._calibration.annotate_plan(plan)
@@ -611,6 +626,7 @@ class HookedJob(Job):
             result += self._warm_ups.order(now)
         if self.has_trained and not self.is_announced:
             self.policy.release(now)
+        result += self._proofs.check(now)
         self.policy.collect(now)
         result += self.policy.store()
         result += self._terminations.kill_leaving_ranks(now) or self._terminations.check(now)

@@ -106,6 +106,7 @@ class JobMetrics:
                 *self._trouble(),
                 *self.hung_storage(),
                 *self._spikes(),
+                *self._wrong_results(),
                 *self._devices(),
                 *self._protection(),
                 *self._snapshots(now),
@@ -285,6 +286,15 @@ class JobMetrics:
         yield counter("rollbacks", text, spikes.rollbacks)
         text = "Number of global batches skipped by rollbacks, or by skip_batch."
         yield counter("batches_skipped", text, spikes.skipped_count)
+
+    def _wrong_results(self) -> Iterator[Metric]:
+        found = self._stats.proofs
+        text = "Number of NaNs and spikes that were gone when their step was computed again."
+        yield counter("transient_errors", text, found.transient_errors)
+        text = "Number of proofs that a GPU has computed a wrong result."
+        yield counter("proofs", text, found.proofs)
+        text = "Number of GPUs that such proofs have shown to be faulty."
+        yield counter("gpus_proven_faulty", text, found.proven_gpus)
 
     def _names(self) -> Iterator[Metric]:
         """Yield the gauges whose labels name slow GPUs and the last hang.

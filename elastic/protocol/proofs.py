@@ -1,4 +1,4 @@
-"""The proofs that a GPU computes wrongly, and the controller's orders for the checks behind them."""
+"""The proofs that a GPU computes wrongly, and the orders for the checks that find them."""
 
 from __future__ import annotations
 

@@ -84,6 +84,7 @@ from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.flag_record import FlagRecord
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.progress import RecentSteps
+from everstep.elastic.run_files.proof_history import ProofHistory
 from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.step_seconds import StepSeconds
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown, goodput
@@ -161,6 +162,7 @@ class JobStats:
     time_breakdown: TimeBreakdown = field(default_factory=TimeBreakdown)
     recent: RecentSteps = field(default_factory=RecentSteps)
     spikes: SpikeHistory = field(default_factory=SpikeHistory)
+    proofs: ProofHistory = field(default_factory=ProofHistory)
     history: IncidentHistory = field(default_factory=IncidentHistory)
     plan: PlanEntry | None = None
     """The latest plan."""
@@ -320,6 +322,7 @@ class JobStats:
             return
         self.time_breakdown.add(entry)
         self.spikes.add(entry)
+        self.proofs.add(entry)
         self.history.add(entry)
         self.flags.add(entry)
         self._follow_injected(entry)

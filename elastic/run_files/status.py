@@ -20,7 +20,12 @@ from everstep.elastic.protocol.journal.recovery import (
     PlannedGuest,
     RanksKeptEntry,
 )
-from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
+from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
+    GpuProvenEntry,
+    ProofEntry,
+    RollbackEntry,
+)
 from everstep.elastic.run_files.flag_record import FlagChange
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
@@ -147,6 +152,9 @@ class JobStatus(msgspec.Struct, frozen=True):
     last_rollback: RollbackEntry | None = None
     skipped_batches: tuple[tuple[int, int], ...] = ()
     """The first and the last batch of each range that the job has skipped, counted from 0."""
+    last_proof: ProofEntry | None = None
+    last_proven_gpu: GpuProvenEntry | None = None
+    """The latest GPU that was proven faulty, with the steps that it may have spoiled."""
     lost_gpus: tuple[LostGpu, ...] = ()
     update_problem: str | None = None
     """Why the latest update was refused or reverted, if it was."""
@@ -272,6 +280,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         warm_spares=tuple(stats.warm_spares),
         last_spike=stats.spikes.latest,
         spike_since=stats.spikes.since,
+        last_proof=stats.proofs.last_proof,
+        last_proven_gpu=stats.proofs.last_proven,
         last_rollback=stats.spikes.latest_rollback,
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
         incidents=latest_incidents(stats.history.incidents, SHOWN_FAILURES),

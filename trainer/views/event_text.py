@@ -88,10 +88,14 @@ from everstep.elastic.protocol.journal.requests import (
 )
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
+    CheckOffEntry,
+    GpuProvenEntry,
     NonFiniteEntry,
+    ProofEntry,
     ScriptErrorEntry,
     UserCodeSlowEntry,
 )
+from everstep.elastic.protocol.proofs import ProofKind
 from everstep.elastic.protocol.recovery_checks import CheckOutcome
 from everstep.elastic.run_files.incident_history import IncidentHistory, Sign
 from everstep.elastic.run_files.spike_history import SPIKES
@@ -106,7 +110,7 @@ from everstep.trainer.views.progress_text import (
     why_snapshots_are_rare,
 )
 from everstep.trainer.views.recoveries_text import what_was_kept
-from everstep.trainer.views.spikes_text import spike_of
+from everstep.trainer.views.spikes_text import doubtful_steps_of, spike_of
 from everstep.trainer.views.update_text import sentence_of
 
 AVERAGED_LOSS = (
@@ -138,6 +142,7 @@ SENTENCES: dict[type[JournalEntry], str] = {
         "WARNING: Every GPU failed the burn-in ({reason}). The test itself is probably wrong, so "
         "the job trains without it. Please report this with the output of `everstep health check`"
     ),
+    CheckOffEntry: "WARNING: The check of {kind}s is switched off and blames no GPU: {reason}",
     LateStartEntry: "The job starts late: {reason}",
     DrainedEntry: "node{node} is drained and can be removed",
     PodTroubleEntry: "node{node} has no agent. The status of its pod is: {reason}",
@@ -340,6 +345,14 @@ def _of_saved_state(entry: JournalEntry) -> str | None:
 
 def _of_anomalies(entry: JournalEntry) -> str | None:
     match entry:
+        case ProofEntry():
+            return f"WARNING: GPU {entry.device} has computed wrongly: {entry.finding}"
+        case GpuProvenEntry():
+            fate = "stays until another can replace it" if entry.is_needed else "is removed"
+            doubt = f"It may have spoiled {doubtful_steps_of(entry)}"
+            return f"WARNING: GPU {entry.device} is faulty, and {fate}. {doubt}"
+        case AnomalyEntry() if entry.kind in tuple(ProofKind):
+            return None
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES:
             return f"WARNING: Spike: {spike_of(entry)}"
     return None

@@ -1,11 +1,11 @@
-"""The wording of loss spikes and rollbacks."""
+"""The wording of loss spikes, rollbacks and GPUs that compute wrongly."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry, GpuProvenEntry, RollbackEntry
 from everstep.elastic.run_files.status import JobStatus
 from everstep.health.formatting import step_name
 
@@ -32,10 +32,24 @@ def rollback_of(entry: RollbackEntry) -> str:
     return f"from {step_name(entry.step)} back to {kept}"
 
 
+def doubtful_steps_of(entry: GpuProvenEntry) -> str:
+    """Name the iterations that a faulty GPU may have spoiled, and the checkpoint before them."""
+    steps = batch_names([(entry.step, entry.last_step)])
+    if entry.is_needed:
+        steps = f"iterations from {entry.step + 1} on"
+    if entry.checkpoint is None:
+        return f"{steps}, with no checkpoint before them"
+    return f"{steps}, after the checkpoint of {step_name(entry.checkpoint)}"
+
+
 def spike_rows(status: JobStatus) -> Iterator[tuple[str, str]]:
-    """Yield the rows of `everstep status` about a lasting spike, rollbacks and skipped batches."""
+    """Yield the rows of `everstep status` about spikes, proofs, rollbacks and skipped batches."""
     if status.spike_since is not None:
         yield "spike lasts", f"since {step_name(status.spike_since)}"
+    if proof := status.last_proof:
+        yield "wrong result", f"on {proof.device} {proof.finding}"
+    if proven := status.last_proven_gpu:
+        yield "doubtful", f"because of {proven.device}: {doubtful_steps_of(proven)}"
     if status.last_rollback is not None:
         yield "last rollback", rollback_of(status.last_rollback)
     if status.skipped_batches:

@@ -3,6 +3,7 @@
 from typing import Literal
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.proofs import ProofKind
 from everstep.ntp.layout.ranges import Range
 
 
@@ -18,7 +19,8 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     generation: int
     """The recovery generation that ran the step."""
     kind: str
-    """The kind of anomaly: `nan`, `inf`, `spike` (of the loss), `grad_norm` or `weights`."""
+    """The kind of anomaly: `nan`, `inf`, `spike` (of the loss), `grad_norm`, `weights`, or that
+    of a `proof`."""
     diagnosis: str
     """`transient` (a GPU erred once), `persistent` (a GPU keeps erring), `correct` (the data or
     the model is the cause) or `undecided`."""
@@ -51,6 +53,91 @@ class GpusBlamedEntry(JournalEntry, frozen=True, kw_only=True, tag="gpus_blamed"
     """The GPUs, by UUID or else as `host/index`."""
     is_on_trial: bool
     """Whether they are only a part of the suspects, because the job could not spare all."""
+
+
+class ProofEntry(JournalEntry, frozen=True, kw_only=True, tag="proof"):
+    """A GPU has computed a provably wrong result. Only the first few of each GPU are listed."""
+
+    identified_by = ("generation", "device", "number")
+
+    generation: int
+    """The recovery generation that ran the step."""
+    device: str
+    """The GPU."""
+    number: int
+    """The number of the proof among those of this GPU and generation."""
+    gpu: str
+    """The GPU's UUID, or else `host/index`, by which a later allocation recognizes it."""
+    kind: str
+    """`product` (the host has computed an element of a matrix product again) or `recomputation`
+    (the GPU gave other bits for the same inputs)."""
+    step: int
+    """The step that computed the result."""
+    operation: str
+    """What the GPU computed."""
+    wrong: str
+    """The GPU's value, or for a recomputation the checksum of one result."""
+    right: str
+    """The host's value, or the checksum of the other result."""
+    found_at: float
+    """The time at which the controller got the proof."""
+    found_in: int
+    """The step that was in progress then."""
+
+    @property
+    def finding(self) -> str:
+        """The wrong result, as a clause."""
+        if self.kind == ProofKind.PRODUCT:
+            values = f"{self.wrong} instead of {self.right}"
+        else:
+            values = f"two results for the same inputs (checksums {self.wrong} and {self.right})"
+        return f"in iteration {self.step + 1}, {self.operation} gave {values}"
+
+
+class GpuProvenEntry(JournalEntry, frozen=True, kw_only=True, tag="gpu_proven"):
+    """A GPU is faulty, because it has given proofs and its peers have not."""
+
+    identified_by = ("generation", "gpu")
+
+    generation: int
+    """The latest recovery generation."""
+    device: str
+    """The GPU."""
+    gpu: str
+    """Its UUID, or else `host/index`."""
+    kind: str
+    """The kind of its proofs."""
+    step: int
+    """The first doubtful step. Only a sample is checked, so the errors may have begun earlier."""
+    last_step: int
+    """The last doubtful step, unless the job trains on with the GPU."""
+    checkpoint: int | None
+    """The step of the newest checkpoint from before the doubtful steps, or null."""
+    is_needed: bool
+    """Whether the job cannot do without the GPU, and so uses it until another can replace it."""
+    rolls_back: bool
+    """Whether the job goes back before the doubtful steps, if it has a state from then."""
+    found_at: float
+    """The time of the decision."""
+    reason: str
+    """The number of proofs, and the last one."""
+
+
+class CheckOffEntry(JournalEntry, frozen=True, kw_only=True, tag="check_off"):
+    """So many GPUs have failed a check that it is switched off, and its proofs blame nobody."""
+
+    identified_by = ("kind", "found_at")
+
+    generation: int
+    """The latest recovery generation."""
+    kind: str
+    """The check, as in `proof`."""
+    gpus: tuple[str, ...]
+    """The GPUs that have failed it, by UUID or else as `host/index`."""
+    found_at: float
+    """The time of the decision."""
+    reason: str
+    """A description of the evidence."""
 
 
 class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):

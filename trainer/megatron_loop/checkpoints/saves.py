@@ -102,6 +102,8 @@ class RankSaver:
         self._retain_interval: int | None = None
         self.spike_since: Callable[[], int | None] = lambda: None
         """Returns the first step of a loss spike that is not over, if there is one."""
+        self.doubtful_since: Callable[[], int | None] = lambda: None
+        """Returns the first step that a GPU is proven to have computed wrongly, if it is recent."""
         self._retained = retained
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         tidy = self._non_persistent_begins
@@ -424,14 +426,17 @@ class RankSaver:
 
     def _is_retained(self, iteration: int) -> bool:
         """Return whether a save must not delete the checkpoint before it, that of `iteration`."""
-        first = self.spike_since()
-        if first is None or not 0 < iteration <= first:
-            return iteration == self._retained
-        self._say(
-            f"The checkpoint of iteration {iteration} is kept for a rollback, because a loss "
-            f"spike has lasted since iteration {first + 1}."
-        )
-        return True
+        for first, why in (
+            (self.spike_since(), "a loss spike has lasted since"),
+            (self.doubtful_since(), "a GPU has computed wrongly in"),
+        ):
+            if first is not None and 0 < iteration <= first:
+                self._say(
+                    f"The checkpoint of iteration {iteration} is kept for a rollback, because "
+                    f"{why} iteration {first + 1}."
+                )
+                return True
+        return iteration == self._retained
 
     def _agree(self, flags: Collection[str]) -> frozenset[str]:
         return self._votes.cast("save", flags).result().flags
@@ -494,6 +499,7 @@ class RankSaver:
             # or the last one that no dropped node can damage.
             if not is_in_spike and step + 1 not in self._repeats:
                 if self._has_retention:
+                    self._kept.keep_extra(up_to=self.doubtful_since() or 0)
                     self._kept.remove_extra(step + 1, self._retained, self._retain_interval)
                 files.remove_up_to(assignment.config.checkpoint.location, step)
             self._kept.remove_partial()

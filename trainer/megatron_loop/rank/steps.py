@@ -188,6 +188,7 @@ class StepCoordinator:
         self._saver = RankSaver(assignment, link, watch, votes, chosen_iteration(assignment))
         resources.callback(self._saver.close)
         self._saver.spike_since = lambda: self._reports.spike_since
+        self._saver.doubtful_since = lambda: proofs.doubtful_since
         self.has_loop_ended = False
         self._is_between_steps = False
         self._can_read_state = True

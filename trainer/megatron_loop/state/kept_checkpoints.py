@@ -116,6 +116,11 @@ class KeptCheckpoints:
         with self._editing() as record:
             record.extra.add(iteration)
 
+    def keep_extra(self, up_to: int) -> None:
+        """Keep the extra checkpoints up to an iteration for good."""
+        with self._editing() as record:
+            record.extra = {each for each in record.extra if each > up_to}
+
     def most_recent(self, count: int, newest: int) -> int:
         """Return how many directories up to `newest` hold `count` of the script's checkpoints."""
         self.save_completed(newest)

@@ -164,8 +164,11 @@ def test_if_only_the_tracker_fails_the_checkpoint_is_kept_and_not_rewritten(only
     assert (tmp_path / TRACKER).read_text() == "4" and only_rank.unfinalized == [3]
 
 
-@pytest.mark.parametrize(("spike_since", "seen"), [(None, "4"), (3, "4"), (4, "0"), (7, "0")])
-def test_retention_spares_the_last_state_before_a_spike(tmp_path, monkeypatch, spike_since, seen):
+@pytest.mark.parametrize(("since", "seen"), [(None, "4"), (3, "4"), (4, "0"), (7, "0")])
+@pytest.mark.parametrize("cause", ["spike_since", "doubtful_since"])
+def test_retention_spares_the_last_state_before_a_spike_or_a_proof(
+    tmp_path, monkeypatch, cause, since, seen
+):
     monkeypatch.setattr(saves, "SaveErrors", errors := Mock())
     monkeypatch.setattr(saves.RankSaver, "_agree", staticmethod(frozenset))
     monkeypatch.setattr(saves.hooks, "attach", attach := Mock())
@@ -175,7 +178,7 @@ def test_retention_spares_the_last_state_before_a_spike(tmp_path, monkeypatch, s
         rank=0, plan=Mock(checkpoint=None), **{"config.checkpoint.location": str(tmp_path)}
     )
     own = saves.RankSaver(assignment, Mock(), Mock(), Mock())
-    own.spike_since = lambda: spike_since
+    setattr(own, cause, lambda: since)
     (tmp_path / TRACKER).write_text("4")
     own.begin(7)
     displaced = partial(errors.call_args.args[-1], 7)
@@ -184,7 +187,9 @@ def test_retention_spares_the_last_state_before_a_spike(tmp_path, monkeypatch, s
     attach.call_args.args[0].delete_older(most_recent_k := Mock(arguments={}))
     own.report_finalized()
     own.close()
-    assert remove_snapshots.called == most_recent_k.called == (spike_since is None)
+    assert (
+        remove_snapshots.called == most_recent_k.called == (since is None or cause != "spike_since")
+    )
 
 
 def test_a_checkpoint_is_reported_and_the_rank_leaves_while_storage_stalls(tmp_path, monkeypatch):

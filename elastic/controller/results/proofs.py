@@ -1,0 +1,368 @@
+"""Removes a GPU that is proven to compute wrongly. This module is pure.
+
+A proof relies on a bound for rounding errors, or on deterministic kernels. If that is wrong, all
+GPUs that do the same work give proofs, and one of them has to be the first. So a proof makes *all*
+ranks check more, which takes no longer than if one did, and gives each the same chance to be next.
+A GPU with two proofs is removed once the others have had `TRIAL_STEPS` to follow. If many do, the
+check is switched off and nobody is blamed.
+
+A job that cannot do without the GPU trains on, as under torchrun, until another GPU can replace it.
+The journal has all that the next leader or allocation needs, under the GPUs' physical names.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.base.events import Effect, Send
+from everstep.elastic.controller.base.phases import Phase
+from everstep.elastic.controller.policy.policy import FailurePolicy
+from everstep.elastic.controller.results.rollbacks import Rollbacks
+from everstep.elastic.controller.snapshots.states import States
+from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.elastic.protocol.journal.entry import EntryId
+from everstep.elastic.protocol.journal.failures import FailureEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
+    CheckOffEntry,
+    GpuProvenEntry,
+    ProofEntry,
+)
+from everstep.elastic.protocol.messages import Anomaly, Fence
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.proofs import (
+    ENOUGH_PROOFS,
+    ProofKind,
+    ProofsFound,
+    Scrutiny,
+    ScrutinyChanged,
+)
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId, FaultKind
+from everstep.health.formatting import counted
+
+TRIAL_STEPS: Final = 5
+"""This covers a step each for the order, the late reading of a check and the late commit."""
+WINDOWS_KEPT: Final = 30
+"""How many times longer than a single proof a proven GPU or a failed check is remembered."""
+FEW_PEERS: Final = 4
+GPUS_PER_FAULT: Final = 8192
+"""Each so many GPUs allow for one more faulty GPU in a day, at ten times the published rate."""
+REPLACE_IT: Final = "have it replaced, and add a spare meanwhile"
+REPORT_IT: Final = "run `everstep gpu-check`, and report its result to everstep's developers"
+
+
+def many(gpus: int, stages: int) -> int:
+    """Return how many GPUs must give proofs for the check itself to be in doubt.
+
+    A cause in the software may concern only the GPUs of one pipeline stage.
+    """
+    return 2 if gpus <= FEW_PEERS * stages else 3 + gpus // GPUS_PER_FAULT
+
+
+class Proofs:
+    """The proofs against the GPUs of `job`, and what follows from them."""
+
+    def __init__(
+        self, job: Job, policy: FailurePolicy, states: States, rollbacks: Rollbacks
+    ) -> None:
+        self._job = job
+        self._policy = policy
+        self._states = states
+        self._rollbacks = rollbacks
+        self._settings = job.anomalies.settings
+        self._seconds = self._settings.transient_window_seconds
+        self._seen: set[EntryId | None] = set()
+        self._proofs: list[ProofEntry] = []
+        """The proofs that still count, oldest first."""
+        self._proven: dict[str, GpuProvenEntry] = {}
+        self._off: dict[str, CheckOffEntry] = {}
+        self._transient_at = -math.inf
+        self._alone_in_replay: set[tuple[int, str]] = set()
+        """The GPUs that alone gave proofs while all ranks checked all products, by generation."""
+        self._fenced: set[Member] = set()
+        self._rolled_back = 0
+        self._told: Scrutiny | None = Scrutiny()
+        self._banned_for: object = None
+
+    @property
+    def _generation(self) -> int:
+        return max(self._job.plans, default=0)
+
+    # The evidence.
+
+    def recall(self, journaled: Journaled, now: float) -> None:
+        """Take over what earlier leaders and allocations have found."""
+        self._proofs = journaled.of(ProofEntry)
+        self._seen = {entry.identity for entry in self._proofs}
+        self._proven = {entry.gpu: entry for entry in journaled.of(GpuProvenEntry)}
+        for off in journaled.of(CheckOffEntry):
+            self._switch_off(off)
+        for failure in journaled.of(FailureEntry):
+            self.record_failure(failure)
+        anomalies = journaled.of(AnomalyEntry)
+        times = [it.diagnosed_at for it in anomalies if it.diagnosis == Diagnosis.TRANSIENT]
+        self._transient_at = max(times, default=-math.inf)
+        if times or self._seen:
+            self._told = None
+        self._forget_old(now)
+
+    def record(self, found: ProofsFound, now: float) -> list[Effect]:
+        """Journal the proofs that are news, and switch off a check that many GPUs fail."""
+        self._forget_old(now)
+        device = found.member.device
+        gpu = self._job.members.physical_names()[device]
+        result: list[Effect] = []
+        for number, proof in found.proofs.items():
+            entry = ProofEntry(
+                generation=found.generation,
+                device=str(device),
+                number=number,
+                gpu=gpu,
+                kind=proof.kind,
+                step=proof.step,
+                operation=proof.operation,
+                wrong=str(proof.wrong),
+                right=str(proof.right),
+                found_at=now,
+                found_in=max(proof.step, self._job.step_in_flight()),
+            )
+            if self._is_news(entry):
+                self._seen.add(entry.identity)
+                self._proofs.append(entry)
+                result += [entry, *self._doubt_check(entry.kind, now)]
+        return result
+
+    def _is_news(self, entry: ProofEntry) -> bool:
+        is_known = entry.identity in self._seen
+        is_settled = entry.kind in self._off or entry.gpu in self._proven
+        return not (is_known or is_settled or entry.gpu in self._with_enough(entry.kind))
+
+    def record_anomaly(self, anomaly: Anomaly) -> None:
+        """Check more after a transient error. Spare a GPU its trial if a replay has been one."""
+        if anomaly.diagnosis is Diagnosis.TRANSIENT:
+            self._transient_at = max(self._transient_at, anomaly.at)
+        elif anomaly.diagnosis is Diagnosis.PERSISTENT and len(anomaly.suspects) == 1:
+            self._alone_in_replay.add((anomaly.generation, str(anomaly.suspects[0].device)))
+
+    def record_failure(self, failure: FailureEntry) -> None:
+        """Forget a GPU that was removed for an injected fault, so that healing brings it back."""
+        if failure.kind != FaultKind.SDC or failure.fault is None:
+            return
+
+        def is_injected(entry: ProofEntry | GpuProvenEntry) -> bool:
+            return entry.device == failure.device and entry.generation <= failure.generation
+
+        self._proofs = [it for it in self._proofs if not is_injected(it)]
+        self._proven = {gpu: it for gpu, it in self._proven.items() if not is_injected(it)}
+
+    def _forget_old(self, now: float) -> None:
+        since = now - WINDOWS_KEPT * self._seconds
+        self._proofs = [it for it in self._proofs if it.found_at > now - self._seconds]
+        self._proven = {gpu: it for gpu, it in self._proven.items() if it.found_at > since}
+        self._off = {kind: it for kind, it in self._off.items() if it.found_at > since}
+
+    def _by_gpu(self, kind: str) -> dict[str, list[ProofEntry]]:
+        found = defaultdict(list)
+        for entry in self._proofs:
+            if entry.kind == kind:
+                found[entry.gpu].append(entry)
+        return found
+
+    def _with_enough(self, kind: str) -> dict[str, list[ProofEntry]]:
+        """Return the GPUs that stand out. Each other GPU with proofs raises the bar by two."""
+        found = self._by_gpu(kind)
+        return {gpu: it for gpu, it in found.items() if len(it) >= ENOUGH_PROOFS * len(found)}
+
+    # A check that is wrong.
+
+    def _doubt_check(self, kind: str, now: float) -> list[Effect]:
+        found = self._by_gpu(kind)
+        if len(found) < many(len(self._job.placed), self._job.shape.stages):
+            return []
+        devices = ", ".join(few(proofs[0].device for proofs in found.values()))
+        entry = CheckOffEntry(
+            generation=self._generation,
+            kind=kind,
+            gpus=tuple(found),
+            found_at=now,
+            reason=f"{len(found)} GPUs have failed it ({devices}), so it is probably wrong itself",
+        )
+        self._switch_off(entry)
+        return [entry]
+
+    def _switch_off(self, off: CheckOffEntry) -> None:
+        def stands(entry: ProofEntry | GpuProvenEntry) -> bool:
+            is_same = entry.kind == off.kind and entry.gpu in off.gpus
+            return not is_same or entry.found_at > off.found_at
+
+        self._off[off.kind] = off
+        self._proofs = list(filter(stands, self._proofs))
+        self._proven = {gpu: it for gpu, it in self._proven.items() if stands(it)}
+
+    # A GPU that is wrong.
+
+    def check(self, now: float) -> list[Effect]:
+        """Remove the GPUs whose trial is over, and keep the bans and the ranks up to date."""
+        job = self._job
+        self._forget_old(now)
+        result: list[Effect] = []
+        for kind in ProofKind:
+            for gpu, proofs in self._with_enough(kind).items():
+                if gpu not in self._proven and self._is_trial_over(proofs[-1]):
+                    result += self._convict(proofs, now)
+        self._update_bans()
+        scrutiny = self._scrutiny(now)
+        # A rank that is still starting might miss the order.
+        if scrutiny != self._told and job.phases.current is Phase.RUNNING:
+            self._told = scrutiny
+            result.append(Send(ScrutinyChanged(self._generation, scrutiny)))
+        return result
+
+    def _is_trial_over(self, last: ProofEntry) -> bool:
+        job = self._job
+        if job.plan is None or job.ending is not None or job.step_in_flight() >= job.shape.steps:
+            return False
+        if (last.generation, last.device) in self._alone_in_replay:
+            return True
+        first = last.found_in if last.generation == self._generation else job.plan.resume_step
+        return job.step_in_flight() >= first + TRIAL_STEPS
+
+    def _convict(self, proofs: list[ProofEntry], now: float) -> list[Effect]:
+        job = self._job
+        last = proofs[-1]
+        present = self._devices([last.gpu]).get(last.gpu)
+        device = present or DeviceId.parse(last.device)
+        worker = job.members.workers().get(device) if present else None
+        trains = worker in job.placed
+        is_needed = trains and not self._policy.can_spare({device}, now)
+        first = min(it.step for it in proofs)
+        wants_rollback = self._settings.on_correct_result == "rollback"
+        entry = self._proven[last.gpu] = GpuProvenEntry(
+            generation=self._generation,
+            device=str(device),
+            gpu=last.gpu,
+            kind=last.kind,
+            step=first,
+            last_step=max(last.step, job.step_in_flight()),
+            checkpoint=next((it.step for it in job.saves.usable if it.step < first), None),
+            is_needed=is_needed,
+            rolls_back=wants_rollback and trains and not is_needed,
+            found_at=now,
+            reason=f"{counted(len(proofs), 'proof')} of wrong results; {last.finding}",
+        )
+        if worker is None:
+            # An anomaly would blame whatever GPU has its number now.
+            return [entry]
+        entries: list[Effect] = [entry, _as_anomaly(entry, proofs[0].found_at)]
+        if is_needed:
+            return entries
+        self._fenced.add(worker)
+        return [Send(Fence(worker, FaultKind.SDC, entry.reason)), *entries]
+
+    def _devices(self, gpus: Collection[str]) -> dict[str, DeviceId]:
+        names = self._job.members.physical_names() if gpus else {}
+        return {name: device for device, name in names.items() if name in gpus}
+
+    def _update_bans(self) -> None:
+        """Ban each proven GPU under its present number, since a fence ends with the agent."""
+        known = self._job.members.changes, *self._proven, *self._off
+        if known == self._banned_for:
+            return
+        self._banned_for = known
+        wanted = list(self._bans())
+        bans = [it for it in self._policy.record.bans if it.remedy in (REPLACE_IT, REPORT_IT)]
+        for ban in bans:
+            if replace(ban, is_in_use=False) not in wanted:
+                self._policy.lift(ban)
+        for ban in wanted:
+            if not any(replace(it, is_in_use=False) == ban for it in bans):
+                self._policy.ban(ban)
+
+    def _bans(self) -> Iterator[Ban]:
+        seconds = WINDOWS_KEPT * self._seconds
+        for gpu, device in self._devices(self._proven).items():
+            # Until its worker is gone, the job would seem to need it.
+            if self._job.members.workers().get(device) not in self._fenced:
+                entry = self._proven[gpu]
+                yield Ban(
+                    subject=Subject.GPUS,
+                    source=Source.WRONG_RESULTS,
+                    reason="proofs that it computes wrongly",
+                    remedy=REPLACE_IT,
+                    devices=(str(device),),
+                    until=entry.found_at + seconds,
+                    generation=entry.generation,
+                )
+        for off in self._off.values():
+            yield Ban(
+                subject=Subject.FEATURE,
+                source=Source.BUG,
+                feature=f"the check of {off.kind}s",
+                reason=off.reason,
+                remedy=REPORT_IT,
+                until=off.found_at + seconds,
+                generation=max(1, off.generation),
+            )
+
+    # The next plan.
+
+    def prepare_plan(self, now: float) -> list[Effect]:
+        """Keep proven GPUs out of it, and under the policy `rollback` their doubtful steps too."""
+        # A replay's proofs stop the ranks at once, so no tick may have come since.
+        return self.check(now) + self._roll_back()
+
+    def _roll_back(self) -> list[Effect]:
+        generation = self._generation
+        due = [it for it in self._proven.values() if it.rolls_back and it.generation == generation]
+        if not due or self._rolled_back == generation:
+            return []
+        self._rolled_back = generation
+        entry = min(due, key=lambda it: it.step)
+        last = max(entry.last_step, self._states.committed)
+        # A few wrong products never justify starting the run over.
+        if not (self._states.before(entry.step) and self._job.anomalies.may_roll_back(last)):
+            return []
+        return self._rollbacks.abandon(entry.step, last, f"{entry.device} has computed wrongly")
+
+    def annotate_plan(self, plan: Plan, now: float) -> Plan:
+        """Tell the ranks of `plan` how closely to check."""
+        self._told = self._scrutiny(now)
+        return replace(plan, megatron=replace(plan.megatron, scrutiny=self._told))
+
+    def _scrutiny(self, now: float) -> Scrutiny:
+        first_steps = {it.gpu: it.step for it in reversed(self._proofs)}
+        is_open = not first_steps.keys() <= self._proven.keys()
+        latest = max((it.found_at for it in self._proven.values()), default=-math.inf)
+        # A proven GPU explains the transient errors before it.
+        is_unexplained = max(latest, now - self._seconds) < self._transient_at
+        return Scrutiny(
+            is_raised=is_open or is_unexplained,
+            off=tuple(kind for kind in ProofKind if kind in self._off),
+            doubtful_since=max(first_steps.values(), default=None),
+        )
+
+
+def _as_anomaly(entry: GpuProvenEntry, began_at: float) -> AnomalyEntry:
+    """Return the entry from which the summary, the report and the log of bad nodes learn of it."""
+    return AnomalyEntry(
+        id=f"{entry.generation}.{entry.step}.{entry.device}",
+        step=entry.step,
+        generation=entry.generation,
+        kind=entry.kind,
+        diagnosis=Diagnosis.PERSISTENT,
+        action=Remedy.CONTINUE if entry.is_needed else Remedy.FENCE,
+        device=entry.device,
+        began_at=began_at,
+        diagnosed_at=entry.found_at,
+        reason=entry.reason,
+    )

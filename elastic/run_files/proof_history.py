@@ -1,0 +1,32 @@
+"""The wrong results of a run's GPUs, from its journal. The module does no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from everstep.elastic.protocol.anomalies import Diagnosis
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry, GpuProvenEntry, ProofEntry
+
+
+@dataclass(slots=True)
+class ProofHistory:
+    """What status and metrics say about transient errors, proofs and proven GPUs."""
+
+    transient_errors: int = 0
+    proofs: int = 0
+    proven_gpus: int = 0
+    last_proof: ProofEntry | None = None
+    last_proven: GpuProvenEntry | None = None
+
+    def add(self, entry: JournalEntry) -> None:
+        """Account for a journal entry."""
+        match entry:
+            case AnomalyEntry(diagnosis=Diagnosis.TRANSIENT):
+                self.transient_errors += 1
+            case ProofEntry():
+                self.proofs += 1
+                self.last_proof = entry
+            case GpuProvenEntry():
+                self.proven_gpus += 1
+                self.last_proven = entry

@@ -1,0 +1,302 @@
+"""What the ranks' proofs of wrong results lead to, with the real reporter and controller."""
+
+import dataclasses
+from unittest.mock import Mock
+
+import pytest
+from builders import failed
+from megatron_stage import MegatronStage, shape_of
+from msgspec.structs import replace
+
+from everstep.elastic.config.numerics import RerunConfig
+from everstep.elastic.controller.results.proofs import TRIAL_STEPS, WINDOWS_KEPT
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import CheckOffEntry, GpuProvenEntry, ProofEntry
+from everstep.elastic.protocol.messages import Anomaly, Fence
+from everstep.elastic.protocol.proofs import Proof, ProofKind, ScrutinyChanged
+from everstep.elastic.run_files.proof_history import ProofHistory
+from everstep.health.events import DeviceId, FaultKind
+from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.megatron_loop.base.proofs import RAISED_SHARE, USUAL_SHARE, Proofs
+from everstep.trainer.views.event_text import describe
+
+FAULTY = DeviceId(1, 1)
+OTHER = DeviceId(2, 0)
+THIRD = DeviceId(0, 1)
+DAY = RerunConfig().transient_window_seconds
+any_leader = pytest.mark.parametrize("successors", [False, True], ids=["one", "many leaders"])
+
+
+class Job(MegatronStage):
+    """A job on these `hosts`, whose journal begins with the findings of an `earlier` one."""
+
+    def __init__(self, *args, hosts="abcd", earlier=None, **kwargs):
+        self._hosts = hosts
+        self._reporters = {}
+        self.step = 0
+        kept = ProofEntry | GpuProvenEntry | CheckOffEntry
+        entries = [it for it in earlier.effects if isinstance(it, kept)] if earlier else []
+        super().__init__(*args, journaled=Journaled(entries), **kwargs)
+
+    def record(self, node, **fields):
+        super().record(node, host=self._hosts[node], **fields)
+
+    def rank(self, device):
+        """Return the `Proofs` of a rank, which has got all orders so far."""
+        key = self.plan.generation, self.ready[device]
+        if key not in self._reporters:
+            given = {"spec.member": key[1], "config.rerun": self.reruns}
+            assignment = Mock(plan=self.plan, megatron=self.plan.megatron, **given)
+            link = Mock(send=lambda message: self.report(device.node, message))
+            self._reporters[key] = Proofs(assignment, link, Interruption())
+        for order in self.sent(ScrutinyChanged):
+            self._reporters[key].receive(order)
+        return self._reporters[key]
+
+    def prove(self, device, times=1, kind=ProofKind.PRODUCT):
+        for _ in range(times):
+            self.rank(device).report(Proof(kind, self.step, "a product", 512.0, 2.0))
+        self.wait()
+
+    def train(self, steps=TRIAL_STEPS):
+        for _ in range(steps):
+            self.commit(self.step)
+            self.step += 1
+            self.wait()
+
+    def recover(self):
+        self.answer()
+        self.run()
+        self.step = self.plan.resume_step
+
+    def obey_fence(self, **fields):
+        report = failed(self.sent(Fence)[-1].member, self.now)
+        self.fail(
+            replace(
+                report, failure=dataclasses.replace(report.failure, kind=FaultKind.SDC), **fields
+            )
+        )
+        self.recover()
+
+    def replayed(self, diagnosis, *devices):
+        found = AnomalyKind.GRAD_NORM, diagnosis, Remedy.REDO, tuple(map(self.ready.get, devices))
+        which = self.plan.generation, self.ranks[0], self.step, 3
+        stops = diagnosis is Diagnosis.PERSISTENT
+        self.report(0, Anomaly(*which, *found, "why", self.now, self.now, has_stopped=stops))
+
+    @property
+    def fenced(self):
+        return [fence.member.device for fence in self.sent(Fence)]
+
+    @property
+    def training(self):
+        return {member.device for member in self.ranks}
+
+    @property
+    def banned(self):
+        return [ban.what for record in self.sent(FailureRecord)[-1:] for ban in record.bans]
+
+    @property
+    def output(self):
+        entries = (it for it in self.effects if isinstance(it, JournalEntry))
+        return "\n".join(filter(None, map(describe, entries)))
+
+
+def convicted(**options):
+    """Return a job that has saved step 3, and whose GPU `FAULTY` gave two proofs in step 6."""
+    job = Job(**options)
+    job.train(4)
+    job.finalize(3)
+    job.train(2)
+    job.prove(FAULTY, 2)
+    job.train()
+    return job
+
+
+@any_leader
+def test_two_proofs_remove_the_gpu_and_the_job_resumes_from_its_last_commit(successors):
+    job = convicted(successors=successors)
+    assert job.fenced == [FAULTY]
+    (entry,) = job.entries("gpu_proven")
+    assert (entry["step"], entry["last_step"], entry["checkpoint"]) == (6, 11, 3)
+    (anomaly,) = job.entries("anomaly")
+    assert (anomaly["device"], anomaly["diagnosis"]) == (str(FAULTY), "persistent")
+    job.obey_fence()
+    assert job.plan.resume_step == 11 and FAULTY not in job.training
+    assert job.rank(THIRD).share == USUAL_SHARE and job.rank(THIRD).doubtful_since == 6
+    assert len(job.entries("proof")) == 2 and len(job.fenced) == 1
+
+
+def test_output_and_counts_have_the_values_the_gpu_and_the_doubtful_iterations():
+    job = convicted()
+    job.wait()
+    job.obey_fence()
+    assert "GPU node1/1 has computed wrongly: in iteration 7, a product gave 512.0 " in job.output
+    assert "spoiled iterations 7-12, after the checkpoint of iteration 4." in job.output
+    assert "The job needs" not in job.output
+    history = ProofHistory()
+    for effect in job.effects:
+        history.add(effect)
+    assert (history.proofs, history.proven_gpus, history.transient_errors) == (2, 1, 0)
+
+
+@any_leader
+def test_one_proof_only_makes_all_ranks_check_more_for_a_day(successors):
+    job = Job(successors=successors)
+    assert job.rank(OTHER).share == USUAL_SHARE
+    job.prove(FAULTY)
+    job.train(2 * TRIAL_STEPS)
+    assert not job.fenced and job.rank(OTHER).share == job.rank(FAULTY).share == RAISED_SHARE
+    job.now += DAY
+    job.train(1)
+    assert job.rank(OTHER).share == USUAL_SHARE and job.rank(OTHER).doubtful_since is None
+    job.prove(FAULTY)
+    job.train()
+    assert not job.fenced
+
+
+def test_proofs_of_two_kinds_do_not_add_up_since_one_error_may_cause_both():
+    job = Job()
+    for kind in ProofKind:
+        job.prove(FAULTY, kind=kind)
+    job.train()
+    assert not job.fenced
+
+
+@any_leader
+def test_transient_errors_raise_the_share_and_blame_nobody(successors):
+    job = Job(successors=successors)
+    for _ in range(10):
+        job.replayed(Diagnosis.TRANSIENT, FAULTY)
+        job.train(1)
+    assert job.rank(OTHER).share == RAISED_SHARE and not job.fenced and not job.banned
+
+
+@any_leader
+def test_a_check_that_many_gpus_fail_goes_off_and_spares_the_first_to_report(successors):
+    job = Job(successors=successors)
+    job.prove(FAULTY, 2)
+    job.train(TRIAL_STEPS - 1)
+    job.prove(OTHER)
+    job.train(2 * TRIAL_STEPS)
+    job.prove(THIRD)
+    job.train()
+    assert not job.fenced and job.plan.generation == 1
+    assert job.banned == ["the check of products"] and "blames no GPU" in job.output
+    rank = job.rank(FAULTY)
+    assert (rank.share, rank.is_on(ProofKind.RECOMPUTATION)) == (0, True)
+    assert Job(earlier=job).rank(FAULTY).share == 0
+
+
+def test_two_gpus_are_many_if_a_pipeline_stage_has_few():
+    job = Job(shape_of(tensor=1, stages=3, replicas=2), per_node=2)
+    job.prove(FAULTY, 2)
+    job.prove(OTHER, 2)
+    job.train()
+    assert job.entries("check_off") and not job.fenced
+
+
+def test_a_stray_proof_elsewhere_only_delays_the_removal():
+    job = Job()
+    job.prove(OTHER)
+    for _ in range(3):
+        job.prove(FAULTY)
+        job.train()
+    assert not job.fenced
+    job.prove(FAULTY)
+    job.train()
+    assert job.fenced == [FAULTY]
+
+
+@pytest.mark.parametrize("is_proof_first", [True, False])
+def test_proofs_from_a_replay_need_no_trial(is_proof_first):
+    job = Job()
+    job.train(2)
+    if is_proof_first:
+        job.prove(FAULTY, 2)
+    job.replayed(Diagnosis.PERSISTENT, FAULTY)
+    job.prove(FAULTY, 2)
+    assert job.fenced == [FAULTY]
+
+
+def test_the_next_allocation_avoids_the_gpu_under_its_new_number_until_it_is_forgotten():
+    earlier = convicted()
+    job = Job(earlier=earlier, hosts="bacd", now=2 * DAY)
+    assert DeviceId(0, 1) not in job.training and FAULTY in job.training and not job.fenced
+    job = Job(earlier=earlier, now=(WINDOWS_KEPT + 1) * DAY)
+    assert FAULTY in job.training and not job.banned
+
+
+def test_proofs_add_up_across_allocations():
+    earlier = Job()
+    earlier.train(100)
+    earlier.prove(FAULTY)
+    job = Job(earlier=earlier, hosts="bacd")
+    job.prove(DeviceId(0, 1))
+    job.train()
+    assert job.fenced == [DeviceId(0, 1)]
+
+
+@pytest.mark.parametrize("fault", [None, 1], ids=["real", "injected"])
+def test_a_new_worker_brings_the_gpu_back_only_after_an_injected_fault(fault):
+    job = convicted()
+    (fence,) = job.sent(Fence)
+    job.obey_fence(fault=fault)
+    job.train()
+    job.replace(fence.member)
+    job.wait()
+    assert job.banned == ([] if fault else [str(FAULTY)])
+    job.replace(job.kill(DeviceId(2, 1)))
+    job.recover()
+    assert (FAULTY in job.training) == bool(fault)
+
+
+@any_leader
+def test_a_job_that_needs_the_gpu_trains_on_until_a_spare_comes(successors):
+    shape = shape_of(tensor=1, stages=4, replicas=1)
+    job = convicted(shape=shape, per_node=2, spares=1, late=[2], successors=successors)
+    assert not job.fenced and job.plan.generation == 1 and job.banned == [str(FAULTY)]
+    assert "stays until another can replace it" in job.output
+    job.record(2)
+    job.wait()
+    job.recover()
+    assert job.plan.generation == 2 and FAULTY not in job.training
+
+
+@any_leader
+def test_the_policy_rollback_returns_to_the_checkpoint_before_the_proofs(successors):
+    job = convicted(reruns=RerunConfig(on_correct_result="rollback"), successors=successors)
+    job.obey_fence()
+    assert job.plan.resume_step == 4 and not job.plan.left_out and FAULTY not in job.training
+    job.train(10)
+    job.kill(OTHER)
+    job.recover()
+    assert job.plan.resume_step == 14
+
+
+def test_the_policy_rollback_never_starts_the_run_over_for_proofs():
+    job = Job(reruns=RerunConfig(on_correct_result="rollback"))
+    job.prove(FAULTY, 2)
+    job.train()
+    job.obey_fence()
+    assert job.plan.resume_step == TRIAL_STEPS
+
+
+def test_a_rank_sends_two_proofs_a_step_and_none_once_it_is_interrupted():
+    job = Job()
+    link = Mock()
+    assignment = Mock(megatron=job.plan.megatron)
+    proofs = Proofs(assignment, link, interruption := Interruption())
+    for step in (0, 0, 0, 0, 1):
+        proofs.report(Proof(ProofKind.PRODUCT, step, "a product", 1.0, 2.0))
+    interruption.set()
+    proofs.report(Proof(ProofKind.PRODUCT, 2, "a product", 1.0, 2.0))
+    assert [[*call.args[0].proofs] for call in link.send.call_args_list] == [[1], [1, 2], [2, 3]]
+
+
+def test_without_reruns_the_ranks_check_nothing():
+    rank = Job(reruns=RerunConfig(enabled=False)).rank(FAULTY)
+    assert rank.share == 0 and not any(map(rank.is_on, ProofKind))
