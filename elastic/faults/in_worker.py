@@ -55,7 +55,7 @@ class InjectedFault(RuntimeError):
 
 
 class Draws:
-    """Decides which microbatches the faults with a probability spoil in one plan.
+    """Decides which microbatches or products the faults with a probability spoil in one plan.
 
     The draws depend on the plan's `generation` and not on the step, so that a rerun gets new ones.
     They have their own generators, which neither the script nor a snapshot knows.
@@ -66,7 +66,7 @@ class Draws:
         self._generators: dict[int, Random] = {}
 
     def strikes(self, fault: Fault) -> bool:
-        """Return whether `fault` spoils the next microbatch. Without a probability, it does."""
+        """Return whether `fault` spoils the next one. Without a probability, it does."""
         if fault.id not in self._generators:
             seed = fault.argument("seed") or 0
             self._generators[fault.id] = Random(f"{seed} {fault.id} {self._generation}")

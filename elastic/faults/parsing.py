@@ -210,8 +210,13 @@ def _check_partition(fault: Fault) -> None:
 def _check_bitflip(fault: Fault) -> None:
     if not isinstance(fault.target, SlotTarget):
         raise FaultsError("target: The kind bitflip targets a GPU. Use {replica, slot}.")
-    if fault.phase is not None or fault.heal_at_step is not None:
+    if fault.phase is not None or (fault.heal_at_step is not None and not fault.lasts):
         raise FaultsError("phase, heal_at_step: A bit flips between two steps. Omit both fields.")
+    if fault.lasts and fault.text("state"):
+        raise FaultsError(
+            "args.state: With a probability, bits flip in the training's products. Omit the state."
+        )
+    _check_seed(fault)
 
 
 def _check_storage_fault(fault: Fault) -> None:
@@ -261,6 +266,10 @@ def _check_numerical_faults(fault: Fault) -> None:
         raise FaultsError(
             "args.persistent: A fault with a probability lasts until it is healed. Omit persistent."
         )
+    _check_seed(fault)
+
+
+def _check_seed(fault: Fault) -> None:
     if fault.argument("seed") is not None and not fault.argument("probability"):
         raise FaultsError("args.seed: This fault is not random. Add probability, or omit the seed.")
 
@@ -370,7 +379,7 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
         "The kind disk_slow needs a duration. Add args: {seconds: 2}.",
     ),
     FaultInjection.DISK_UNREADABLE: Kind(_check_storage_fault, STORAGE_ARGUMENTS),
-    FaultInjection.BITFLIP: Kind(_check_bitflip, ("state", "bit")),
+    FaultInjection.BITFLIP: Kind(_check_bitflip, ("state", "bit", "probability", "seed")),
     FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, NUMERICAL_ARGUMENTS),
     FaultInjection.SPIKE: Kind(
         _check_numerical_faults,

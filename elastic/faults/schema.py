@@ -109,6 +109,9 @@ class FaultInjection(StrEnum):
     """One bit of a master weight flips between two iterations, which simulates silent data
     corruption. The argument `bit` is from 0 to 31. A guest has no master weights.
 
+    With `probability: 0.1`, the bit flips instead in one element of every tenth matrix product that
+    Transformer Engine computes on the GPU, until the fault is healed. `seed` chooses other draws.
+
     With `state: product`, the GPU fails its burn-in matmul test regardless of `at_step`, and `heal`
     does not return it to the job."""
     NAN_LOSS = "nan_loss"

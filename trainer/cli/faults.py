@@ -83,7 +83,8 @@ def inject(
         typer.Option(
             metavar="KEY=VALUE",
             help="An argument of the fault, such as factor=1.3, code=95, or probability=0.01 for "
-            "a nan_loss or spike in that share of the microbatches. You can repeat this option.",
+            "a nan_loss or spike in that share of the microbatches, or a bitflip in that share of "
+            "the matrix products. You can repeat this option.",
         ),
     ] = None,
     yes: Yes = False,

@@ -30,6 +30,8 @@ from everstep.ntp.common.gpu_sleep import cycles_per_millisecond
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
 
 DEFAULT_BIT: Final = 20
+DEFAULT_PRODUCT_BIT: Final = 25
+"""A bit of the exponent, which changes a value by a factor of 16."""
 
 
 class RankFaults:
@@ -136,16 +138,26 @@ class RankFaults:
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
         """Inject a bit flip into the first master weight, if one is scheduled for `step`."""
-        if (fault := self._take(step, FaultInjection.BITFLIP)) is not None:
-            given = fault.argument("bit")
-            first = weights().detach().view(-1)[:1].view(torch.uint8)
-            byte, bit = divmod(DEFAULT_BIT if given is None else int(given), 8)
-            first[byte % len(first)] ^= 1 << bit
+        if (fault := self._take_bitflip(step, of_products=False)) is not None:
+            _flip(weights(), fault.argument("bit"), DEFAULT_BIT)
 
-    def _take(self, step: int, *kinds: FaultInjection) -> Fault | None:
+    def product_spoiler(self, step: int) -> Callable[[Tensor], None] | None:
+        """Return what flips a bit in some matrix products of `step`, if a fault asks for that."""
+        self._take_bitflip(step, of_products=True)
+        if (fault := next(self._lasts(step, FaultInjection.BITFLIP), None)) is None:
+            return None
+
+        def spoil(product: Tensor) -> None:
+            if self._strikes(fault):
+                _flip(product, fault.argument("bit"), DEFAULT_PRODUCT_BIT)
+
+        return spoil
+
+    def _take_bitflip(self, step: int, *, of_products: bool) -> Fault | None:
         if self._hook.is_empty:
             return None
-        return self._hook.take(kinds, self._assignment.place, step, self._now())
+        kinds, place = [FaultInjection.BITFLIP], self._assignment.place
+        return self._hook.take(kinds, place, step, self._now(), lambda it: it.lasts == of_products)
 
     def _lasts(self, step: int, *kinds: FaultInjection) -> Iterator[Fault]:
         for fault in self._lasting:
@@ -158,3 +170,10 @@ class RankFaults:
         )
         if fault.lasts:
             self._lasting.append(fault)
+
+
+def _flip(values: Tensor, given: float | None, default: int) -> None:
+    """Flip a bit of the first value, counted as in float32. A narrower type has the upper bits."""
+    first = values.data.view(-1)[:1].view(torch.uint8)
+    byte, bit = divmod(default if given is None else int(given), 8)
+    first[byte % len(first)] ^= 1 << bit

@@ -2,6 +2,8 @@
 
 import math
 import random
+import sys
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
@@ -105,6 +107,42 @@ def test_a_fault_spoils_the_output_or_the_gradients_inside_the_model(gradients_o
 def test_a_fault_spoils_the_first_of_several_outputs():
     outputs = torch.ones(()), torch.ones(())
     assert forward_pass(spike(), torch.nn.Identity(), lambda _, model: model(outputs)) == (8, 1)
+
+
+def flips(**args):
+    return fault_of(1, ENTRY | {"kind": "bitflip", "args": args})
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_a_bitflip_with_a_probability_spoils_products_below_their_check(monkeypatch, dtype):
+    def checked():
+        seen.append(checked.kernel()[0].tolist())
+
+    seen, checked.kernel = [], lambda: [torch.ones(2, dtype=dtype)]
+    extension = SimpleNamespace(generic_gemm=checked)
+    monkeypatch.setitem(sys.modules, "transformer_engine_torch", extension)
+    points = fault_points.FaultPoints(rank_with(flips(probability=1)), 2)
+    for step in 2, 3, 4:
+        points.in_schedule(lambda forward_step_func: checked(), step)(forward_step_func=checked)
+    checked()
+
+    assert seen == [[1, 1], [1 / 16, 1], [1 / 16, 1], [1, 1]]
+
+
+def test_a_bitflip_spoils_either_a_weight_or_products():
+    weight = torch.ones(1)
+    rank_with(flips(probability=1)).flip_bit(3, lambda: weight)
+    assert weight == 1
+
+    rank = rank_with(flips(bit=31))
+    assert rank.product_spoiler(3) is None
+    rank.flip_bit(3, lambda: weight)
+    assert weight == -1
+
+
+def test_a_bitflip_with_a_probability_has_no_state():
+    with pytest.raises(FaultsError, match="Omit the state"):
+        flips(probability=0.1, state="product")
 
 
 def test_the_arguments_of_a_command_line_reach_the_ranks():

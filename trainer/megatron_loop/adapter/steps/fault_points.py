@@ -5,10 +5,13 @@ While no fault is due, this module touches neither the GPU nor the model.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial, wraps
 from itertools import count
 from typing import Any, Protocol
+from unittest.mock import patch
 
 from torch import Tensor, nn
 
@@ -47,6 +50,9 @@ class FaultInjector(Protocol):
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
         """Flip a bit of the master `weights`, if a bitflip fault is due."""
+
+    def product_spoiler(self, step: int) -> Callable[[Tensor], None] | None:
+        """Return what each matrix product of `step` must pass, if a fault makes some wrong."""
 
 
 class FaultPoints:
@@ -89,7 +95,8 @@ class FaultPoints:
         kwargs["forward_step_func"] = self._with_faults(kwargs["forward_step_func"])
         if self._injector.is_due(FaultPhase.BACKWARD, self._step, self._run):
             self._hook_backward(kwargs["model"][0], kwargs["num_microbatches"])
-        losses = schedule(*args, **kwargs)
+        with _in_products(self._injector.product_spoiler(self._step)):
+            losses = schedule(*args, **kwargs)
         # The first two have fired by now, unless a CUDA graph has replayed the passes.
         for phase in FaultPhase.FORWARD, FaultPhase.BACKWARD, FaultPhase.GRAD_SYNC:
             self._fire(phase)
@@ -174,6 +181,25 @@ class FaultPoints:
         if self._unfinalized is not None:
             for moment in moments:
                 self._injector.fire(FaultPhase.CHECKPOINT, self._unfinalized, moment=moment)
+
+
+def _in_products(spoil: Callable[[Tensor], None] | None) -> AbstractContextManager[object]:
+    """Return a context in which Transformer Engine's products pass `spoil` before any check."""
+    extension = sys.modules.get("transformer_engine_torch")
+    if spoil is None or (outermost := getattr(extension, "generic_gemm", None)) is None:
+        return nullcontext()
+    is_checked = hasattr(outermost, "kernel")
+    owner, name = (outermost, "kernel") if is_checked else (extension, "generic_gemm")
+    kernel = getattr(owner, name)
+
+    def multiply(*args: Any, **named: Any) -> Any:
+        results = kernel(*args, **named)
+        product = results[0]
+        if type(product) is Tensor and product.is_contiguous() and product.numel():
+            spoil(product)
+        return results
+
+    return patch.object(owner, name, multiply)
 
 
 def _unwrapped(chunk: nn.Module) -> nn.Module:
