@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from everstep.elastic.planning.protection import Obstacles
-from everstep.elastic.protocol.anomalies import Remedy
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.checkpoints import (
@@ -353,6 +353,8 @@ def _of_anomalies(entry: JournalEntry) -> str | None:
             return f"WARNING: GPU {entry.device} is faulty, and {fate}. {doubt}"
         case AnomalyEntry() if entry.kind in tuple(ProofKind):
             return None
+        case AnomalyEntry(diagnosis=Diagnosis.TRANSIENT, action=Remedy.REDO):
+            return f"WARNING: Transient error: {spike_of(entry)}"
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES:
             return f"WARNING: Spike: {spike_of(entry)}"
     return None

@@ -44,6 +44,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
 from everstep.trainer.megatron_loop.adapter.in_place import switches
 from everstep.trainer.megatron_loop.adapter.products.products import Products
+from everstep.trainer.megatron_loop.adapter.replay.taped_steps import TapedSteps
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
@@ -75,6 +76,7 @@ from everstep.trainer.megatron_loop.rank.peaks import Peaks
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.reruns.gate import RerunGate, Withheld
+from everstep.trainer.megatron_loop.reruns.replays import Replays
 from everstep.trainer.megatron_loop.reruns.reruns import Reruns
 from everstep.trainer.megatron_loop.snapshots.own_state import OwnState
 from everstep.trainer.megatron_loop.snapshots.replica_states import ReplicaStates
@@ -213,6 +215,12 @@ class StepCoordinator:
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early, votes)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
+        # Guests take part in the reduction of gradients, and cannot replay it.
+        if assignment.config.rerun.enabled and not assignment.plan.guests:
+            replays = Replays(
+                assignment, watch, votes, self._products, self._reruns, lambda: self._reports.newest
+            )
+            hooks.attach(TapedSteps(replays, self._reruns.evidence.local))
         self._judges_losses = assignment.config.rerun.judges_losses
         self._gate = RerunGate(assignment, self._reruns, self)
         self._first_iteration = FirstIterationTimer(assignment)

@@ -7,7 +7,7 @@ it has others, and resumes from a snapshot before the step. The ranks then learn
 
 from __future__ import annotations
 
-from typing import Final, NoReturn, Protocol
+from typing import NoReturn, Protocol
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.messages import Anomaly, StepDone
@@ -21,14 +21,13 @@ from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits
 from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, RerunVerdict, Run, diagnose
 from everstep.trainer.megatron_loop.reruns.evidence import GuestResults, ReplicaEvidence
+from everstep.trainer.megatron_loop.reruns.named_ranks import NamedRanks
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.trigger import HUGE_RISE
 
-_KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
-MAX_RANKS_NAMED: Final = 8
 BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE, BY_REPLAYS, BY_RERUN = range(5)
 """The numbers of a step's anomalies. The controller keeps the first report with each number."""
 
@@ -54,7 +53,7 @@ class Progress(Protocol):
 
 
 class Reruns:
-    """Handles the anomalies that Megatron's checks and the loss curve show.
+    """Handles the anomalies that replays, Megatron's checks and the loss curve show.
 
     It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
     """
@@ -116,6 +115,30 @@ class Reruns:
             return found
         reason = "; ".join(filter(None, (found.reason, evidence)))
         return found._replace(suspects=suspects, reason=reason)
+
+    def _commit_before(self, step: int) -> int:
+        """Commit what precedes the running step, and return the first step that may be corrupt."""
+        before = self._steps.newest_reading()
+        self._steps.commit_pending()
+        return before.first if before and before.kind else step
+
+    # Replays. All ranks must call these, before the step's update.
+
+    def step_kept(self, step: int, found: RerunVerdict) -> None:
+        """Note why a spike stays, for the policy and for its report."""
+        self._replayed[step] = found
+
+    def step_redone(self, step: int, kind: AnomalyKind, found: RerunVerdict) -> None:
+        """Report an error that has been corrected."""
+        if self._assignment.reports_for_all:
+            self._report(step, BY_REPLAYS, kind, found, step, stops=False)
+
+    def step_spoiled(self, step: int, kind: AnomalyKind, found: RerunVerdict) -> NoReturn:
+        """Abandon a step that a faulty GPU has computed."""
+        sound_before = self._commit_before(step)
+        if self._assignment.reports_for_all:
+            self._report(step, BY_REPLAYS, kind, found, sound_before)
+        self._watch.await_end()
 
     # The loss curve.
 
@@ -189,26 +212,25 @@ class Reruns:
         """Report the anomaly of a step, if any. If Megatron would exit, this never returns."""
         step, finding, _ = checked
         pending_rerun = self._pending_at(step)
-        sound_before = step
         # A rerun has passed only once `step_logged` has seen its loss.
         if finding is Finding.PASSED and (pending_rerun is None or self._judges_losses):
             return
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
-        if ends:
-            if (before := self._steps.newest_reading()) and before.kind:
-                sound_before = before.first
-            self._steps.commit_pending()
+        sound_before = self._commit_before(step) if ends else step
         # Even a step that has passed needs the vote, which proves that no abort has spoiled it.
-        kind, ranks = self._agree(checked)
+        ballot = NamedRanks.ballot(self._assignment.rank, checked.rejected)
+        flags = self._steps.votes.cast(f"rerun {step}", ballot).result().flags
+        ranks = NamedRanks.of(flags, self._assignment.plan)
+        kind = ranks.kind
         if pending_rerun is not None and finding is Finding.PASSED:
             kind = pending_rerun.kind
-        run = self._run(step, kind if ends else None, (*ranks.values(),))._replace(finding=finding)
+        run = self._run(step, kind if ends else None, ranks.members)._replace(finding=finding)
         if (found := diagnose(run, pending_rerun)) is not None:
             found = self._narrowed(self._policy.applied_to(found, step, may_apply=False), kind)
         if found is not None and self._assignment.reports_for_all:
-            if ranks:
+            if ranks.workers:
                 found = found.after(
-                    f"Megatron rejected a result of iteration {step + 1} on {_listed(ranks)}"
+                    f"Megatron rejected a result of iteration {step + 1} on {ranks}"
                 )
             self._report(step, BY_CHECKS, kind, found, sound_before, run.seen)
         if ends:
@@ -232,19 +254,6 @@ class Reruns:
         self._report(step, BY_WEIGHT_HASHES, AnomalyKind.WEIGHTS, found, sound_before)
         self._watch.await_end()
 
-    def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
-        """Poll all ranks, and return the worst kind of anomaly and the ranks that reported one."""
-        assignment = self._assignment
-        plan = self._assignment.plan
-        # Guests do not run Megatron's checks, and cast no votes.
-        members = dict(
-            sorted((plan.megatron_rank(at), worker) for at, worker in plan.whole_placement)
-        )
-        own = [checked.rejected.value, str(assignment.rank)] if checked.rejected else []
-        flags = self._steps.votes.cast(f"rerun {checked.step}", own).result().flags
-        kind = next((kind for kind in _KINDS if kind.value in flags), AnomalyKind.SPIKE)
-        return kind, {rank: member for rank, member in members.items() if str(rank) in flags}
-
     def _report(
         self,
         step: int,
@@ -253,6 +262,8 @@ class Reruns:
         found: RerunVerdict,
         sound_before: int,
         seen: WrongRun | None = None,
+        *,
+        stops: bool = True,
     ) -> None:
         spec = self._assignment.spec
         generation = self._assignment.plan.generation
@@ -261,13 +272,7 @@ class Reruns:
             began_at=self._steps.step_began,
             at=spec.clock.now(),
             sound_before=sound_before,
-            has_stopped=found.stops_ranks,
+            has_stopped=stops and found.stops_ranks,
             seen=seen,
         )
         self._link.send(anomaly)
-
-
-def _listed(ranks: dict[int, Member]) -> str:
-    named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
-    more = [f"{len(named) - MAX_RANKS_NAMED} more"] if len(named) > MAX_RANKS_NAMED else []
-    return ", ".join([*named[:MAX_RANKS_NAMED], *more])

@@ -278,6 +278,16 @@ class RankMonitor:
         yield
         self.show(before)
 
+    @contextmanager
+    def replaying(self) -> Iterator[None]:
+        """Give the `with` block Megatron's timeout, since passes without reads show no progress."""
+        began, self._in_step_since = self._in_step_since, None
+        self._log.note_progress()
+        self._report_patience()
+        yield
+        self._log.note_progress()
+        self._in_step_since = began
+
     def set_after_training(self, is_after: bool) -> None:
         """Report whether the script is doing its own work after Megatron's."""
         self._log.note_progress()
