@@ -33,6 +33,7 @@ OURS, EMULATOR, PROBE, MEGATRON = "everstep", "emulator", "probe", "Megatron"
 WRAPPED: Final = {
     "forward_backward_no_pipelining",
     "main.<locals>.forward_step",
+    "_loss",
     "DotProductAttention.forward",
     "TEDotProductAttention.forward",
     "RowParallelLinear.forward",

@@ -7,10 +7,11 @@ original, so whatever refers to them stays valid.
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any, Final
 
@@ -19,12 +20,12 @@ import torch
 from torch import Tensor, nn
 
 from everstep.trainer.megatron_loop.adapter import origins
+from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of
 from everstep.trainer.megatron_loop.adapter.replay import generators
-from everstep.trainer.megatron_loop.adapter.replay.own_code import is_own
 
 DEEPEST: Final = 5
 MOST_ITEMS: Final = 1000
-"""The length beyond which a container is taken for data, and is not searched."""
+"""The most objects that are searched below one root. A longer container is taken for data."""
 SMALL_BYTES: Final = 1 << 20
 _PLAIN: Final = frozenset((bool, int, float, str, type(None)))
 _OF_TORCH: Final = frozenset(vars(nn.Module())) - {"_buffers"}
@@ -59,8 +60,10 @@ class State:
         self._others: list[tuple[Any, Any]] = []
         self._found: list[Tensor] = []
         for module in modules:
+            self._most_seen = len(self._seen) + MOST_ITEMS
             self._add_dict(vars(module), DEEPEST, skipped=_OF_TORCH)
         for root in roots:
+            self._most_seen = len(self._seen) + MOST_ITEMS
             self._add(root, DEEPEST)
         self._versions = [it._version for it in self._found]
         self._copies = _copies_of([*self._found, *tensors], on_host=is_complete)
@@ -100,7 +103,7 @@ class State:
         """Copy what `value` holds, and return whether a reference to it may be kept."""
         if isinstance(value, Tensor):
             return self._add_tensor(value)
-        if not depth or id(value) in self._seen:
+        if not depth or id(value) in self._seen or len(self._seen) > self._most_seen:
             return True
         self._seen.add(id(value))
         if isinstance(value, dict):
@@ -120,8 +123,8 @@ class State:
                 self._add(part, depth)
         elif isinstance(value, FunctionType):
             self._add_function(value, depth - 1)
-        elif isinstance(value, SimpleNamespace) or _is_own_object(value):
-            self._add_dict(vars(value), depth - 1, skipped=_OF_TORCH)
+        elif isinstance(value, SimpleNamespace) or _is_users(type(value).__module__):
+            self._add_dict(globals_of(value), depth - 1, skipped=_OF_TORCH)
         return True
 
     def _add_tensor(self, tensor: Tensor) -> bool:
@@ -167,7 +170,7 @@ class State:
     def _add_function(self, function: FunctionType, depth: int) -> None:
         if wrapped := vars(function).get("__wrapped__"):
             self._add(wrapped, depth + 1)
-        if not is_own(function) or origins.is_transparent(function):
+        if not _is_users(str(function.__globals__.get("__name__"))):
             return
         self._add_dict(function.__globals__, depth, keys=origins.words_in(function.__code__)[0])
         self._add(function.__defaults__, depth)
@@ -178,8 +181,11 @@ class State:
                     self._others.append((cell, cell.cell_contents))
 
 
-def _is_own_object(value: object) -> bool:
-    return not isinstance(value, type) and is_own(type(value)) and hasattr(value, "__dict__")
+@cache
+def _is_users(module: str) -> bool:
+    """Return False for an installed library, whose threads may be changing its variables."""
+    file = globals_of(sys.modules.get(module)).get("__file__")
+    return module not in sys.modules or Owners().is_forgotten(module, file)
 
 
 def _copies_of(

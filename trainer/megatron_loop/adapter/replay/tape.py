@@ -89,7 +89,7 @@ class Sizes:
 
 
 class Tape:
-    """The recording of a step, which may keep `most_bytes` of GPU memory.
+    """The recording of a step, which may keep `most_bytes` of memory.
 
     The model's code may draw from the `generators`, besides those of the GPU.
     """
@@ -121,11 +121,9 @@ class Tape:
         """Run the `script`'s forward step."""
         if iterator is not None and not any(iterator is it for it in self._iterators):
             self.give_up(Obstacle.OTHER_SCHEDULE)
-        self._calls = calls = []
-        self._returned = None
         result, loss_function = script(iterator, *args, **kwargs)
-        returned: tuple[Any, _Kept] | None = self._returned
-        self._returned = None
+        calls, returned = self._calls, self._returned
+        self._calls, self._returned = [], None
         if len(calls) != 1 or returned is None:
             self.give_up(Obstacle.NOT_ONE_CALL)
             return result, loss_function
@@ -209,7 +207,7 @@ class Tape:
         return first
 
     def _bytes_of(self, tensors: list[Tensor]) -> int:
-        """Return the GPU memory that the tape would keep for `tensors`, besides what it has."""
+        """Return the memory that the tape would keep for `tensors`, besides what it has."""
         sizes = {id(_whole(it)): _bytes(it) for it in tensors}
         size = sum(sizes[it] for it in sizes.keys() - self._counted)
         self._counted.update(sizes)
@@ -239,7 +237,7 @@ class Tape:
                 output.register_hook(partial(_keep_gradient, entry.gradients, number))
         ends = {it.grad_fn for it in outputs}
         loss, *entry.tokens, _ = result = function(*args, **kwargs)
-        if _bypasses(loss, ends):
+        if not outputs or _bypasses(loss, ends):
             self.give_up(Obstacle.BYPASSED)
         elif not (kept := _Kept(function)).has_graph and sum(map(_bytes, kept.tensors)) < LARGE:
             # Only a wrong output needs the function, so a large one must not fill the tape.
@@ -255,7 +253,7 @@ def _keep_gradient(gradients: dict[int, Tensor], number: int, gradient: Tensor |
 
 def _loss_with(gradients: dict[int, Tensor], outputs: list[Tensor]) -> Tensor:
     """Return a loss whose backward pass gives the `outputs` these `gradients`."""
-    loss = torch.zeros((), device="cuda")
+    loss = outputs[0].new_zeros(())
     for number, gradient in gradients.items():
         outputs[number].register_hook(lambda _, it=gradient: it.clone())
         loss = loss + outputs[number].sum()
@@ -308,8 +306,8 @@ def _whole(tensor: Tensor) -> Tensor:
 
 
 def _bytes(tensor: Tensor) -> int:
-    """Return the GPU memory that a reference to `tensor` keeps."""
-    return _whole(tensor).numel() * tensor.element_size() if tensor.is_cuda else 0
+    """Return the memory that a reference to `tensor` keeps."""
+    return _whole(tensor).numel() * tensor.element_size()
 
 
 def _versions(tensors: list[Tensor]) -> list[int]:
