@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from ctypes import Structure, byref, c_uint8, c_uint32, c_void_p, cast, sizeof
+from importlib.util import find_spec
 from typing import Any
 from uuid import UUID
 
@@ -80,6 +81,7 @@ class Nvml:
     def __init__(self, names: DeviceNames) -> None:
         self.names = names
         self._nvml: Any = None
+        self._is_installed = True
         self.handles: dict[str, Any] = {}
         self.missing: set[str] = set()
         self.denied: set[str] = set()
@@ -96,10 +98,12 @@ class Nvml:
             return self._nvml
         # The older pynvml package warns whenever it is installed, even if it is not used.
         warnings.filterwarnings("ignore", "The pynvml package is deprecated", FutureWarning)
-        try:
-            import pynvml
-        except ImportError:
-            raise ProbeAbsent("nvidia-ml-py is not installed. Install everstep[nvidia].") from None
+        # Each further attempt would search Python's path, which may be on shared storage.
+        self._is_installed = self._is_installed and find_spec("pynvml") is not None
+        if not self._is_installed:
+            raise ProbeAbsent("nvidia-ml-py is not installed. Install everstep[nvidia].")
+        import pynvml
+
         try:
             pynvml.nvmlInit()
             count = pynvml.nvmlDeviceGetCount()
