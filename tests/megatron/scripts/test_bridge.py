@@ -20,7 +20,7 @@ from tests.megatron.support.bridge_jobs import (
 )
 from tests.megatron.support.disturbances import lose_memory_with_workers, signal_the_job
 from tests.megatron.support.jobs import check_in_place, check_same_bits, kill
-from tests.megatron.support.kernels import launched, pin_before_first_copy
+from tests.megatron.support.kernels import NO_CHECKS, launched, pin_before_first_copy
 from tests.megatron.support.updates import run_with, update
 
 
@@ -47,7 +47,7 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
 
 @pytest.mark.chaos
 def test_an_undisturbed_recipe_launches_what_stock_bridge_does(stock, tmp_path):
-    job = run_recipe(tmp_path, patches=[pin_before_first_copy], traces=True)
+    job = run_recipe(tmp_path, patches=[pin_before_first_copy], settings=[NO_CHECKS], traces=True)
     reference = stock(ranks=2, traces=True, **STOCK)
     check_same_bits(job, reference)
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):

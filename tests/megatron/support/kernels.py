@@ -1,5 +1,8 @@
 """Compares the kernels that a job launches with stock Megatron's."""
 
+NO_CHECKS = "rerun.enabled=false"
+"""The setting without which the checks for wrong results launch kernels of their own."""
+
 
 def launched(operators):
     """All but the copies to the host on other streams than the default one, which are counted.

@@ -46,7 +46,11 @@ class Model:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Learn from the `with` block, which runs the passes, which modules they change."""
-        before = [dict(vars(it)) for it in self._modules]
+        # A reference to an activation of the previous step would take memory from this one.
+        before = [
+            {key: it for key, it in vars(module).items() if not _is_activation(it)}
+            for module in self._modules
+        ]
         yield
         own = set(self._own.modules)
         self._changing = [
@@ -97,6 +101,10 @@ class Model:
                         yield bucket.grad_data
             for buffer in chunk.buffers + chunk.expert_parallel_buffers:
                 yield from getattr(buffer, "extra_main_grads", ())
+
+
+def _is_activation(value: object) -> bool:
+    return type(value) is Tensor and value.requires_grad
 
 
 def _trackers() -> Iterator[object]:

@@ -134,11 +134,9 @@ class State:
         is_large = tensor.requires_grad or tensor.numel() * tensor.element_size() > SMALL_BYTES
         if is_large and not self._is_complete:
             return False
-        is_plain = type(tensor) is Tensor and tensor.layout is torch.strided
-        if is_plain and id(tensor) not in self._seen and tensor.is_contiguous():
+        if id(tensor) not in self._seen and _can_be_written(tensor):
             self._seen.add(id(tensor))
-            if not (tensor.requires_grad or tensor.is_inference() or tensor.is_meta):
-                self._found.append(tensor)
+            self._found.append(tensor)
         return True
 
     def _add_dict(
@@ -186,6 +184,17 @@ def _is_users(module: str) -> bool:
     """Return False for an installed library, whose threads may be changing its variables."""
     file = globals_of(sys.modules.get(module)).get("__file__")
     return module not in sys.modules or Owners().is_forgotten(module, file)
+
+
+def _can_be_written(tensor: Tensor) -> bool:
+    return (
+        type(tensor) is Tensor
+        and tensor.layout is torch.strided
+        and tensor.is_contiguous()
+        and not (tensor.requires_grad or tensor.is_inference() or tensor.is_meta)
+        # Offloading frees the memory of a tensor that keeps its shape.
+        and tensor.untyped_storage().nbytes() >= tensor.nbytes
+    )
 
 
 def _copies_of(
