@@ -6,7 +6,8 @@ recorder buffers the lines, the leader retries every `RETRY_SECONDS`, and its li
 once a minute.
 
 Unlike the store, files have no guard against an old leader. So `write` takes the event loop's time
-until which the leader has claimed them (`election`), and starts no line after that time.
+until which the leader has claimed them (`election`), and starts no line after that time. The last
+writes of a job may take minutes, so `conclude` renews the claim itself.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry
@@ -38,6 +39,9 @@ END_SECONDS = 10.0
 """The least time allowed for the remaining writes when the job has ended."""
 SUMMARY_SECONDS = 60.0
 """The time allowed for the summary, which reads all steps if they are not in a cache yet."""
+
+Claim = Callable[[], Awaitable[float]]
+"""A function that claims the run's files, and returns the event loop time at which that ends."""
 
 _log = logging.getLogger(__name__)
 
@@ -85,10 +89,13 @@ class BackgroundWrites:
         else:
             self._succeeded()
 
-    async def conclude(self, patience: Callable[[], float] = lambda: 0.0) -> str | None:
+    async def conclude(
+        self, claim: Claim, patience: Callable[[], float] = lambda: 0.0
+    ) -> str | None:
         """Write the remaining lines and the run's summary. Return why lines are unwritten.
 
         `patience` returns the seconds for which a write may be blocked, which a signal may lower.
+        Raises GuardFailed if the leadership is lost, which leaves the rest to the next leader.
         """
         if self._attempt is not None:
             waited = await self._outwait(self._attempt, patience)
@@ -99,16 +106,34 @@ class BackgroundWrites:
         if self._failing_since is not None:
             # If the journal is writable now, it records which lines were dropped.
             self._succeeded()
-        last = in_thread(self._recorder.write)
-        waited = await self._outwait(last, patience)
-        if not last.done():
-            return f"the final write did not finish within {waited:.0f} s"
+        last = asyncio.create_task(self._write_rest(claim))
         try:
+            waited = await self._outwait(last, patience)
+            if not last.done():
+                return f"the final write did not finish within {waited:.0f} s"
             last.result()
         except OSError as error:
             return str(error)
+        finally:
+            last.cancel()
+        # It needs no claim, because it replaces its file at once with what the others say.
         await self._summarize()
         return None
+
+    async def _write_rest(self, claim: Claim) -> None:
+        """Write all buffered lines, and keep the files claimed for as long as that takes."""
+
+        def is_claimed() -> bool:
+            return self._loop.time() < leads_until
+
+        while True:
+            leads_until = await claim()
+            attempt = in_thread(self._recorder.write, is_claimed)
+            while not (await asyncio.wait([attempt], timeout=INTERVAL_SECONDS))[0]:
+                leads_until = await claim()
+            attempt.result()
+            if not self._recorder.waiting:
+                return
 
     async def _outwait(self, write: asyncio.Future[None], patience: Callable[[], float]) -> float:
         """Wait for one of the last writes, and return the seconds spent."""

@@ -209,7 +209,7 @@ class Candidate:
                 recorder.record(self._clock.now(), news)
                 writes = BackgroundWrites(recorder, self._clock.now)
                 if isinstance(news, Finish):
-                    return await writes.conclude() is None
+                    return await writes.conclude(leadership.claim_files) is None
                 await writes.write(await leadership.claim_files())
                 return not recorder.waiting
             finally:
@@ -275,7 +275,7 @@ class Candidate:
                 await term.conclude(finish)
             if self._save is not None:
                 await self._save.finish(recorder.journaled)
-            problem = await writes.conclude(lambda: self.last_write_seconds)
+            problem = await writes.conclude(leadership.claim_files, lambda: self.last_write_seconds)
         finally:
             recorder.abandon()
         if problem is None or lacks_only_summary:

@@ -43,9 +43,15 @@ class Leadership:
         self._claimed_at = -math.inf
 
     async def claim_files(self) -> float:
-        """Return the event loop time before which no successor opens files. Raises GuardFailed."""
-        now = asyncio.get_running_loop().time()
-        if now >= self._claimed_at + self._claim_seconds / 2:
+        """Return the event loop time before which no successor opens files. Raises GuardFailed.
+
+        A claim that an outage has used up is made once more. A store that is always so slow must
+        not hold up the leader's orders, so the time may then be over, and the lines wait.
+        """
+        for _ in range(2):
+            now = asyncio.get_running_loop().time()
+            if now < self._claimed_at + self._claim_seconds / 2:
+                break
             self._claims += 1
             value = b"%d.%d" % (self.guard.revision, self._claims)
             await self._store.put(self._key, value, guard=self.guard)

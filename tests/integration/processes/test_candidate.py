@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from builders import devices_of, failed, step_done
@@ -403,6 +404,23 @@ def test_a_leader_that_does_not_know_that_another_leads_leaves_the_files_alone(
     asyncio.run(main())
     failures = [entry for entry in journal(tmp_path) if entry["event"] == "failure"]
     assert [entry["member"] for entry in failures] == [str(member)]
+
+
+def test_a_leader_that_is_replaced_at_the_end_leaves_the_journal_to_its_successor(tmp_path):
+    async def main():
+        store = MemoryStore()
+        first, second = (Standby(store, tmp_path, 0.2).candidate for _ in range(2))
+
+        async def be_replaced(_journaled):
+            await store.delete(leader_key("job"))
+            await second.run()
+
+        first._save = Mock(finish=be_replaced)
+        first.stop(StopRequested("enough"))
+        return await asyncio.wait_for(first.run(), TIMEOUT_SECONDS)
+
+    assert asyncio.run(main()).outcome == "interrupted"
+    assert [entry["event"] for entry in journal(tmp_path)].count("finish") == 1
 
 
 class Connections:

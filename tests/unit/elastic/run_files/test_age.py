@@ -9,6 +9,7 @@ import re
 import threading
 from pathlib import Path
 from statistics import fmean, median
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -150,7 +151,8 @@ def test_a_summary_that_fails_or_hangs_leaves_the_outcome(tmp_path, monkeypatch,
     async def conclude():
         recorder = journal.Recorder(tmp_path, "job", {}, lambda _: None)
         recorder.record(1.0, Finish("completed", "all is done"))
-        return await background_writes.BackgroundWrites(recorder, lambda: 1.0).conclude()
+        writes = background_writes.BackgroundWrites(recorder, lambda: 1.0)
+        return await writes.conclude(AsyncMock(return_value=math.inf))
 
     monkeypatch.setattr(journal, "summarize", fail)
     if error is None:
