@@ -100,16 +100,17 @@ class RollCall:
 
     async def overdue(self) -> list[Life]:
         """Return the awaited agents that have fallen silent, or have had their time."""
-        if not self._absent:
+        for life in self._looks:
+            self._looks[life] += 1
+        if not self._due():
             return []
-        # The leader's watch may lag behind the agents' return.
+        # The leader's watch may lag behind the agents' return. All records are megabytes in a large
+        # job, so they are read only before an agent is given up.
         found = await self._store.get_prefix(job_prefix(self._job) + AGENTS)
         for life, revision in list(self._absent.items()):
-            self._looks[life] += 1
             if found.revision >= revision and self._is_registered(life, found):
                 self.record_present(life)
-        most = self._lease_seconds / LOOK_SECONDS
-        return [it for it, looks in self._looks.items() if looks > most or not self.answers(it)]
+        return self._due()
 
     async def drop(self, life: Life) -> None:
         """Delete an agent's permit, and then its record, unless a later life has replaced that."""
@@ -137,11 +138,26 @@ class RollCall:
                     self.record_absent(life, found.revision)
             if not self._absent:
                 return found
-            while self._absent:
-                await asyncio.sleep(LOOK_SECONDS)
-                for life in await self.overdue():
-                    await self.drop(life)
+            following = asyncio.create_task(self._follow_returns(found.revision))
+            try:
+                while self._absent:
+                    await asyncio.sleep(LOOK_SECONDS)
+                    for life in await self.overdue():
+                        await self.drop(life)
+            finally:
+                following.cancel()
+                await asyncio.gather(following, return_exceptions=True)
             await self.aclose()
+
+    async def _follow_returns(self, after: int) -> None:
+        async for change in self._store.watch(job_prefix(self._job) + AGENTS, after=after):
+            record = decode(self._job, change.key, change.value) if change.value else None
+            if isinstance(record, AgentRecord):
+                self.record_present(Life(record.node, record.life))
+
+    def _due(self) -> list[Life]:
+        most = self._lease_seconds / LOOK_SECONDS
+        return [it for it, looks in self._looks.items() if looks > most or not self.answers(it)]
 
     def _is_registered(self, life: Life, found: Snapshot) -> bool:
         return self._is_record_of(life, found.values.get(agent_key(self._job, life.node)))
