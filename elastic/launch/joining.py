@@ -22,7 +22,7 @@ from everstep.elastic.launch.stored_job import (
     Notify,
     empty_job,
     is_stopped_by_user,
-    read_job,
+    read_settled_job,
 )
 from everstep.elastic.protocol.keys import (
     applied_file_key,
@@ -104,8 +104,7 @@ async def _has_other_file(store: Store, job: str, mine: bytes) -> bool:
 async def _free_if_unused(store: Store, job: str, mine: bytes) -> bool:
     """Delete an outdated job's keys. Return False if any process still holds the job."""
     with suppress(NoJob, AlreadyExists, GuardFailed, LeaseLost):
-        stored, _ = await read_job(store, job)
-        if stored.is_held:
+        if (await read_settled_job(store, job)).is_held:
             return False
         lease = await store.lease(LOCK_SECONDS)
         lock = launcher_key(job)

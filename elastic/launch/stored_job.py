@@ -4,6 +4,9 @@ The launcher, every controller and every agent each hold a key under a lease. A 
 key is over, however it ended. If its processes were killed, their leases last for a few more
 seconds. During that time, the job differs from a live one only in that nothing is written. So both
 `claimed` and `end_job` wait, and report which processes they are waiting for.
+
+etcd may also end all leases of a live job at once. So a job counts as killed only when its agents
+have had the time to take new ones (`read_settled_job`).
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import (
     AGENTS,
+    PERMITS,
     controller_key,
     decode,
     encode,
@@ -57,6 +61,10 @@ PROGRESS_SECONDS = 5.0
 """The interval between messages that tell a waiting user which processes remain."""
 LATE_SECONDS = 5.0
 """The time by which a store may be late in expiring a lease."""
+RETURN_LOOKS = 10
+"""The number of looks for agents that may be taking new leases. They are counted instead of time,
+because no agent can return during an outage."""
+LOOK_SECONDS = 1.0
 
 Notify = Callable[[str], None]
 """A function that shows the user a progress message."""
@@ -115,6 +123,11 @@ class StoredJob:
         return bool(self.holders) or self.leader is not None
 
     @property
+    def has_agents(self) -> bool:
+        """Whether any agent holds a lease."""
+        return any(node_of_agent(self._job, key) is not None for key in self.holders)
+
+    @property
     def may_be_led(self) -> bool:
         """Whether the job has a leader, or a controller that could become the leader."""
         controllers = controller_key(self._job, "")
@@ -136,6 +149,22 @@ async def read_job(store: Store, job: str) -> tuple[StoredJob, int]:
     return stored, found.revision
 
 
+async def read_settled_job(store: Store, job: str) -> StoredJob:
+    """Return the job's state, once no agents are about to return to it. Raises NoJob.
+
+    An agent with a permit may take a new lease. But a killed job leaves its permits behind, so they
+    are only a reason to wait.
+    """
+    for _ in range(RETURN_LOOKS):
+        stored, _ = await read_job(store, job)
+        if stored.has_agents or stored.stop is not None:
+            break
+        if not (await store.get_prefix(job_prefix(job) + PERMITS)).values:
+            break
+        await asyncio.sleep(LOOK_SECONDS)
+    return stored
+
+
 @asynccontextmanager
 async def claimed(
     store: Store, job: str, lease_seconds: float, notify: Notify
@@ -143,7 +172,7 @@ async def claimed(
     """Claim the name `job` for a new run until the end of the block.
 
     The keys of an earlier run are deleted once its last lease has ended, which takes at most
-    `lease_seconds`. Raises OtherJob if the earlier run is still running.
+    `lease_seconds`, and no agent has returned. Raises OtherJob if the earlier run is still running.
     """
     await _until_free(store, job, lease_seconds, notify)
     own = launcher_key(job)
@@ -170,29 +199,32 @@ async def _until_free(store: Store, job: str, lease_seconds: float, notify: Noti
     """Wait until no process holds a lease for the job. Raises OtherJob if one is alive."""
     try:
         stored, revision = await read_job(store, job)
+        if stored.is_held:
+            seconds = lease_seconds + LATE_SECONDS
+            notify(
+                f"Job {job} is already in the store ({stored}). Waiting up to {duration(seconds)} "
+                "for its leases to expire, in case it was killed."
+            )
+            await _follow_leases(store, job, stored, revision, seconds)
+        if not stored.is_held:
+            stored = await read_settled_job(store, job)
     except NoJob:
         return
     if stored.is_held:
-        seconds = lease_seconds + LATE_SECONDS
-        notify(
-            f"Job {job} is already in the store ({stored}). Waiting up to {duration(seconds)} for "
-            "its leases to expire, in case it was killed."
+        raise OtherJob(
+            f"Job {job} is running ({stored}). End it with `everstep stop`, or give this job "
+            "another name with `job:` in the job file."
         )
-        if not await _released(store, job, stored, revision, seconds):
-            raise OtherJob(
-                f"Job {job} is running ({stored}). End it with `everstep stop`, or give this job "
-                "another name with `job:` in the job file."
-            )
     if stored.stop is None:
         notify(f"An earlier run of job {job} was killed. Deleting its keys from the store.")
 
 
-async def _released(
+async def _follow_leases(
     store: Store, job: str, stored: StoredJob, revision: int, seconds: float
-) -> bool:
-    """Wait up to `seconds` for the job's store leases to expire, and return whether all did.
+) -> None:
+    """Keep `stored` current until the job's leases have all ended, for at most `seconds`.
 
-    Returns False at once if a write to the store shows that the job is still running.
+    Returns at once if a write to the store shows that the job is still running.
     """
     requests = key_of(job, StopRequested(""))
     with suppress(TimeoutError):
@@ -200,10 +232,9 @@ async def _released(
             async for change in store.watch(job_prefix(job), after=revision):
                 stored.update(change)
                 if not stored.is_held:
-                    return True
+                    return
                 if change.value is not None and change.key != requests and stored.stop is None:
-                    return False
-    return False
+                    return
 
 
 async def tell_if_over(store: Store, job: str, notify: Notify) -> None:

@@ -22,7 +22,14 @@ from everstep.elastic.launch.job_end import wait_until_over
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.protocol_version import check_protocol
 from everstep.elastic.launch.serve import reached
-from everstep.elastic.launch.stored_job import NoJob, StoredJob, end_job, read_job, request_stop
+from everstep.elastic.launch.stored_job import (
+    NoJob,
+    StoredJob,
+    end_job,
+    read_job,
+    read_settled_job,
+    request_stop,
+)
 from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import (
@@ -83,12 +90,11 @@ class Upgrade:
         name = self.file.job
         async with reached(self.file.store, Path(os.devnull), typer.echo) as store:
             try:
-                stored, _ = await read_job(store, name)
+                stored = await read_settled_job(store, name)
             except NoJob:
                 self._check_same_job()
                 stored = StoredJob(name)
-            has_agents = any(node_of_agent(name, key) is not None for key in stored.holders)
-            is_up = has_agents and stored.stop is None
+            is_up = stored.has_agents and stored.stop is None
             if is_up and (await store.get_prefix(f"{job_prefix(name)}plan/")).values:
                 return await self._change(store)
             if not may_start:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from everstep.elastic.launch import stored_job
+from everstep.elastic.launch.joining import started_file
 from everstep.elastic.launch.stored_job import (
     NoJob,
     OtherJob,
@@ -24,10 +26,12 @@ from everstep.elastic.protocol.keys import (
     controller_key,
     decode,
     encode,
+    file_key,
     job_prefix,
     key_of,
     launcher_key,
     leader_key,
+    permit_key,
     position_key,
     settings_key,
     stop_key,
@@ -135,6 +139,37 @@ def test_a_job_that_is_silent_but_keeps_its_leases_lives(monkeypatch: pytest.Mon
         with pytest.raises(OtherJob):
             async with claimed(store, "job", 0.01, Notices()):
                 pass
+
+    run(main())
+
+
+async def take_name(store: MemoryStore) -> None:
+    with suppress(OtherJob):
+        async with claimed(store, "job", 5.0, Notices()):
+            pass
+
+
+async def join_with_new_file(store: MemoryStore) -> None:
+    await started_file(store, "job", b"new", Notices())
+
+
+@pytest.mark.parametrize("arrive", [take_name, join_with_new_file])
+@pytest.mark.parametrize("is_alive", [False, True])
+def test_a_job_without_leases_is_deleted_only_if_no_agent_returns(monkeypatch, arrive, is_alive):
+    monkeypatch.setattr(stored_job, "LOOK_SECONDS", 0.0)
+
+    async def main() -> None:
+        store = MemoryStore()
+        lease = await left_behind(store)
+        await store.put(file_key("job"), b"old")
+        await store.put(permit_key("job", 1, 1), b"node1:7")
+        lease.expire()
+        arriving = asyncio.create_task(arrive(store))
+        await asyncio.sleep(0)
+        if is_alive:
+            await store.put(agent_key("job", 1), b"record", await store.lease(5.0))
+        await arriving
+        assert (settings_key("job") in await keys(store)) == is_alive
 
     run(main())
 

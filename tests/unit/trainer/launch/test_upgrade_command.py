@@ -100,6 +100,24 @@ def test_only_changes_since_the_last_upgrade_become_an_update(cluster):
     assert not cluster.replaced
 
 
+def test_an_upgrade_does_not_restart_a_job_whose_agents_are_taking_new_leases(cluster, monkeypatch):
+    monkeypatch.setattr("everstep.elastic.launch.stored_job.LOOK_SECONDS", 0.0)
+    store, agent = cluster.store, keys.agent_key("run1", 0)
+    asyncio.run(store.put(keys.permit_key("run1", 0, 1), b"pod:7"))
+    asyncio.run(cluster.end())
+    read = store.get_prefix
+
+    async def return_after_first_read(prefix):
+        found = await read(prefix)
+        await store.put(agent, b"pod")
+        store.get_prefix = read
+        return found
+
+    store.get_prefix = return_after_first_read
+    assert cluster.upgrade(file(NEW_RATE)) == 0
+    assert len(cluster.requests) == 1 and not cluster.replaced
+
+
 def test_a_new_image_restarts_the_job_only_after_its_update_succeeded(cluster):
     cluster.outcome = ExitCode.FAILED
     assert cluster.upgrade(file(NEW_RATE), "new") == ExitCode.FAILED
