@@ -4,6 +4,7 @@ Unlike the processes of the run, it sees everything at once: the history of the 
 leader knows, and what each rank does. The main invariants are these:
 
 - Only the leader gives orders, plans follow each other, and none has a worker that has failed.
+- An agent without a record soon returns or is dropped.
 - A healthy worker is not killed, and ranks that can continue are not reported as deadlocked.
 - A loaded snapshot stays on its nodes until the ranks have committed a later one.
 - No committed step is lost, unless both nodes of some shard are lost.
@@ -33,7 +34,7 @@ from store_port import JOB
 from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import EntryId, JournalEntry
-from everstep.elastic.protocol.keys import leader_key, permit_key
+from everstep.elastic.protocol.keys import leader_key, permit_key, stop_key
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
@@ -66,6 +67,10 @@ NEWS_SECONDS = 1.0
 """The time in which a leader hears that a stall is over, from a heartbeat and through the store."""
 SAVE_SECONDS = 12.0
 """No undisturbed save takes longer, with the start of the ranks and the steps before it."""
+LOOK_SECONDS = 0.5
+"""The time between two looks at an agent without a record."""
+DROP_SECONDS = 2.0
+"""The time in which a leader reads the store, and drops an agent that it no longer waits for."""
 
 
 class Oracle:
@@ -197,6 +202,7 @@ class Oracle:
                 self._absent.pop(permit, None)
             elif self._world.store.value(permit) is not None:
                 self._absent[permit] = change, record
+                self._follow_absence(permit, change, self.leaders, 0.0, 0.0)
                 return
         elif "/permits/" in change.key and change.value is None:
             self._barred.add(change.key)
@@ -205,6 +211,35 @@ class Oracle:
                 self._dropped_by[process.name].update(record.ready)
                 self._observe(process, replace(deletion, revision=change.revision), record)
         self._observe(process, change, before)
+
+    def _follow_absence(
+        self, permit: str, deletion: SimChange, term: int, waited: float, silent: float
+    ) -> None:
+        """Check that an agent returns or is dropped in time, and sooner if it does not answer.
+
+        Only the time under one undisturbed leader counts.
+        """
+        world = self._world
+        change, record = self._absent.get(permit, (None, None))
+        if change is not deletion or world.store.value(stop_key(JOB)) is not None:
+            return
+        is_led = any(
+            it.name == self._leader and not (it.dead or it.stopped) and world.store.keeps_up(it)
+            for it in (host.process for host in world.candidates)
+        )
+        if not is_led or term != self.leaders or self._disk.trouble is not None:
+            waited = silent = 0.0
+        if world.agents[record.node].serves(record.life):
+            silent = 0.0
+        lease = world.agent_health.lease_seconds
+        # A new leader first outwaits the claim on the files.
+        slack = world.limits.leader_lease_seconds / 2 + DROP_SECONDS
+        # The leader counts its looks, each of which also takes a round trip to the store.
+        is_in_time = waited <= 1.5 * lease + slack and silent <= lease / 3 + slack
+        says = "node %d has had no record for %.1f s, and is not dropped"
+        self._clock.check(is_in_time, says, record.node, waited)
+        again = permit, deletion, self.leaders, waited + LOOK_SECONDS, silent + LOOK_SECONDS
+        self._clock.after(LOOK_SECONDS, self._follow_absence, *again)
 
     def _observe(self, process: Process, change: SimChange, before: Any) -> None:
         value, check = change.value, self._clock.check

@@ -16,7 +16,7 @@ from kept_state import KeptState
 from outage_world import OutageWorld
 from save_files import SaveFiles
 
-from everstep.elastic.leader import term
+from everstep.elastic.leader import roll_call, term
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.reading.flags import Flags, config_of_flags
@@ -40,6 +40,7 @@ class OutageRun:
         with (
             TemporaryDirectory(prefix="everstep-sim-") as folder,
             patch.object(term, "TICK_SECONDS", TICK_SECONDS),
+            patch.object(roll_call, "LOOK_SECONDS", TICK_SECONDS),
             # The simulated checkpoints are empty files, and none that is complete is damaged.
             patch("everstep.trainer.launch.resuming.evidence.looks_whole", return_value=True),
         ):

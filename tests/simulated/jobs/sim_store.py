@@ -252,6 +252,12 @@ class SimStore:
         """Whether the store and the process hear each other."""
         return not self._out and process not in self._cut
 
+    def keeps_up(self, process: Process) -> bool:
+        """Whether the process reaches the store, and none of its watches is held up."""
+        soon = self._clock.now + 1.0
+        is_late = any(watch.process is process and watch.due > soon for watch in self._watches)
+        return self.reaches(process) and not is_late
+
     def _arrive(
         self, process: Process, operation: Callable[[], Any], task: Waiter, token: int
     ) -> None:

@@ -71,11 +71,6 @@ def test_a_silent_node_is_dropped_as_soon_as_its_lease_ends_for_all_seeds():
     assert [seed for seed in SEEDS if delay_of_drop(seed) > ROUND_TRIPS_SECONDS] == []
 
 
-def test_the_simulation_notices_a_leader_that_misses_the_end_of_a_lease(monkeypatch):
-    monkeypatch.setattr("everstep.elastic.leader.term.node_of_agent", lambda job, key: None)
-    assert any(delay_of_drop(seed) > ROUND_TRIPS_SECONDS for seed in range(5))
-
-
 def test_a_node_that_answers_but_cannot_reach_the_store_is_dropped_after_another_lease():
     world = CalmWorld(3, SimFault("computing", 0, Kind.AGENT_CUT, 1, 0.0, 20.0))
     world.run()

@@ -17,6 +17,7 @@ from violations import assert_found
 from everstep.elastic.controller.base.events import Effect, Event, Finish
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.leader.election import Leadership, elected
+from everstep.elastic.leader.roll_call import RollCall
 from everstep.elastic.leader.term import Term
 from everstep.elastic.protocol.messages import StoreMessage
 from everstep.elastic.store.port import Guard, Store
@@ -116,3 +117,17 @@ def test_a_term_that_ends_before_it_wrote_all_reports_is_found(
 
     monkeypatch.setattr(Term, "_replay", nothing)
     assert_found(monkeypatch, "the files have the steps")
+
+
+def test_the_end_of_an_agents_lease_that_is_not_passed_on_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("everstep.elastic.leader.term.node_of_agent", lambda job, key: None)
+    assert_found(monkeypatch, "has had no record", Kind.AGENT_STOP)
+
+
+def test_a_leader_that_waits_for_an_agent_without_end_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(RollCall, "_due", lambda roll: [])
+    assert_found(monkeypatch, "has had no record", Kind.AGENT_CUT)
