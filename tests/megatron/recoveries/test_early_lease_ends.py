@@ -2,11 +2,10 @@
 
 import time
 
-import psutil
 import pytest
 
 from tests.megatron.support.nodes import FLAGS, Nodes, environment
-from tests.support.etcd_members import LEASE_SECONDS, members_among, stall_leader
+from tests.support.etcd_members import LEASE_SECONDS, stall_leader
 
 __all__ = ["environment"]
 
@@ -22,8 +21,7 @@ def start(nodes, count):
     nodes.start(*range(count))
     nodes.train_until(2)
     nodes.wait_for(lambda: nodes.has_ready(*range(count)))
-    pids = (pid for launch in nodes.running.values() for pid in launch.descendants())
-    return members_among(psutil.Process(pid) for pid in pids if psutil.pid_exists(pid))
+    return nodes.etcd_members()
 
 
 def new_leases(nodes):

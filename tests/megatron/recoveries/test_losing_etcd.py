@@ -11,6 +11,7 @@ import pytest
 from everstep.elastic.allocation.node_rendezvous import StartFolder
 from tests.e2e.torchrun.jobs import SECONDS
 from tests.megatron.support.nodes import FLAGS, Nodes, environment
+from tests.support.etcd_members import other_nodes
 from tests.support.launcher import lose
 
 __all__ = ["environment"]
@@ -21,12 +22,19 @@ def expected(stock):
     return stock(*FLAGS, ranks=1).losses
 
 
+def add_leases(nodes):
+    """Keep the leases of a large job in the present etcd, through the member that stays longest."""
+    member = nodes.etcd_members()[-1]
+    nodes.enter_context(other_nodes(lambda: member))
+
+
 def test_job_continues_when_the_only_member_of_its_etcd_drains(expected, environment, tmp_path):
     with Nodes(tmp_path, 2) as nodes:
         nodes.hold_at(4)
         nodes.start(0, 1)
         nodes.train_until(4)
         nodes.wait_for(lambda: nodes.has_ready(0, 1))
+        add_leases(nodes)
         leaving = nodes.running.pop(0).process
         leaving.send_signal(signal.SIGTERM)
         nodes.wait_for(lambda: "has asked the job to save" in (tmp_path / "node0.out").read_text())
@@ -48,6 +56,7 @@ def test_job_continues_when_all_of_its_first_three_nodes_go_in_turn(
         nodes.train_until(3)
         nodes.wait_for(lambda: nodes.has_ready(0, 1, 2, 3))
         for node, step in enumerate((6, 9, 12)):
+            add_leases(nodes)
             lose(nodes.running.pop(node))
             nodes.train_until(step)
         nodes.finish(expected)
@@ -61,6 +70,7 @@ def test_frozen_half_with_the_old_etcd_writes_nothing_and_rejoins(expected, envi
         nodes.start(*range(5))
         nodes.train_until(4)
         nodes.wait_for(lambda: nodes.has_ready(*range(5)))
+        add_leases(nodes)
         for node in 0, 1:
             nodes.signal_all(node, signal.SIGSTOP)
         nodes.train_until(10)
@@ -84,6 +94,7 @@ def test_minority_without_the_run_directory_stops_but_a_whole_job_does_not(
         nodes.start(*range(5))
         nodes.train_until(4)
         nodes.wait_for(lambda: nodes.has_ready(*range(5)))
+        add_leases(nodes)
         cuts = [Path(tmp_path, f"cut-{node}") for node in range(5)]
         for file in cuts:
             file.touch()

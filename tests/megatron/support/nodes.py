@@ -20,6 +20,7 @@ from tests.gpu.stock_megatron.oracle import words
 from tests.harm.oracle import SECRETS, no_harm
 from tests.hosts.forked import ForkedNodes
 from tests.megatron.support.jobs import TINY
+from tests.support.etcd_members import members_among
 
 FLAGS = (*TINY, "--train-iters 16")
 GATED = f"{ROOT}/tests/e2e/slurm/pretrain_gated.py"
@@ -92,6 +93,10 @@ class Nodes(ExitStack):
         return {each["node"] for each in entries if each["ready"] and each["at"] > since} >= {
             *nodes
         }
+
+    def etcd_members(self):
+        pids = (pid for launch in self.running.values() for pid in launch.descendants())
+        return members_among(psutil.Process(pid) for pid in pids if psutil.pid_exists(pid))
 
     def signal_all(self, node, number):
         launch = self.running[node]
