@@ -8,7 +8,6 @@ These are exact, since float32 has room for the product of two 16-bit numbers.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple
 
@@ -18,14 +17,13 @@ from torch.linalg import vector_norm
 
 from everstep.trainer.megatron_loop.adapter.products.kernels import Product
 from everstep.trainer.megatron_loop.adapter.products.operands import BLOCK
+from everstep.trainer.megatron_loop.base.host_copies import current_stream
 
 SUMS: Final = 64
 """The number of sums over a row's elements that are compared with the same sums of the operands."""
 MOST_COLUMNS: Final = 1 << 15
 COPY_BYTES: Final = 64 << 20
 """The limit on each copy: of an FP8 operand in bfloat16, and of an output that is added to."""
-
-Signs = Callable[[int, torch.dtype], Tensor]
 
 
 class Tile(NamedTuple):
@@ -67,11 +65,21 @@ def choose_tile(product: Product, among: int, chance: Random) -> Tile:
     )
 
 
-def signs_for(columns: int, dtype: torch.dtype) -> Tensor:
-    """Return the matrix that adds each column to one of the sums, or subtracts it."""
-    index = torch.arange(columns, device="cuda")[:, None]
-    signs = 1 - 2 * (index * 2654435761 >> 15 & 1)
-    return (index % SUMS == torch.arange(SUMS, device="cuda")).to(dtype) * signs.to(dtype)
+class Signs:
+    """Sums up rows with a matrix that adds each column to one of the sums, or subtracts it."""
+
+    def __init__(self) -> None:
+        self._matrices: dict[tuple[torch.cuda.Stream, torch.dtype], Tensor] = {}
+
+    def sums_of(self, matrix: Tensor) -> Tensor:
+        """Return `SUMS` sums for each row."""
+        key, columns = (current_stream(), matrix.dtype), matrix.shape[1]
+        if key not in self._matrices or len(self._matrices[key]) < columns:
+            index = torch.arange(columns, device=matrix.device)[:, None]
+            signs = 1 - 2 * (index * 2654435761 >> 15 & 1)
+            is_in_sum = index % SUMS == torch.arange(SUMS, device=matrix.device)
+            self._matrices[key] = is_in_sum * signs.to(matrix.dtype)
+        return matrix.mm(self._matrices[key][:columns])
 
 
 def worst_element(tile: Tile, out: Tensor, signs: Signs) -> Tensor:
@@ -79,13 +87,11 @@ def worst_element(tile: Tile, out: Tensor, signs: Signs) -> Tensor:
     left, right = tile.product.left.values(tile.rows), tile.product.right.values(tile.columns).T
     found, added = out[tile.rows, tile.columns], tile.added
 
-    def summed(matrix: Tensor) -> Tensor:
-        return matrix.mm(signs(matrix.shape[1], matrix.dtype))
-
-    sums = left.mm(summed(right))
+    sums = left.mm(signs.sums_of(right))
     if added is not None:
-        sums = sums + summed(added)
-    row = _ratios(summed(found) - sums, vector_norm(sums, math.inf, 1)).argmax(0, keepdim=True)
+        sums = sums + signs.sums_of(added)
+    ratios = _ratios(signs.sums_of(found) - sums, vector_norm(sums, math.inf, 1))
+    row = ratios.argmax(0, keepdim=True)
 
     factors, found = left.index_select(0, row), found.index_select(0, row)
     errors = found - factors.mm(right)

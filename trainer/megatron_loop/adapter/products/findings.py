@@ -43,6 +43,7 @@ class Findings:
     def __init__(self) -> None:
         self._kept: dict[_Kind, list[Tensor]] = defaultdict(list)
         self._copies: deque[_Copy] = deque()
+        self.count = 0
         self.largest_excess = 0.0
         """The largest error so far, as a multiple of what rounding can explain."""
 
@@ -50,6 +51,7 @@ class Findings:
         """Keep an element that the current stream has computed."""
         operands = product.left.data.dtype
         kind = _Kind(current_stream(), product.accumulator, operands, output, product.role)
+        self.count += 1
         kept = self._kept[kind]
         kept.append(element)
         if len(kept) == _MOST_KEPT:

@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import lru_cache
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -33,6 +32,8 @@ SHORTEST_SECONDS: Final = 0.002
 """Shorter products are sampled by time, or the launches of their checks would hold up the GPU."""
 ROOM_BYTES: Final = 512 << 20
 """The memory that must be left at the job's peak, for the copies and for cuBLAS's workspaces."""
+UNCHECKED_STEPS: Final = 2
+"""The optimizer allocates its state in the first step, so memory peaks only in the second."""
 _MOST_TRIES: Final = 8
 """So many products in a row are tried for one that has a bound."""
 
@@ -54,16 +55,13 @@ def checks_per_step(share: float, products: int, seconds: float) -> float:
 
 
 class Products:
-    """The check on one rank during one plan. It begins in the third step, once memory has peaked.
-
-    An error of the check itself only switches it off.
-    """
+    """The check on one rank during one plan. An error of its own only switches it off."""
 
     def __init__(self, listener: Listener) -> None:
         self.findings = Findings()
         self._listener = listener
         self._chance = Random()
-        self._signs = lru_cache(maxsize=16)(elements.signs_for)
+        self._signs = elements.Signs()
         self._has_room = self._has_failed = False
         self._step = self._steps_done = 0
         self._seconds = 0.0
@@ -114,8 +112,8 @@ class Products:
             return
         if not self._steps_done:
             self._wrap_kernels()
-        # The optimizer allocates its state after the first step's peak, and NCCL its buffers late.
-        elif self._steps_done > 1 and self._steps_done.bit_count() == 1:
+        # NCCL allocates some of its buffers late, so this looks again at doubling intervals.
+        elif self._steps_done >= UNCHECKED_STEPS and self._steps_done.bit_count() == 1:
             self._has_room = _room_at_peak() >= ROOM_BYTES
         if self._count and self._is_on():
             self._stride = self._count / checks_per_step(share, self._count, self._seconds)
