@@ -35,6 +35,7 @@ from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import Initia
 from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
 from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
+from everstep.trainer.megatron_loop.adapter.products.products import Products
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
@@ -281,8 +282,9 @@ class _InGuest(Generation):
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         reruns = GuestReruns(assignment, self._link, self._watch, votes, rendezvous)
+        products = Products(self._proofs)
         self._guest = GuestRank(
-            assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns
+            assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns, products
         )
 
     @contextmanager

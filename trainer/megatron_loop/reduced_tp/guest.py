@@ -24,6 +24,7 @@ from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.products.products import Products
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
 from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Sums
@@ -62,6 +63,7 @@ class GuestRank:
         replicas: Callable[[], Replicas],
         soundness: Soundness,
         reruns: GuestReruns,
+        products: Products,
     ) -> None:
         assert assignment.guest is not None
         self._assignment = assignment
@@ -71,6 +73,7 @@ class GuestRank:
         self._replicas = replicas
         self._soundness = soundness
         self._reruns = reruns
+        self._products = products
         self._number = assignment.plan.guests.index(assignment.guest)
         self._padded = PaddedModel(assignment.degree, assignment.guest, rendezvous.vocabulary)
         loop = BridgeGuestLoop if assignment.config.megatron.bridge else GuestLoop
@@ -154,7 +157,8 @@ class GuestRank:
         loss_scale = self._buffers.distribute()
         added_tokens = self._padded.added_tokens
         passes = partial(self._loop.compute, loss_scale, added_tokens, sums.keep_counts)
-        reports = self._reruns.checked(passes, self._model, has_computed=self.has_computed)
+        with self._products.sampled(progress.step):
+            reports = self._reruns.checked(passes, self._model, has_computed=self.has_computed)
         self._padded.check_gradients()
         if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
             raise GuestUnfit(why)
