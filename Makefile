@@ -193,6 +193,7 @@ verify-megatron: $(if $(PRETRAIN_GPT),conda-install engine-install) ## Run evers
 
 bench: conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run the benchmarks of docs/benchmarks.md (needs micromamba and `make system-tools`)
 	$(BIN)/python -m benchmarks.cost_of_loss
+	$(BIN)/python -m benchmarks.check_cost
 	$(call path) $(CONDA)/bin/python -m benchmarks.guest_cost
 	$(call path) $(CONDA)/bin/python -m benchmarks.recipes
 	$(BIN)/python -m benchmarks.simulate

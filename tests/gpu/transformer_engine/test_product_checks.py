@@ -83,6 +83,27 @@ def test_one_wrong_element_in_any_product_gives_exactly_one_proof():
     on_gpu(check_each_product)
 
 
+def count_proven_flips():
+    chance, proven = Random(0), 0
+    for _ in range(35):
+        wrong, place, bit = chance.randrange(6), chance.random(), chance.randrange(23, 31)
+
+        def flip(number, result, wrong=wrong, place=place, bit=bit):
+            if number == wrong:
+                result.view(-1).view(torch.int32)[int(place * result.numel())].bitwise_xor_(
+                    1 << bit
+                )
+
+        with matrix_unit(flip), checking() as check:
+            train_layer("bfloat16", SHAPE)
+            proven += len(check.wait_for_proofs())
+    return proven
+
+
+def test_at_least_30_of_35_flips_of_an_exponent_are_proven():
+    assert on_gpu(count_proven_flips) >= 30
+
+
 def check_many():
     """The wrong product is among hundreds, of which some have operands that are not finite."""
 
@@ -226,7 +247,7 @@ def test_each_step_has_a_check_unless_that_is_off_lacks_memory_or_has_failed():
 
 def test_short_products_are_sampled_by_time():
     assert products.checks_per_step(0.01, 1000, 10.0) == 10
-    assert products.checks_per_step(0.01, 100_000, 1.0) == 5
+    assert products.checks_per_step(0.01, 100_000, 2.0) == 5
     assert products.checks_per_step(0.01, 50, 0.1) == 1
 
 

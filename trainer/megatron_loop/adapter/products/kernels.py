@@ -44,6 +44,7 @@ class Product(NamedTuple):
 
 Choose = Callable[[list[int]], list[int]]
 """Returns the experts whose products to check, of those that have tokens."""
+Reader = Callable[[Sequence[Any], Mapping[str, Any], Choose], list[Product]]
 
 
 def _single(args: Sequence[Any], named: Mapping[str, Any], _choose: Choose) -> list[Product]:
@@ -79,7 +80,7 @@ def _grouped(args: Sequence[Any], named: Mapping[str, Any], choose: Choose) -> l
     return products
 
 
-KERNELS: Final = {"generic_gemm": _single, "te_general_grouped_gemm": _grouped}
+KERNELS: Final[dict[str, Reader]] = {"generic_gemm": _single, "te_general_grouped_gemm": _grouped}
 """The kernels' names in the extension, each with what reads its arguments."""
 
 

@@ -23,13 +23,13 @@ from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.products import elements
 from everstep.trainer.megatron_loop.adapter.products.findings import Findings
-from everstep.trainer.megatron_loop.adapter.products.kernels import KERNELS, Product
+from everstep.trainer.megatron_loop.adapter.products.kernels import KERNELS, Reader
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import describe
 from everstep.trainer.process.gpu_metrics import peak_memory
 
-SHORTEST_SECONDS: Final = 0.002
-"""Shorter products are sampled by time, or the launches of their checks would hold up the GPU."""
+SHORTEST_SECONDS: Final = 0.004
+"""Products that follow each other faster are sampled by time, which limits the checks' cost."""
 ROOM_BYTES: Final = 512 << 20
 """The memory that must be left at the job's peak, for the copies and for cuBLAS's workspaces."""
 UNCHECKED_STEPS: Final = 2
@@ -128,22 +128,16 @@ class Products:
             if inspect.isbuiltin(kernel) or home.startswith("everstep."):
                 hooks.replace(extension, name, self._checked(kernel, read))
 
-    def _checked(self, kernel: Any, read: Callable[..., list[Product]]) -> Callable[..., Any]:
+    def _checked(self, kernel: Any, read: Reader) -> Callable[..., Any]:
         # A step has thousands of products, for which a `Call` would take too long.
         def multiply(*args: Any, **named: Any) -> Any:
             self._count += 1
             if self._count <= self._due or self._has_failed:
-                return kernel(*args, **named)
+                return attributes["kernel"](*args, **named)
             tiles: list[elements.Tile] = []
             with self._failing_alone():
-                if not (torch.compiler.is_compiling() or torch.cuda.is_current_stream_capturing()):
-                    products = read(args, named, self._choose_experts)
-                    tiles = [
-                        elements.choose_tile(it, len(products), self._chance) for it in products
-                    ]
-            if tiles or self._count - self._due >= _MOST_TRIES:
-                self._due += self._stride
-            result = kernel(*args, **named)
+                tiles = self._tiles_of(read, args, named)
+            result = attributes["kernel"](*args, **named)
             with self._failing_alone():
                 for tile in tiles:
                     out = result[0].flatten(0, -2) if tile.product.out is None else tile.product.out
@@ -151,7 +145,17 @@ class Products:
                     self.findings.add(element, tile.product, out.dtype)
             return result
 
+        # An injected fault takes the place of this attribute, and so comes before the check.
+        attributes = vars(multiply)
+        attributes["kernel"] = kernel
         return multiply
+
+    def _tiles_of(self, read: Reader, args: Any, named: Any) -> list[elements.Tile]:
+        is_recorded = torch.compiler.is_compiling() or torch.cuda.is_current_stream_capturing()
+        products = [] if is_recorded else read(args, named, self._choose_experts)
+        if products or self._count - self._due >= _MOST_TRIES:
+            self._due += self._stride
+        return [elements.choose_tile(it, len(products), self._chance) for it in products]
 
     def _choose_experts(self, experts: list[int]) -> list[int]:
         return [self._chance.choice(experts)] if experts and self._stride else experts
