@@ -283,6 +283,7 @@ class _InGuest(Generation):
         self._resources.callback(votes.close)
         reruns = GuestReruns(assignment, self._link, self._watch, votes, rendezvous)
         products = Products(self._proofs)
+        self._resources.callback(products.close)
         self._guest = GuestRank(
             assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns, products
         )

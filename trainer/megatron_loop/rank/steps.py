@@ -146,6 +146,7 @@ class StepCoordinator:
         self._guests = guests
         self._proofs = proofs
         self._products = Products(proofs)
+        resources.callback(self._products.close)
         hooks.attach(self._products)
         self._interruption = watch.interruption
         self._may_stay = assignment.config.megatron.may_stay

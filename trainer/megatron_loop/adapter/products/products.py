@@ -104,6 +104,10 @@ class Products:
         """Wait for all checks so far, and return the new proofs, which this has reported."""
         return self._report(waits=True)
 
+    def close(self) -> None:
+        """Free the check's GPU memory, as a rank must before it stays for another plan."""
+        self.findings, self._signs = Findings(), elements.Signs()
+
     def _is_on(self) -> bool:
         return self._listener.share > 0 and self._has_room and not self._has_failed
 
