@@ -255,3 +255,11 @@ def test_a_repeated_non_persistent_save_gets_new_files_and_displaces_nothing(job
     for tracked, is_postponed in (2, True), (4, True), (6, False):
         (rolling / TRACKER).write_text(str(tracked))
         assert (job.saves._most_recent(str(rolling), 1, None) > 1) == is_postponed
+
+
+def test_the_checkpoints_before_a_proven_error_outlast_later_saves(job):
+    job.save(5, 7)
+    job.saves.doubtful_since = lambda: 8
+    job.save(12, 15)
+    job.saves.doubtful_since = lambda: None
+    assert job.save(25) == [5, 7, 25]

@@ -1,0 +1,60 @@
+"""A GPU whose matrix products are wrong, although the loss and the gradient norm look normal."""
+
+from functools import partial
+
+import pytest
+
+from everstep.elastic.checkpoint.megatron_tracker import iterations
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+from tests.megatron.support.jobs import EVERY_STEP, run_job
+
+FLAGS = SMALL, TUNED, "--num-layers 1 --train-iters 24 --eval-iters 0 --attention-backend unfused"
+FIRST_STEP = 5
+
+
+def spoil_products(devices):
+    """A patch: from `FIRST_STEP` on, these GPUs add a little to one element of each product."""
+    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+
+    def time_model(watch, chunks, plain=RankMonitor.time_model):
+        from everstep.trainer.emulator.engine import gemm
+
+        def multiply(*operands, sound=gemm._product):
+            product = sound(*operands)
+            if watch.step >= FIRST_STEP:
+                product.view(-1)[5:6].add_(product.abs().max())
+            return product
+
+        plain(watch, chunks)
+        if str(watch._assignment.spec.member.device) in devices:
+            gemm._product = multiply
+
+    RankMonitor.time_model = time_model
+
+
+def run(folder, devices, *flags, **options):
+    options |= {"patches": [partial(spoil_products, devices)], "settings": [EVERY_STEP]}
+    job = run_job(folder, *FLAGS, *flags, transformer_engine=True, **options)
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    return job
+
+
+def test_proofs_remove_the_gpu_and_keep_the_checkpoint_before_its_errors(tmp_path):
+    job = run(tmp_path, ["node0/1"], "--save saved --save-interval 4 --save-retain-interval 100")
+
+    assert {proof["device"] for proof in job.entries("proof")} == {"node0/1"}, job.run.output
+    (proven,) = job.entries("gpu_proven")
+    assert proven["step"] >= FIRST_STEP
+    assert [(it["device"], it["kind"]) for it in job.entries("failure")] == [("node0/1", "sdc")]
+    assert [len(ranks) for ranks in job.processes] == [2, 1]
+    assert iterations(tmp_path / "saved") == [proven["checkpoint"] + 1, 24]
+    assert "GPU node0/1 is faulty, and is removed" in job.run.output
+
+
+@pytest.mark.chaos
+def test_a_check_that_all_gpus_fail_is_switched_off_and_costs_none(tmp_path):
+    job = run(tmp_path, ["node0/0", "node0/1"])
+
+    assert [entry["kind"] for entry in job.entries("check_off")] == ["product"], job.run.output
+    assert not job.entries("gpu_proven") and not job.entries("failure")
+    assert len(job.processes) == 1
