@@ -447,6 +447,7 @@ class HookedJob(Job):
             return result + ends
 
         result += self._proofs.prepare_plan(now)
+        self._checks.faulty = self._proofs.faulty()
         effects, state = self._state_choice.choose(
             now,
             is_trial=self._next_trial is not None,

@@ -95,7 +95,6 @@ from everstep.elastic.protocol.journal.training import (
     ScriptErrorEntry,
     UserCodeSlowEntry,
 )
-from everstep.elastic.protocol.proofs import ProofKind
 from everstep.elastic.protocol.recovery_checks import CheckOutcome
 from everstep.elastic.run_files.incident_history import IncidentHistory, Sign
 from everstep.elastic.run_files.spike_history import SPIKES
@@ -351,8 +350,6 @@ def _of_anomalies(entry: JournalEntry) -> str | None:
             fate = "stays until another can replace it" if entry.is_needed else "is removed"
             doubt = f"It may have spoiled {doubtful_steps_of(entry)}"
             return f"WARNING: GPU {entry.device} is faulty, and {fate}. {doubt}"
-        case AnomalyEntry() if entry.kind in tuple(ProofKind):
-            return None
         case AnomalyEntry(diagnosis=Diagnosis.TRANSIENT, action=Remedy.REDO):
             return f"WARNING: Transient error: {spike_of(entry)}"
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES:

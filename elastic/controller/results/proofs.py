@@ -334,6 +334,11 @@ class Proofs:
             return []
         return self._rollbacks.abandon(entry.step, last, f"{entry.device} has computed wrongly")
 
+    def faulty(self) -> frozenset[DeviceId]:
+        """Return the GPUs that are proven faulty, or on trial."""
+        on_trial = (gpu for kind in ProofKind for gpu in self._with_enough(kind))
+        return frozenset(self._devices({*self._proven, *on_trial}).values())
+
     def annotate_plan(self, plan: Plan, now: float) -> Plan:
         """Tell the ranks of `plan` how closely to check."""
         self._told = self._scrutiny(now)

@@ -42,6 +42,7 @@ from everstep.elastic.protocol.recovery_checks import (
     why_unusable,
 )
 from everstep.elastic.protocol.updates import Update
+from everstep.health.events import DeviceId
 
 _SETTLED = (CheckOutcome.VERIFIED, CheckOutcome.CLOSE, CheckOutcome.NOT_VERIFIED)
 
@@ -60,6 +61,8 @@ class RecoveryChecks:
         self._second_step: Check | None = None
         """The check that the ranks of generation `_stopped_in` have asked for."""
         self._trained: StepTrained | None = None
+        self.faulty: frozenset[DeviceId] = frozenset()
+        """The GPUs that compute wrongly, so that a correct recovery would not repeat their steps."""
 
     def why_not(self, kind: RecoveryKind) -> str:
         """Return why the job may not use this kind of recovery, or "" if it may."""
@@ -309,6 +312,8 @@ class RecoveryChecks:
 
     def _is_reliable(self, plan: Plan) -> bool:
         """Return whether a plan's results are those of the present command under torchrun."""
+        if any(member.device in self.faulty for member in plan.members):
+            return False
         layout = self._layout_of(plan)
         verified = {it.kind for it in self._verdicts.values() if it.outcome.has_passed}
         return plan.megatron.command == self._command and (layout is None or layout in verified)

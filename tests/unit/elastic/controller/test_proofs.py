@@ -17,6 +17,8 @@ from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import CheckOffEntry, GpuProvenEntry, ProofEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.elastic.protocol.proofs import Proof, ProofKind, ScrutinyChanged
+from everstep.elastic.protocol.recovery_checks import StepResult
+from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.proof_history import ProofHistory
 from everstep.health.events import DeviceId, FaultKind
 from everstep.trainer.megatron_loop.base.interruption import Interruption
@@ -128,6 +130,18 @@ def test_two_proofs_remove_the_gpu_and_the_job_resumes_from_its_last_commit(succ
     assert job.plan.resume_step == 11 and FAULTY not in job.training
     assert job.rank(THIRD).share == USUAL_SHARE and job.rank(THIRD).doubtful_since == 6
     assert len(job.entries("proof")) == 2 and len(job.fenced) == 1
+
+
+@pytest.mark.parametrize("proofs", [0, 2])
+def test_a_step_of_the_faulty_gpu_is_no_reference_for_the_check_of_a_recovery(proofs):
+    job = Job()
+    job.prove(FAULTY, proofs)
+    job.train()
+    job.snapshot(job.step)
+    job.results[SnapshotId(1, job.step)] = (StepResult(job.step, 5.0, 2.0, 24),)
+    job.kill(FAULTY)
+    job.answer()
+    assert (job.plan.megatron.check.known is None) == bool(proofs)
 
 
 def test_output_and_counts_have_the_values_the_gpu_and_the_doubtful_iterations():
