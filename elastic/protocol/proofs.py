@@ -62,3 +62,5 @@ class ScrutinyChanged(msgspec.Struct, frozen=True, tag="ScrutinyChanged", array_
 
     generation: int
     scrutiny: Scrutiny
+    at: float
+    """The time of the order, by which a rank recognizes a late copy of an earlier one."""

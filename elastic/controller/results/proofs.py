@@ -225,7 +225,7 @@ class Proofs:
         # A rank that is still starting might miss the order.
         if scrutiny != self._told and job.phases.current is Phase.RUNNING:
             self._told = scrutiny
-            result.append(Send(ScrutinyChanged(self._generation, scrutiny)))
+            result.append(Send(ScrutinyChanged(self._generation, scrutiny, now)))
         return result
 
     def _is_trial_over(self, last: ProofEntry) -> bool:

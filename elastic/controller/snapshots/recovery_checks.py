@@ -62,7 +62,7 @@ class RecoveryChecks:
         """The check that the ranks of generation `_stopped_in` have asked for."""
         self._trained: StepTrained | None = None
         self.faulty: frozenset[DeviceId] = frozenset()
-        """The GPUs that compute wrongly, so that a correct recovery would not repeat their steps."""
+        """The GPUs that compute wrongly, whose results a correct recovery would not give."""
 
     def why_not(self, kind: RecoveryKind) -> str:
         """Return why the job may not use this kind of recovery, or "" if it may."""

@@ -35,6 +35,7 @@ class Proofs:
         self._member = assignment.spec.member
         self._is_enabled = assignment.config.rerun.enabled
         self._scrutiny = assignment.megatron.scrutiny
+        self._ordered_at = 0.0
         self._latest: dict[int, Proof] = {}
 
     def is_on(self, kind: ProofKind) -> bool:
@@ -68,5 +69,8 @@ class Proofs:
 
     def receive(self, message: Received) -> None:
         """Follow the controller's orders. This runs in the connection's thread."""
-        if isinstance(message, ScrutinyChanged) and message.generation == self._generation:
+        if not isinstance(message, ScrutinyChanged) or message.generation != self._generation:
+            return
+        if message.at >= self._ordered_at:
+            self._ordered_at = message.at
             self._scrutiny = message.scrutiny

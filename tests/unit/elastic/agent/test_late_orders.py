@@ -16,6 +16,7 @@ from everstep.elastic.protocol.pair_tests import NodePair, RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory, publication
 from everstep.elastic.protocol.profiles import ProfileRequested
+from everstep.elastic.protocol.proofs import Scrutiny, ScrutinyChanged
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.elastic.worker.restarts import KillRank, RankEnded, Restarts
@@ -54,6 +55,7 @@ def story():
             m.Leave(0, 0),
         )
         yield from (m.WarmSpares(number, WORKERS, 10.0), m.SnapshotRequested(number))
+        yield ScrutinyChanged(number, Scrutiny(), number)
         yield CheckUpdate(FIRST, UpdateRequested(str(number)), None)
         yield ProfileRequested(number, number, (0,), 0, 1)
         yield events.WorkerWrote(FIRST, UpdateChecked(str(number)))
@@ -102,8 +104,8 @@ def may_be_carried_out(copy, past):
     last = max(index for index, it in enumerate(past) if type(it) is type(copy))
     since = {type(getattr(it, "message", it)) for it in past[last:]}
     match copy:
-        case RunPairTest():
-            return True  # The agent passes it on, and the worker ignores it.
+        case RunPairTest() | ScrutinyChanged():
+            return True  # The agent passes it on, and the worker or its rank ignores it.
         case m.Fence():
             return copy == past[last] and m.Quiesce not in since
         case CheckUpdate():

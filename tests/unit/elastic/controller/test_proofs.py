@@ -47,14 +47,14 @@ class Job(MegatronStage):
         super().record(node, host=self._hosts[node], **fields)
 
     def rank(self, device):
-        """Return the `Proofs` of a rank, which has got all orders so far."""
+        """Return the `Proofs` of a rank, which has got all orders so far, the oldest last."""
         key = self.plan.generation, self.ready[device]
         if key not in self._reporters:
             given = {"spec.member": key[1], "config.rerun": self.reruns}
             assignment = Mock(plan=self.plan, megatron=self.plan.megatron, **given)
             link = Mock(send=lambda message: self.report(device.node, message))
             self._reporters[key] = Proofs(assignment, link, Interruption())
-        for order in self.sent(ScrutinyChanged):
+        for order in reversed(self.sent(ScrutinyChanged)):
             self._reporters[key].receive(order)
         return self._reporters[key]
 
