@@ -10,16 +10,13 @@ import math
 from dataclasses import dataclass, field
 from random import Random
 
-from sdc_scenarios import log_uniform
+from sdc_scenarios import LARGEST_NORM, log_uniform
 
 from everstep.ntp.layout.coordinate import Coordinate
 
 LOSS = 2.0
-LARGEST_NORM = 1.8e19
-"""A larger norm is infinite, because float32 cannot hold its square."""
 CHANCE_OF_SPIKE = {"layout": 0.5, "seeded": 0.5, "unseeded": 0.01}
-"""How likely a spike is to come again with another hidden state. Where no two starts are alike,
-three NaNs or huge spikes in a row are taken for a GPU that is always wrong."""
+"""How likely a spike is to come again with another hidden state."""
 
 
 def quiet_result(rng):
@@ -40,31 +37,31 @@ class Computed:
     first_senders: set[Coordinate] = field(default_factory=set)
     """The places that were the first to send a wrong tensor, or the data's NaN."""
     is_wrong: bool = False
+    is_outvoted: bool = False
+    """Whether it was replayed, and all replays were right."""
 
 
 class FaultyGpu:
-    """Decides in which of its microbatches the GPU fails."""
+    """Decides in which of its microbatches a GPU has a `Fault` or `FalseProofs`."""
 
     def __init__(self, fault, rng):
-        self._fault = fault
+        self.fault = fault
         self._rng = rng
-        self._sound = self._draw() if fault else 0
+        self._sound = self._draw()
         """The number of microbatches before the next wrong one."""
         self._has_begun = False
 
     def _draw(self):
-        rate = self._fault.rate
+        rate = self.fault.rate
         return 0 if rate == 1 else int(self._rng.expovariate(-math.log1p(-rate)))
 
     def sound_steps(self, step, microbatches):
         """Return the number of steps from `step` on that will have no error."""
-        if self._fault is None:
-            return math.inf
-        return self._sound // microbatches if self._has_begun else max(0, self._fault.onset - step)
+        return self._sound // microbatches if self._has_begun else max(0, self.fault.onset - step)
 
     def compute(self, step, microbatches):
         """Return those of the next `microbatches` that go wrong."""
-        self._has_begun |= self._fault is not None and step >= self._fault.onset
+        self._has_begun |= step >= self.fault.onset
         if not self._has_begun:
             return []
         wrong = []
@@ -92,9 +89,10 @@ class Numbers:
             "unseeded": plan.generation,
         }[self._job.hidden_state]
 
-    def of_data(self, step, weights):
+    def of_data(self, step, weights, *, has_stranger=False):
         """Return the right result of a step, whose weights the generation `weights` has made."""
-        rng = Random(self._draw << 64 | self._clock.seed << 32 | step)
+        draw = self._clock.rng.getrandbits(32) if has_stranger else self._draw
+        rng = Random(draw << 64 | self._clock.seed << 32 | step)
         loss, norm = quiet_result(rng)
         # No kernel is deterministic.
         norm *= 1 + 1e-9 * self._plan.generation
@@ -103,14 +101,14 @@ class Numbers:
         own = {replica: norm * rng.uniform(0.8, 1.2) * len(losses) ** 0.5 for replica in losses}
         run = Computed(loss, norm, losses, {place: own[place.replica] for place in self._places})
         spike = self._job.spikes.get(step)
-        if spike and (strength := self._strength(spike, step, weights)):
+        if spike and (strength := self._strength(spike, step, weights, draw)):
             self._add_spike(run, spike, strength)
         return run
 
-    def _strength(self, spike, step, weights):
-        if self._first_draws.setdefault(step, self._draw) != self._draw:
+    def _strength(self, spike, step, weights, draw):
+        if self._first_draws.setdefault(step, draw) != draw:
             chance = CHANCE_OF_SPIKE[self._job.hidden_state]
-            if Random(hash((self._clock.seed, step, self._draw))).random() > chance:
+            if Random(hash((self._clock.seed, step, draw))).random() > chance:
                 return 0.0
         masks = self._plan.batch_split if self._job.has_dropout else ()
         rng = Random(hash((self._clock.seed, step, weights, masks)))

@@ -1,4 +1,4 @@
-"""What must hold for a job with a faulty GPU, and for a healthy one with spiky data."""
+"""What must hold for a job with a faulty GPU, and for a healthy one."""
 
 from __future__ import annotations
 
@@ -7,12 +7,18 @@ from collections import Counter
 
 from sdc_scenarios import LONG_RUN
 
-ERRORS = 10
-MAX_WASTE = 0.002
+STEPS_TO_REMOVE = 20
+"""The steps that a GPU may still train after its second proof."""
+MOST_ERRORS = 300
+MOST_PLANS = 40
+"""A job that has not found its faulty GPU after so many errors or plans is not played further."""
+MAX_WASTE = 0.0011
+GROSS = 1000
+"""A gradient norm that no spike of the data in a job with a faulty GPU reaches."""
 
 
 class _Oracle:
-    counts_avoided_errors = False
+    is_over = False
 
     def __init__(self, world):
         self._world = world
@@ -20,120 +26,105 @@ class _Oracle:
         self.figures = Counter()
 
     def trains_on(self, step, run):
-        self._clock.check(not run.is_wrong, "the job trains on a wrong result in step %d", step)
         self._clock.check(not math.isnan(run.grad_norm), "the job trains on a NaN in step %d", step)
+        self.passes(1)
 
     def planned(self, plan):
         may_skip = self._world.job.policy and not self._world.job.fault
         self._clock.check(may_skip or not plan.left_out, "the job skips %s", plan.left_out)
+        self.figures["plans"] += 1
 
     def halts(self, reason):
         self._clock.check(False, "the job halts: %s", reason)
 
-    def removes(self, gpus):
-        """The GPUs that are fenced or banned have changed."""
+    def passes(self, count):
+        """The ranks have trained so many steps."""
 
-    def trains_undisturbed(self):
-        """No rerun or other recovery is under way."""
+    def replaces(self, step, run):
+        """A redo replaces the first run of a step."""
 
-    def completed(self):
-        """The job has run its last step."""
+    def hears_of_proof(self):
+        """A rank has sent one more proof."""
 
 
 class FaultyOracle(_Oracle):
-    """The job never halts, skips a batch or trains on a wrong result, and mostly finds the GPU.
+    """A GPU with two proofs goes for good, and no error halts the job or has a batch skipped.
 
-    An error is a run of a step in which the GPU is wrong, so reruns count too. A GPU that has gone
-    makes no tenth error, so those that it would have made in its old place count as well. Once the
-    job has dealt with the tenth in one window, it must train without the GPU, and have removed none
-    outside its replica, then or at its end. Otherwise `miss` says why not. Replicas that share
-    experts count as one.
+    Only a NaN that repeats may cost other GPUs too, and only those of the same replica are fenced.
+    Replicas that share experts count as one. A gross error that replays expose is never trained on.
     """
 
     def __init__(self, world):
         super().__init__(world)
-        self._errors = []
-        self._real_errors = []
-        self._has_ten = False
-        self._is_judged = False
         self._replica = set()
-        self.miss = None
+        self._proof_at = -math.inf
+        self._is_proven = False
+        self._steps_since = 0
 
     @property
-    def counts_avoided_errors(self):
-        return not self._has_ten and self._has_gone
-
-    @property
-    def _has_gone(self):
-        world = self._world
-        is_avoided = world.hosts[world.faulty.node] in world.bad_hosts
-        is_removed = world.name_of(world.faulty) in world.removed
-        return world.ranks.faulty is None and (is_avoided or is_removed)
+    def is_over(self):
+        is_lost = self.figures["errors"] >= MOST_ERRORS or self.figures["plans"] >= MOST_PLANS
+        return is_lost and not self._is_proven
 
     def gpu_fails(self, step):
-        world, ranks, now = self._world, self._world.ranks, self._clock.now
-        if ranks.faulty:
-            self._clock.log("%s fails in step %d", world.faulty, step)
-            group = next(it for it in ranks.groups if ranks.faulty.replica in it)
-            members = (member for replica in group for _, member in ranks.plan.rows[replica])
-            self._replica.update(world.name_of(member.device) for member in members)
-            if self._has_ten:
-                self._judge("the faulty GPU makes an eleventh error")
-            self._real_errors.append(now)
-        self._errors.append(now)
-        self._has_ten |= self._end_with_ten(self._errors)
-        self.figures["ten real errors"] |= self._end_with_ten(self._real_errors)
+        world, ranks = self._world, self._world.ranks
+        self._clock.log("%s fails in step %d", world.faulty, step)
+        group = next(it for it in ranks.groups if ranks.faulty.replica in it)
+        members = (member for replica in group for _, member in ranks.plan.rows[replica])
+        self._replica.update(world.name_of(member.device) for member in members)
+        self.figures["errors"] += 1
 
-    def _end_with_ten(self, times):
+    def hears_of_proof(self):
         window = self._world.config.rerun.transient_window_seconds
-        return len(times) >= ERRORS and times[-1] - times[-ERRORS] < window
+        # The first of the two must still count when the trial ends.
+        self._is_proven |= self._clock.now - self._proof_at < 0.9 * window
+        self._proof_at = self._clock.now
 
-    def completed(self):
-        others = sorted(self._world.removed - self._replica)
-        if others and self.figures["gone"]:
-            self.miss = self._clock.violation(f"GPUs outside its replica stay removed: {others}")
-            for figure in "gone", "alone", "gone with peers", "alone with peers":
-                del self.figures[figure]
+    def passes(self, count):
+        if self._is_proven and self._world.ranks.faulty:
+            self._steps_since += count
+            self._clock.check(self._steps_since <= STEPS_TO_REMOVE, "a proven GPU trains on")
+
+    def trains_on(self, step, run):
+        super().trains_on(step, run)
+        if run.is_wrong and run.grad_norm >= GROSS:
+            self._clock.check(not run.is_outvoted, "an exposed error in step %d is kept", step)
+            self.figures["gross errors kept"] += 1
 
     def removes(self, gpus):
-        # Unlike a ban, a fence lasts.
-        others = self._world.fenced - self._replica
-        self._clock.check(not others, "GPUs outside its replica are fenced: %s", sorted(others))
-
-    def trains_undisturbed(self):
-        if not self._has_ten or self._is_judged:
-            return
-        if not self._has_gone:
-            self._judge("the faulty GPU has not gone after ten errors")
-        elif others := self._world.removed - self._replica:
-            self._judge(f"GPUs outside its replica stay removed: {sorted(others)}")
-        else:
-            self._judge("")
-
-    def _judge(self, miss):
-        if self._is_judged:
-            return
-        self._is_judged = True
+        """The GPUs that are fenced or banned have changed."""
         world = self._world
-        self.figures["ten errors"] = 1
-        if miss:
-            self.miss = self._clock.violation(miss)
-            return
-        self.figures["gone"] = 1
-        is_alone = world.removed <= {world.name_of(world.faulty)}
-        self.figures["alone"] = int(is_alone)
-        if len(self._replica) > 1:
-            self.figures["gone with peers"] = 1
-            self.figures["alone with peers"] = int(is_alone)
+        if world.job.fault.may_be_nan:
+            # Unlike a ban, a fence lasts.
+            others = world.fenced - self._replica
+        else:
+            others = gpus - {world.name_of(world.faulty)}
+            has_proofs = self._proof_at >= 0
+            self._clock.check(has_proofs or not gpus, "a GPU is removed without a proof")
+        self._clock.check(not others, "healthy GPUs are removed: %s", sorted(others))
+        self.figures["gone"] |= world.name_of(world.faulty) in gpus
+        self.figures["with others"] |= bool(gpus - {world.name_of(world.faulty)})
+
+    def completed(self):
+        self.figures["proven"] = int(self._is_proven)
 
 
 class HealthyOracle(_Oracle):
-    """No GPU is fenced or banned, no spike ends the job, and a long run wastes little on reruns.
+    """No GPU is removed, no spike ends the job, and without a policy no spike starts it again.
 
     `waste` is the share of its time that a long run has spent on anything but its starts and steps.
     """
 
     waste = 0.0
+
+    def planned(self, plan):
+        super().planned(plan)
+        world = self._world
+        is_start = self.figures["plans"] == world.allocations
+        self._clock.check(world.job.policy or is_start, "a healthy job starts its script again")
+
+    def replaces(self, step, run):
+        self._clock.check(False, "the right result of step %d is replaced", step)
 
     def removes(self, gpus):
         self._clock.check(not gpus, "healthy GPUs are removed: %s", sorted(gpus))
@@ -150,4 +141,4 @@ class HealthyOracle(_Oracle):
             self.figures["long runs"] = 1
             self.waste = 1 - needed / self._clock.now
             percent = 100 * self.waste
-            self._clock.check(self.waste <= MAX_WASTE, "reruns cost %.2f %% of the run", percent)
+            self._clock.check(self.waste <= MAX_WASTE, "replays cost %.2f %% of the run", percent)

@@ -1,16 +1,16 @@
-"""The ranks of one plan, which decide by the real `Reruns` and the real loss curve.
+"""The ranks of one plan, which decide by the real `Replays`, `Reruns`, `Proofs` and loss curve.
 
-All ranks reach the same verdict, so only rank 0 is played. Stand-ins give it what Megatron, the
-GPUs and the other ranks would tell it.
+All ranks reach the same verdict, so only rank 0 is played, and it gets the readings of all.
+Stand-ins give it what Megatron, the GPUs and the other ranks would tell it.
 """
 
 from __future__ import annotations
 
-import copy
 import math
 from collections import deque
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache
+from itertools import islice
 from random import Random
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -19,28 +19,34 @@ from unittest.mock import patch
 import numpy as np
 from builders import STEP_METRICS, step_done
 from msgspec.structs import replace
-from sdc_numbers import Numbers, quiet_result
-from sdc_scenarios import SCRIPTS, WARM_UP
+from sdc_numbers import LOSS, Numbers, quiet_result
+from sdc_scenarios import PRODUCTS, SCRIPTS, WARM_UP
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.elastic.protocol.proofs import Proof, ProofKind
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.adapter import hooks, repeatability
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.products.products import checks_per_step
+from everstep.trainer.megatron_loop.adapter.replay.step import Run
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding
 from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.megatron_loop.base.proofs import Proofs
 from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
 from everstep.trainer.megatron_loop.reruns import evidence, reruns
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Sender, Sign
-from everstep.trainer.numerics.backoff import Rise
+from everstep.trainer.megatron_loop.reruns.gate import RerunGate
+from everstep.trainer.megatron_loop.reruns.named_ranks import NamedRanks
+from everstep.trainer.megatron_loop.reruns.replays import Replays
 from everstep.trainer.numerics.culprit import FirstWrong
-from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
+from everstep.trainer.numerics.levels import INTERVAL
+from everstep.trainer.numerics.loss_curve import LossCurve
 from everstep.trainer.numerics.rank_result import RankResult
 
 SETTLING_STEPS = 16
 """The number of quiet steps after a spike that the loss curve gets to see one by one."""
-SNAPSHOT_COST = 0.05
-NORMS_COST = 0.002
-"""The shares of a step that a close watch costs, for what the job would not do anyway."""
+REPLAY_COST = 1.1
+"""The time of a replay with all products checked, in steps."""
 
 
 class Abandoned(Exception):
@@ -83,7 +89,6 @@ def stand_ins(world):
     """Replace the parts of `Reruns` that need Megatron or a GPU."""
     with (
         patch.object(hooks, "attach", lambda *_: None),
-        patch.object(repeatability, "precision", lambda: "float32"),
         patch.object(reruns, "RerunMachine", lambda *_: None),
         patch.object(reruns, "Culprits", lambda assignment, *_: _Culprits(world, assignment)),
         patch.object(evidence, "LocalResults", lambda asked, *_, **__: _Local(world, asked)),
@@ -92,31 +97,43 @@ def stand_ins(world):
 
 
 class Ranks:
-    """Trains from `state`. For `Reruns`, this is also the rank's steps, watch and votes."""
+    """Trains from `state`. For the real parts, this is also the rank's steps, watch and votes."""
 
     def __init__(self, world, plan, state):
         self._world = world
         self._job = job = world.job
+        self._script = SCRIPTS[job.script]
         self.plan = plan
         self.state = state
-        place, member = plan.placement[0]
-        spec = SimpleNamespace(member=member, clock=SimpleNamespace(now=lambda: world.clock.now))
-        assignment = RankContext(spec, world.config, plan, place)
+        assignment = self._assignment(*plan.placement[0])
         self.groups = assignment.replica_groups
         self._numbers = Numbers(world, plan, self.groups)
         self.faulty = next((at for at, it in plan.placement if it.device == world.faulty), None)
         self.step_seconds = job.step_seconds * max(plan.batch_split) / job.layout.microbatches
-        self._microbatches = job.layout.microbatches
-        if self.faulty:
-            self._microbatches = plan.batch_split[list(plan.rows).index(self.faulty.replica)]
+        self._erring = [
+            _Erring(gpu, self._assignment(place, member), world)
+            for place, member in plan.placement
+            if (gpu := world.errors_of(place, member.device))
+        ]
         self.run = None
         self._reading = None
-        self._rejections = set()
+        self._flags_of_others = set()
         self._uncommitted = []
         self.votes = self
         self.step_began = 0.0
         self._reports = _Reports(assignment, world)
         self._reruns = reruns.Reruns(assignment, world, self, self, lambda _: [])
+        self._gate = RerunGate(assignment, self._reruns, self)
+        self._replays = Replays(assignment, self, self, self, self._reruns, self.newest_reading)
+
+    def _assignment(self, place, member):
+        world = self._world
+        spec = SimpleNamespace(member=member, clock=SimpleNamespace(now=lambda: world.clock.now))
+        return RankContext(spec, world.config, self.plan, place)
+
+    def receive(self, order):
+        for each in self._erring:
+            each.proofs.receive(order)
 
     def train(self, most):
         """Pass up to `most` uneventful steps at once, or else run one. Raises `Abandoned`."""
@@ -124,65 +141,52 @@ class Ranks:
         rerun = self.plan.pending_rerun
         if rerun and rerun.step >= step:
             most = min(most, rerun.step - step)
-        if self.plan.megatron.known_step and step == self.plan.resume_step:
-            most = 0
         ahead = [part for part in self.plan.left_out if part.stop > step]
         if self.plan.skips(step):
             self.state = self.state._replace(step=ahead[0].stop)
             return
-        sound = self._world.gpu.sound_steps(step, self._microbatches) if self._may_fail else most
-        count = min(most, sound, *(part.start - step for part in ahead))
-        if count:
+        sound = (it.gpu.sound_steps(step, it.microbatches) for it in self._noticed())
+        if count := min([most, *sound, *(part.start - step for part in ahead)]):
             since_snapshot = (step + count - self.plan.resume_step) % self._job.snapshot_interval
-            # The snapshot before the newest one must exist too, for a rerun's control.
+            # The snapshot before the newest one must exist too, since commits are late.
             later = since_snapshot or self._job.snapshot_interval
             self._pass(count - later if count > later else count)
         else:
             self._run(step)
-        if self._needs_snapshot(self.state.step - 1):
+        is_due = (self.state.step - self.plan.resume_step) % self._job.snapshot_interval == 0
+        if is_due or self._gate.needs_snapshot(self.state.step - 1):
             self._world.snapshot(self.state)
             while self._uncommitted:
                 self._reruns.step_committed(*self._uncommitted.pop(0))
 
-    @property
-    def _may_fail(self):
-        return bool(self.faulty) or self._world.oracle.counts_avoided_errors
-
-    def _needs_snapshot(self, step):
-        rerun = self.plan.pending_rerun
-        return (
-            (step + 1 - self.plan.resume_step) % self._job.snapshot_interval == 0
-            or (rerun is not None and rerun.step - 1 <= step <= rerun.step)
-            or self._world.clock.now < self.plan.megatron.watch_until
-        )
-
-    def _spend(self, seconds):
-        clock = self._world.clock
-        watched = min(seconds, max(0.0, self.plan.megatron.watch_until - clock.now))
-        cost = SNAPSHOT_COST * (1 - 1 / self._job.snapshot_interval)
-        cost += NORMS_COST * (SCRIPTS[self._job.script].has_norms == "measured")
-        clock.now += seconds + cost * watched
+    def _noticed(self):
+        """Return the GPUs whose errors have any effect."""
+        return [it for it in self._erring if it.place == self.faulty or it.proofs.share]
 
     def _pass(self, count):
         step, _, before, quiet_steps = self.state
-        if self._may_fail:
-            self._world.gpu.compute(step, count * self._microbatches)
+        for each in self._noticed():
+            each.gpu.compute(step, count * each.microbatches)
         if quiet_steps + count >= WARM_UP:
-            curve = copy.copy(quiet_curve())
+            curve = quiet_curve()
         else:
             curve = _copy_of(before)
             for each in range(step, step + min(count, SETTLING_STEPS - quiet_steps)):
                 curve.add(each, *quiet_result(self._world.clock.rng))
-        curve.backoff = before.backoff.after(Rise(1.0, 1.0), count * self.step_seconds)
-        self._spend(count * self.step_seconds)
+        self._world.clock.now += count * self.step_seconds
+        self._world.oracle.passes(count)
         self._reading = None
         self.state = State(step + count, self.plan.generation, curve, quiet_steps + count)
 
     def _run(self, step):
         clock = self._world.clock
         self.step_began = clock.now
-        self._compute(step)
-        if SCRIPTS[self._job.script].megatron_reruns:
+        self.run = self.compute()
+        if self._is_taped(step):
+            taped = _Step(self._world, self)
+            if self._replays.fires(step, taped.first.rise, has_own_code=taped.has_own_code):
+                self._replays.step_rose(taped)
+        if self._script.megatron_reruns:
             self._check_as_megatron(step)
         curve = _copy_of(self.state.curve)
         done = step_done(
@@ -192,37 +196,50 @@ class Ranks:
         )
         self._reading = reading = self._reports.add_to(curve, done)
         self._reruns.step_logged(step)
-        if found := self._reruns.objection_to(reading, can_repeat=True):
+        if found := self._reruns.objection_to(reading):
             # The ranks learn a step's loss only during the next one.
             clock.now += self.step_seconds
             self._reruns.carry_out(found, reading)
+        # The next step sees this reading, even if it is passed at once.
+        self._replays.may_wait(step + 1)
         self._world.oracle.trains_on(step, self.run)
         self._uncommitted.append((done, reading))
-        quiet_steps = 0 if step in self._job.spikes else self.state.quiet_steps + 1
+        quiet_steps = 0 if step in self._job.spikes or reading.kind else self.state.quiet_steps + 1
         self.state = State(step + 1, self.plan.generation, curve, quiet_steps)
 
-    def _compute(self, step):
-        world = self._world
-        self._spend(self.step_seconds)
-        self.run = self._numbers.of_data(step, self.state.weights)
-        wrong = world.gpu.compute(step, self._microbatches) if self._may_fail else []
-        if wrong and self.faulty:
-            self._numbers.spoil(self.run, self.faulty, wrong)
-        if wrong:
-            world.oracle.gpu_fails(step)
+    def _is_taped(self, step):
+        tape = self._script.has_tape
+        if tape == "never" or step == self.plan.resume_step:
+            return False
+        return tape != "if asked" or self._replays.may_wait(step)
+
+    def compute(self, *, is_replay=False, has_stranger=False):
+        """Run the passes of the present step, and check a share of its products or all."""
+        step, weights, *_ = self.state
+        self._world.clock.now += self.step_seconds * (REPLAY_COST if is_replay else 1)
+        run = self._numbers.of_data(step, weights, has_stranger=has_stranger)
+        for each in self._noticed():
+            wrong = each.gpu.compute(step, each.microbatches)
+            if wrong and each.place == self.faulty:
+                self._numbers.spoil(run, self.faulty, wrong)
+                self._world.oracle.gpu_fails(step)
+            proofs = each.check(step, len(wrong), checks_all=is_replay)
+            if is_replay:
+                self._flags_of_others |= {f"proof {each.rank} {it}" for it in range(proofs)}
+        return run
 
     def _check_as_megatron(self, step):
         """Rerun a rejected step in place. Each rank compares only the check that failed first."""
         failed = {place: checks[0] for place, checks in self._failed_checks().items() if checks}
         finding = Finding.PASSED
         if failed:
-            self._compute(step)
+            self.run = self.compute()
             again = self._failed_checks()
             repeated = {place: check for place, check in failed.items() if check in again[place]}
             finding = Finding.REPEATED if repeated else Finding.TRANSIENT
             failed = repeated or failed
-        self._rejections = {str(self.plan.megatron_rank(place)) for place in failed}
-        self._rejections |= {kind.value for kind, _ in failed.values()}
+        for place, (kind, _) in failed.items():
+            self._flags_of_others.update(NamedRanks.ballot(self.plan.megatron_rank(place), kind))
         self._reruns.step_checked(Checked(step, finding, None))
 
     def _failed_checks(self):
@@ -235,22 +252,21 @@ class Ranks:
                 failed[place].append((AnomalyKind(str(norm)), "gradients"))
         return failed
 
-    # What `Reruns` calls.
+    # What `Replays` and `Reruns` call.
 
     def cast(self, name, own=()):
-        flags = {*own, *self._rejections} if name.startswith("rerun") else set(own)
+        flags, self._flags_of_others = {*own, *self._flags_of_others}, set()
         return SimpleNamespace(result=lambda: SimpleNamespace(flags=flags))
 
     def newest_reading(self):
         return self._reading
 
     takes_snapshots = True
+    replaying = all_checked = staticmethod(nullcontext)
 
-    def uncommitted(self):
-        for state in self._world.returnable_states():
-            if state.step not in self._job.spikes and not self.plan.skips(state.step):
-                run = self._numbers.of_data(state.step, state.weights)
-                yield Reading(Point(state.step, run.loss, run.grad_norm))
+    def wait_for_proofs(self):
+        """The next vote brings those of all ranks."""
+        return []
 
     def commit_pending(self):
         self._world.commit()
@@ -262,9 +278,80 @@ class Ranks:
         raise Abandoned
 
 
+class _Erring:
+    """A rank whose `gpu` fails the check of some products."""
+
+    def __init__(self, gpu, assignment, world):
+        self._rng = world.clock.rng
+        self._seconds = world.job.step_seconds
+        self.gpu = gpu
+        self.place = assignment.place
+        self.rank = assignment.rank
+        plan = assignment.plan
+        self.microbatches = plan.batch_split[list(plan.rows).index(self.place.replica)]
+        link = SimpleNamespace(send=world.send_proofs)
+        self.proofs = Proofs(assignment, link, SimpleNamespace(has_come=False))
+
+    def check(self, step, wrong_microbatches, *, checks_all):
+        """Report the wrong products that are checked, and return their number, up to two."""
+        if not self.proofs.share:
+            return 0
+        count = PRODUCTS * self.microbatches
+        share = (
+            1.0 if checks_all else checks_per_step(self.proofs.share, count, self._seconds) / count
+        )
+        wrong = range(wrong_microbatches * self.gpu.fault.products)
+        found = [*islice((it for it in wrong if self._rng.random() < share), 2)]
+        for _ in found:
+            self.proofs.report(Proof(ProofKind.PRODUCT, step, "a product", 2.0, 1.0))
+        return len(found)
+
+
+class _Step:
+    """The recorded step that `ranks` have just run."""
+
+    def __init__(self, world, ranks):
+        job = world.job
+        self._world = world
+        self._ranks = ranks
+        self._has_stranger = job.has_own_code and job.hidden_state in ("seeded", "unseeded")
+        self._wrong_replays = 0
+        self.number = ranks.state.step
+        self.first = self._measured(ranks.run)
+        self.has_own_code = job.has_own_code
+        is_in_vain = SCRIPTS[job.script].has_tape == "in vain"
+        self.why_impossible = "the script has an obstacle" if is_in_vain else ""
+
+    def _measured(self, run):
+        level = len(run.losses) ** 0.5
+        readings = (
+            *(it / LOSS for it in run.losses.values()),
+            *(it / level for it in run.norms.values()),
+        )
+        has_levels = self.number > self._ranks.plan.resume_step + INTERVAL
+        rise = max(readings) * has_levels if math.isfinite(sum(readings)) else math.inf
+        return Run(readings, rise, self._has_stranger)
+
+    def replay(self):
+        run = self._ranks.compute(is_replay=True, has_stranger=self._has_stranger)
+        self._wrong_replays += run.is_wrong
+        self._ranks.run.is_outvoted = not (self._wrong_replays or self._has_stranger)
+        self._world.oracle.figures["replays"] += 1
+        return self._measured(run)
+
+    def redo(self):
+        run = self._ranks.compute(has_stranger=self._has_stranger)
+        if self._measured(run).rise >= self.first.rise / 2:
+            self._ranks.run.is_outvoted = False
+            return "the spike came back"
+        self._world.oracle.replaces(self.number, self._ranks.run)
+        self._ranks.run = run
+        return ""
+
+
 class _Reports(StepReports):
     def add_to(self, curve, done):
-        """Update a curve and its backoff as the last rank does, and return the step's reading."""
+        """Update a curve as the last rank does, and return the step's reading."""
         self._has_loss = True
         self._curve = curve
         self._judged(done, has_loss=True, is_skipped=False)

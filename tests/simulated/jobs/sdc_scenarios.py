@@ -13,6 +13,12 @@ WARM_UP = 300
 """The number of steps before the first spike or fault, which the detector needs."""
 LONG_RUN = 60 * DAY
 MAX_GPUS = 32
+LARGEST_NORM = 1.8e19
+"""A larger norm is infinite, because float32 cannot hold its square."""
+PRODUCTS = 64
+"""The number of matrix products in a microbatch."""
+SILENT = 1e-3, 1e-3
+"""The sizes of errors that show in no loss and no norm."""
 
 
 class Layout(NamedTuple):
@@ -38,18 +44,20 @@ class Script(NamedTuple):
     has_losses: str
     has_norms: str
     """These two are "always", "never", or "measured" for the steps that everstep asks for."""
+    has_tape: str
+    """Whether steps are recorded "always", "never", "if asked", or "in vain" for an obstacle."""
 
 
 SCRIPTS = {
-    "the NaN check": Script(True, "always", "always"),
-    "the NaN check and --rerun-mode disabled": Script(False, "always", "always"),
-    "no NaN check": Script(False, "always", "measured"),
-    "an old Megatron": Script(True, "always", "measured"),
-    "a CUDA graph of the iteration": Script(False, "measured", "measured"),
-    "a loss that is all-reduced": Script(False, "never", "measured"),
-    "FSDP": Script(False, "always", "never"),
+    "the NaN check": Script(True, "always", "always", "always"),
+    "the NaN check and --rerun-mode disabled": Script(False, "always", "always", "if asked"),
+    "no NaN check": Script(False, "always", "measured", "always"),
+    "two calls of the model in a forward step": Script(True, "always", "measured", "in vain"),
+    "a CUDA graph of the iteration": Script(False, "measured", "measured", "never"),
+    "a loss that is all-reduced": Script(False, "never", "measured", "if asked"),
+    "FSDP": Script(False, "always", "never", "never"),
 }
-SCRIPT_WEIGHTS = 6, 3, 6, 1, 1, 1, 1
+SCRIPT_WEIGHTS = 6, 4, 4, 1, 1, 1, 1
 
 
 class Fault(NamedTuple):
@@ -62,6 +70,21 @@ class Fault(NamedTuple):
     """The "forward" pass, the "backward" pass, or the gradient of one "weight"."""
     sizes: tuple[float, float]
     """The range of the wrong gradient norms, as multiples of the usual one."""
+    products: int
+    """The number of wrong products in such a microbatch, or 0 if another kernel is wrong."""
+
+    @property
+    def may_be_nan(self):
+        return not self.sizes[1] < LARGEST_NORM
+
+
+class FalseProofs(NamedTuple):
+    """Healthy kernels that exceed the check's bound in so many `products` of some microbatches."""
+
+    rate: float
+    onset: int
+    products: int
+    is_in_last_stage: bool
 
 
 class Spike(NamedTuple):
@@ -80,6 +103,7 @@ class Scenario:
     layout: Layout
     script: str
     has_dropout: bool
+    has_own_code: bool
     hides_tensors: bool
     """Whether ranks exchange tensors that everstep cannot record, as with --tp-comm-overlap."""
     kernel_noise: float
@@ -97,6 +121,7 @@ class Scenario:
     steps: int = 0
     seconds: float = math.inf
     fault: Fault | None = None
+    false_proofs: FalseProofs | None = None
     spikes: dict[int, Spike] = field(default_factory=dict, repr=False)
 
 
@@ -108,27 +133,40 @@ def with_faulty_gpu(seed):
     """A job with a spare or a second replica, which outlasts two bans of its faulty GPU."""
     rng = Random(f"{seed} faulty")
     job = _job(rng, needs_other_gpus=True)
-    job.policy = rng.choice((None,) * 8 + ("continue", "skip_batch", "rollback", "halt"))
     job.seconds = 2.5 * DAY
     job.steps = round(job.seconds / job.step_seconds)
     job.allocation_seconds = rng.choice((4 * HOUR, DAY, math.inf, math.inf))
     rate = min(1.0, max(1e-4, log_uniform(rng, 6e-5, 1.6)))
-    if rng.random() < 0.5:
+    where = rng.choice(("backward", "weight"))
+    sizes = rng.choice((SILENT, SILENT, (10, 1000), (1e4, 1e4), (1e4, 1e12), (1e4, 1e30)))
+    # The other policies would rightly skip or halt at a finite error that looks like the data's.
+    policies = (None, None, "rollback" if sizes == SILENT else "continue")
+    if rng.random() < 0.4:
         where = rng.choice(("forward", "forward", "backward", "weight"))
         sizes = math.nan, math.nan
-    else:
-        where = rng.choice(("backward", "weight"))
-        sizes = rng.choice(((1e4, 1e4), (5e11, 5e11), (1e4, 1e12), (1e4, 1e30)))
+        policies = (None,) * 8 + ("continue", "skip_batch", "rollback", "halt")
+    job.policy = rng.choice(policies)
     onset = WARM_UP + rng.randrange(1000)
-    job.fault = Fault(rng.randrange(job.layout.workers), rate, onset, where, sizes)
-    # The other policies would rightly skip these batches, or halt.
     if job.policy in (None, "continue") and rng.random() < 0.3:
-        job.spikes = _spikes(rng, job, 4 if job.policy else 30)
+        job.spikes = _spikes(rng, job, 30, may_be_nan=False)
         # The GPU also begins to fail right after a spike of the data, or in the middle of it.
-        job.fault = job.fault._replace(onset=min(job.spikes) + rng.choice((0, 1, 2, 50)))
-    elif sizes == (1e4, 1e4) and job.policy:
-        # Only a job with a policy reruns errors of this size.
-        job.fault = job.fault._replace(sizes=rng.choice(((10, 10), (10, 1000), sizes)))
+        onset = min(job.spikes) + rng.choice((0, 1, 2, 50))
+    products = rng.choice((1, 8, PRODUCTS) if sizes == SILENT else (0, 0, 1, 8, PRODUCTS))
+    job.fault = Fault(rng.randrange(job.layout.workers), rate, onset, where, sizes, products)
+    return job
+
+
+def with_false_proofs(seed):
+    """A healthy job whose GPUs all begin to fail the check of products, often at a spike."""
+    rng = Random(f"{seed} false proofs")
+    job = _job(rng, needs_other_gpus=True)
+    while job.layout.tensor * job.layout.replicas == 1:
+        job = _job(rng, needs_other_gpus=True)
+    job.steps = WARM_UP + round(DAY / job.step_seconds)
+    job.allocation_seconds = rng.choice((4 * HOUR, math.inf))
+    job.spikes = _spikes(rng, job, 10, may_be_nan=False)
+    onset = rng.choice((0, min(job.spikes)))
+    job.false_proofs = FalseProofs(1.0, onset, PRODUCTS // 2, rng.random() < 0.3)
     return job
 
 
@@ -142,9 +180,9 @@ def with_spiky_data(seed):
     job.steps = WARM_UP + round(seconds / job.step_seconds)
     job.allocation_seconds = rng.choice((seconds / 5, math.inf))
     count = min(1000, 15 / rng.random()) if is_long else min(100, 4 / rng.random() ** 0.5)
-    job.spikes = _spikes(rng, job, round(count))
+    job.spikes = _spikes(rng, job, round(count), may_be_nan=bool(job.policy))
     if rng.random() < 0.7:
-        # Without a policy, only norms as huge as those of a faulty GPU are rerun.
+        # With the script's own code in the model, only such huge norms are replayed.
         for step, spike in job.spikes.items():
             if spike.grad_norm > 30:
                 job.spikes[step] = spike._replace(grad_norm=spike.grad_norm**2)
@@ -158,6 +196,7 @@ def _job(rng, *, needs_other_gpus):
         layout=layout,
         script=rng.choices(list(SCRIPTS), SCRIPT_WEIGHTS)[0],
         has_dropout=rng.random() < 0.3,
+        has_own_code=rng.random() < 0.25,
         hides_tensors=layout.tensor > 1 and rng.random() < 0.25,
         kernel_noise=rng.choice((0.001, 0.01, 0.05)),
         snapshot_interval=max(1, round(rng.choice((0, 20, 100)) / step_seconds)),
@@ -189,7 +228,7 @@ def _layout(rng, needs_other_gpus):
     return Layout(tensor, stages, replicas, together, microbatches, per_node, spares)
 
 
-def _spikes(rng, job, count):
+def _spikes(rng, job, count, *, may_be_nan):
     """Return `count` spikes, of which some last for several steps or follow each other closely."""
     natures = rng.choice((("stays",), ("vanishes",), *[("stays", "changes", "vanishes")] * 2))
     # A loader that sorts its batch by length gives all odd samples to one replica.
@@ -200,7 +239,7 @@ def _spikes(rng, job, count):
         is_close = rng.random() < 0.15
         first = first + rng.randint(1, 12) if is_close else rng.randrange(WARM_UP, job.steps)
         position = None if rng.random() < 0.2 else favorite or rng.random()
-        loss, norm = _size_of_spike(rng, may_skip=job.policy and not job.fault)
+        loss, norm = _size_of_spike(rng, may_be_nan=may_be_nan)
         nature = rng.choice(natures)
         length = 1 if math.isnan(loss) else rng.choice((1, 1, 1, 1, 1, 2, 6))
         for age in range(length):
@@ -208,7 +247,7 @@ def _spikes(rng, job, count):
     return spikes
 
 
-def _size_of_spike(rng, *, may_skip):
+def _size_of_spike(rng, *, may_be_nan):
     sizes = [
         # Near the detector's threshold, near a factor of five, and far beyond both.
         (rng.uniform(0.02, 0.06), 0.0),
@@ -218,4 +257,4 @@ def _size_of_spike(rng, *, may_skip):
         (rng.uniform(0, 5), log_uniform(rng, 4, 30)),
         (0.0, log_uniform(rng, 4, 300)),
     ]
-    return (math.nan, math.nan) if may_skip and rng.random() < 0.08 else rng.choice(sizes)
+    return (math.nan, math.nan) if may_be_nan and rng.random() < 0.08 else rng.choice(sizes)

@@ -2,8 +2,7 @@
 
 The controller, its failure policy and the planner run with the defaults of `everstep megatron`.
 Unlike the other worlds, this one has no network, agents or workers, and passes uneventful steps at
-once, so that a job can last for months. It has no guests and no other failures, and no rank
-vetoes a rerun.
+once, so that a job can last for months. It has no guests and no other failures.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ from collections import defaultdict
 from dataclasses import replace
 from types import SimpleNamespace
 
-from builders import step_done
+from builders import STEP_METRICS, step_done
 from clock import Clock
 from megatron_stage import MegatronStage, shape_of
 from sdc_numbers import FaultyGpu
 from sdc_oracle import FaultyOracle, HealthyOracle
 from sdc_ranks import Abandoned, Ranks, State, quiet_curve, stand_ins
-from sdc_scenarios import HOUR, with_faulty_gpu, with_spiky_data
+from sdc_scenarios import HOUR, with_false_proofs, with_faulty_gpu, with_spiky_data
 
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -39,10 +38,12 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     SaveRequested,
     SnapshotWritten,
+    StepTrained,
     WarmedUp,
     WarmSpares,
     WriteSnapshot,
 )
+from everstep.elastic.protocol.proofs import ScrutinyChanged
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.classify import Fenced, classify
 from everstep.health.events import DeviceId
@@ -53,10 +54,12 @@ IN_PLACE = 0.2
 """The time of a recovery that needs no new process, as a share of that of a start."""
 PAUSE_STEPS = 2
 """The number of steps in which the ranks agree to pause."""
+CLOSE_STEPS = 12
+"""The number of steps after a proof of which the controller hears one by one."""
 
 
 class _Ended(Exception):
-    """The job has halted, as its settings allow."""
+    """The job has halted, as its settings allow, or is not worth playing further."""
 
 
 class _Allocation(MegatronStage):
@@ -124,7 +127,8 @@ class _World:
         self.checksums = {}
         self.first_draws = {}
         """For each spike, the hidden state with which the job has first met it."""
-        self.gpu = FaultyGpu(job.fault, self.clock.rng)
+        self._errors = {}
+        self._close_steps = 0
         self.oracle = oracle(self)
         self.newest = State(0, 0, quiet_curve())
         """The newest state that a plan could load."""
@@ -155,6 +159,16 @@ class _World:
             return None
         host, index = divmod(self.job.fault.gpu, self.job.layout.per_node)
         return DeviceId(self.hosts.index(f"host{host}"), index)
+
+    def errors_of(self, place, device):
+        """Return what decides in which microbatches a GPU fails the check, or None."""
+        fault = self.job.fault if device == self.faulty else None
+        if false := self.job.false_proofs:
+            is_last = place.stage == self.job.layout.stages - 1
+            fault = false if is_last or not false.is_in_last_stage else None
+        if fault is None:
+            return None
+        return self._errors.setdefault(self.name_of(device), FaultyGpu(fault, self.clock.rng))
 
     @property
     def removed(self):
@@ -225,6 +239,9 @@ class _World:
                     self._bans = bans
                     self._changed_at = self.clock.now
                     self.oracle.removes(self.removed)
+                case Send(ScrutinyChanged() as order):
+                    self.clock.log("%s", order.scrutiny)
+                    self.ranks.receive(order)
                 case Send(Quiesce() as order):
                     self._quiesce = order
                 case Send(WarmSpares(_, members)):
@@ -281,6 +298,8 @@ class _World:
         self._may_change_leader()
         self.ranks = Ranks(self, plan, self.newest)
         self._has_committed = False
+        if plan.megatron.scrutiny.doubtful_since is not None:
+            self._close_steps = CLOSE_STEPS
 
     def _train(self, until):
         """Train until the controller stops the ranks, or return True once the allocation ends."""
@@ -291,15 +310,20 @@ class _World:
         while ranks.state.step < last:
             step = ranks.state.step
             is_rerunning = rerun is not None and step <= rerun.step
+            if self.oracle.is_over:
+                raise _Ended
             if clock.now >= until and not is_rerunning:
                 break
             event = min(last, self._events[bisect_left(self._events, step)])
             steps = int((min(tick_at, until) - clock.now) / ranks.step_seconds)
             if not self._has_committed:
                 steps = max(steps, self.job.snapshot_interval)
-            ranks.train(min(event - step, max(1, steps)))
-            if is_rerunning or clock.now >= tick_at:
-                if is_rerunning or not self._has_committed:
+            ranks.train(min(event - step, 1 if self._close_steps else max(1, steps)))
+            if is_close := self._close_steps > 0:
+                self._close_steps -= 1
+                self._report_trained(step - 1)
+            if is_rerunning or is_close or clock.now >= tick_at:
+                if is_rerunning or is_close or not self._has_committed:
                     self._changed_at = clock.now
                 self.commit()
                 self._finish_warm_ups()
@@ -310,11 +334,17 @@ class _World:
                 return False
             if self._quiesce:
                 last = min(last, ranks.state.step + PAUSE_STEPS)
-            elif rerun is None or ranks.state.step > rerun.step:
-                self.oracle.trains_undisturbed()
         self.snapshot(ranks.state)
         self.commit()
         return not self._quiesce or last == self.job.steps
+
+    def _report_trained(self, step):
+        plan, now = self.ranks.plan, self.clock.now
+        member = plan.placement[0].member
+        if step >= max(plan.resume_step, self.newest.step):
+            self._stage.report_all(
+                [StepTrained(plan.generation, member, step, STEP_METRICS, now, now)]
+            )
 
     def _next_tick(self):
         """The controller has nothing to do about most steps, so it hears of ever fewer."""
@@ -359,15 +389,23 @@ class _World:
             self._has_committed = True
             self.journal.add(ResumedEntry(at=now, generation=plan.generation, step=step))
 
+    def send_proofs(self, found):
+        """Take a rank's proofs to the controller."""
+        self.clock.log("%s has a proof", found.member.device)
+        self.oracle.hears_of_proof()
+        self._close_steps = CLOSE_STEPS
+        self._stage.report_all([found])
+        self._may_change_leader()
+
     def send(self, anomaly):
         """Take a rank's report to the controller."""
+        self.oracle.figures[f"{anomaly.diagnosis}, so {anomaly.remedy}"] += 1
         if anomaly.step < self.newest.step:
             # It only tells of a spike that is committed.
             self._stage.report(anomaly.member.device.node, anomaly)
             return
         verdict = anomaly.diagnosis, anomaly.remedy, [str(it.device) for it in anomaly.suspects]
         self.clock.log("step %d is %s, so %s %s: %s", anomaly.step, *verdict, anomaly.reason)
-        self.oracle.figures[f"{anomaly.diagnosis}, so {anomaly.remedy}"] += 1
         self.commit(self.returnable_states()[0])
         self._stage.report(anomaly.member.device.node, anomaly)
         self._may_change_leader()
@@ -390,13 +428,19 @@ class _Shown:
         text = f"plan {plan.generation} [{' | '.join(rows)}] from step {plan.resume_step}"
         if plan.pending_rerun:
             text += f" to rerun step {plan.pending_rerun.step}"
-        return text + ", under close watch" * bool(plan.megatron.watch_until)
+        return text
 
 
 def faulty_world(seed, **fault):
     job = with_faulty_gpu(seed)
     job.fault = job.fault._replace(**fault)
     return _World(seed, job, FaultyOracle)
+
+
+def world_with_false_proofs(seed, **false_proofs):
+    job = with_false_proofs(seed)
+    job.false_proofs = job.false_proofs._replace(**false_proofs)
+    return _World(seed, job, HealthyOracle)
 
 
 def healthy_world(seed):

@@ -1,15 +1,20 @@
 """Planted bugs in the search for a faulty GPU: each is found, by the invariant that it breaks."""
 
+import math
 from unittest.mock import patch
 
 import pytest
 from clock import Violation
+from msgspec.structs import replace
 from sdc_scenarios import DAY, LONG_RUN
-from sdc_world import faulty_world, healthy_world
+from sdc_world import faulty_world, healthy_world, world_with_false_proofs
 
-from everstep.elastic.controller.results.flaky_gpus import FlakyGpus
-from everstep.trainer.megatron_loop.reruns.control import Control
-from everstep.trainer.numerics import backoff
+from everstep.elastic.controller.results import proofs
+from everstep.elastic.controller.state.anomalies import Anomalies
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.plan import PendingRerun
+from everstep.trainer.numerics import trigger
+from everstep.trainer.numerics.verdict import Evidence
 
 
 def violation_in(world):
@@ -17,7 +22,7 @@ def violation_in(world):
         world.run()
     except Violation as violation:
         return violation
-    return getattr(world.oracle, "miss", None)
+    return None
 
 
 def assert_found(bug, message, world_of, suits):
@@ -31,55 +36,66 @@ def assert_found(bug, message, world_of, suits):
     pytest.fail("1000 seeds did not find it")
 
 
-def test_blaming_a_gpu_for_a_spike_that_vanishes_with_other_weights_is_found():
-    count = FlakyGpus.count
+def test_removing_a_gpu_before_the_others_can_fail_the_check_is_found():
+    def suits(job):
+        return job.layout.microbatches == 1 and job.layout.workers <= 4
 
-    def count_as_exact(*args, **facts):
-        return count(*args, **facts | {"is_exact": True})
+    bug = patch.object(proofs, "TRIAL_STEPS", -1)
+    assert_found(bug, "healthy GPUs are removed", world_with_false_proofs, suits)
+
+
+def test_ignored_proofs_are_found():
+    bug = patch.object(proofs, "ENOUGH_PROOFS", 100)
+    assert_found(bug, "a proven GPU trains on", faulty_world, lambda job: job.fault.products)
+
+
+def test_proofs_that_a_requeue_forgets_are_found():
+    def suits(job):
+        return job.fault.products and job.allocation_seconds < DAY and not job.leader_changes
+
+    bug = patch.object(proofs.Proofs, "recall", lambda *_: None)
+    assert_found(bug, "a proven GPU trains on", faulty_world, suits)
+
+
+def test_removing_a_gpu_for_a_transient_error_is_found():
+    record = Anomalies.record
+
+    def fence(self, anomaly):
+        is_transient = anomaly.diagnosis is Diagnosis.TRANSIENT
+        return record(self, replace(anomaly, remedy=Remedy.FENCE) if is_transient else anomaly)
 
     def suits(job):
-        vanishing = sum(it.nature == "vanishes" for it in job.spikes.values())
-        days = job.steps * job.step_seconds / DAY
-        return job.policy and job.snapshot_interval > 1 and vanishing > 10 * max(1, days)
+        return not (job.fault.products or job.fault.may_be_nan)
 
-    bug = patch.object(FlakyGpus, "count", count_as_exact)
+    assert_found(patch.object(Anomalies, "record", fence), "without a proof", faulty_world, suits)
+
+
+def test_blaming_a_gpu_for_a_nan_that_vanishes_on_fewer_replicas_is_found():
+    def suits(job):
+        has_nans = any(math.isnan(spike.loss) for spike in job.spikes.values())
+        return has_nans and job.has_dropout and not job.layout.spares
+
+    bug = patch.object(PendingRerun, "lacks_control", False)
     assert_found(bug, "healthy GPUs are removed", healthy_world, suits)
 
 
-def test_a_control_that_always_passes_is_found():
-    def with_hidden_state(seed):
+def test_keeping_a_result_that_two_replays_outvote_is_found():
+    bug = patch.object(Evidence, "is_outvoted", False)
+    assert_found(bug, "an exposed error", faulty_world, lambda job: job.fault.sizes[0] > 1000)
+
+
+def test_trusting_replays_that_drew_other_random_numbers_is_found():
+    def with_own_noise(seed):
         world = healthy_world(seed)
-        world.job.hidden_state = "seeded"
+        world.job.hidden_state = "unseeded"
         return world
 
-    bug = patch.object(Control, "is_repeatable", True)
-    assert_found(bug, "healthy GPUs are removed", with_hidden_state, lambda job: job.policy)
+    bug = patch.object(Evidence, "is_outvoted", True)
+    assert_found(bug, "the right result", with_own_noise, lambda job: job.has_own_code)
 
 
-def test_reruns_without_a_backoff_are_found():
+def test_replays_without_a_budget_are_found():
     def suits(job):
-        is_long = job.steps * job.step_seconds > LONG_RUN
-        return is_long and job.start_seconds == 300 and not job.may_stay
+        return job.steps * job.step_seconds > LONG_RUN and len(job.spikes) > job.steps / 500
 
-    bug = patch.object(backoff, "TRAINING_PER_RERUN", 0.0)
-    assert_found(bug, "reruns cost", healthy_world, suits)
-
-
-def test_a_backoff_that_hides_a_faulty_gpu_is_found():
-    def unexplained(self, rise):
-        return 0.0 if self.seconds else max(rise)
-
-    def suits(job):
-        return job.spikes and job.fault.sizes[0] > 0
-
-    bug = patch.object(backoff.Backoff, "unexplained", unexplained)
-    assert_found(bug, "trains on a wrong result", faulty_world, suits)
-
-
-def test_counts_that_a_requeue_forgets_are_found():
-    def suits(job):
-        errors_a_day = job.fault.rate * job.layout.microbatches * DAY / job.step_seconds
-        return job.allocation_seconds < DAY and 8 < errors_a_day < 30
-
-    bug = patch.object(FlakyGpus, "recall", lambda *_: None)
-    assert_found(bug, "the faulty GPU", faulty_world, suits)
+    assert_found(patch.object(trigger, "STEPS_PER_RUN", 0), "replays cost", healthy_world, suits)
