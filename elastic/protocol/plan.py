@@ -83,6 +83,8 @@ class PendingRerun:
     """Other GPUs without which the job has the same smaller layout as without the suspects."""
     is_control: bool = False
     """Whether those sit out instead, so that the suspects meet that layout's random numbers."""
+    proven: tuple[DeviceId, ...] = ()
+    """The GPUs that a replay of the step has proven wrong. Any that still train are needed."""
 
     @property
     def tests_gpus(self) -> bool:

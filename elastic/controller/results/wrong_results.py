@@ -97,6 +97,7 @@ class WrongResults:
         """Return the rerun that `anomaly` asks for, with what the step's runs have shown so far."""
         plan = self._job.plans[anomaly.generation]
         last = plan.pending_rerun
+        is_proven = anomaly.diagnosis is Diagnosis.PERSISTENT
         rerun = PendingRerun(
             anomaly.step,
             anomaly.kind,
@@ -105,6 +106,7 @@ class WrongResults:
             seen=self._seen(anomaly, plan),
             layout=_layout_of(plan),
             is_explained=not anomaly.is_open,
+            proven=tuple(member.device for member in anomaly.suspects if is_proven),
         )
         suspects = {member.device for member in anomaly.suspects if anomaly.is_open}
         if last is None or last.step != anomaly.step:

@@ -109,6 +109,19 @@ class FaultyOracle(_Oracle):
         self.figures["proven"] = int(self._is_proven)
 
 
+class NeededOracle(FaultyOracle):
+    """A job trains on with a proven GPU that it needs, and tries only once to do without it."""
+
+    is_over = False
+
+    def passes(self, count):
+        """The GPU may stay."""
+
+    def planned(self, plan):
+        super().planned(plan)
+        self._clock.check(self.figures["plans"] <= 2, "a needed GPU keeps restarting the script")
+
+
 class HealthyOracle(_Oracle):
     """No GPU is removed, no spike ends the job, and without a policy no spike starts it again.
 

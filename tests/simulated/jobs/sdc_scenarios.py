@@ -156,6 +156,16 @@ def with_faulty_gpu(seed):
     return job
 
 
+def with_needed_faulty_gpu(seed):
+    """A job with one replica and no spare, whose GPU often makes gross but finite errors."""
+    rng = Random(f"{seed} needed")
+    job = _job(rng, needs_other_gpus=False)
+    job.layout = job.layout._replace(replicas=1, together=1, spares=0)
+    job.steps = WARM_UP + 200
+    job.fault = Fault(0, rng.choice((0.03, 1.0)), WARM_UP, "backward", (1e4, 1e4), 8)
+    return job
+
+
 def with_false_proofs(seed):
     """A healthy job whose GPUs all begin to fail the check of products, often at a spike."""
     rng = Random(f"{seed} false proofs")

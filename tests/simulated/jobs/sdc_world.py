@@ -16,9 +16,15 @@ from builders import STEP_METRICS, step_done
 from clock import Clock
 from megatron_stage import MegatronStage, shape_of
 from sdc_numbers import FaultyGpu
-from sdc_oracle import FaultyOracle, HealthyOracle
+from sdc_oracle import FaultyOracle, HealthyOracle, NeededOracle
 from sdc_ranks import Abandoned, Ranks, State, quiet_curve, stand_ins
-from sdc_scenarios import HOUR, with_false_proofs, with_faulty_gpu, with_spiky_data
+from sdc_scenarios import (
+    HOUR,
+    with_false_proofs,
+    with_faulty_gpu,
+    with_needed_faulty_gpu,
+    with_spiky_data,
+)
 
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -435,6 +441,11 @@ def faulty_world(seed, **fault):
     job = with_faulty_gpu(seed)
     job.fault = job.fault._replace(**fault)
     return _World(seed, job, FaultyOracle)
+
+
+def world_that_needs_its_faulty_gpu(seed):
+    job = with_needed_faulty_gpu(seed)
+    return _World(seed, job, NeededOracle)
 
 
 def world_with_false_proofs(seed, **false_proofs):

@@ -8,7 +8,12 @@ import math
 import os
 from collections import Counter
 
-from sdc_world import faulty_world, healthy_world, world_with_false_proofs
+from sdc_world import (
+    faulty_world,
+    healthy_world,
+    world_that_needs_its_faulty_gpu,
+    world_with_false_proofs,
+)
 
 from everstep.elastic.protocol.journal.training import CheckOffEntry
 
@@ -33,6 +38,13 @@ def test_a_gpu_with_proofs_is_removed_for_all_seeds():
     if len(SEEDS) >= 16:
         verdicts = "persistent, so fence", "persistent, so redo", "transient, so redo"
         assert all(figures[it] for it in ("proven", *verdicts)), figures
+
+
+def test_a_proven_gpu_that_the_job_needs_trains_on_for_all_seeds():
+    figures = Counter()
+    for seed in SEEDS:
+        figures += world_that_needs_its_faulty_gpu(seed).run()
+    assert figures["persistent, so redo"] or CHOSEN
 
 
 def test_spiky_data_costs_no_gpu_and_little_time_for_all_seeds():

@@ -122,6 +122,10 @@ class Replays:
         wrong, seen = self._wrong_values(step, last)
         if verdict is Verdict.FAULTY:
             proven = NamedRanks.of([str(evidence.proofs[0])], self._assignment.plan)
+            if self._rerun and proven.members[0].device in self._rerun.proven:
+                # Another recovery would bring this GPU back once more.
+                self._keep(step, evidence.rise, f"{verdict.value} on {proven}, which the job needs")
+                return True
             reason = f"{seen}; {verdict.value} on {proven}, so the step is repeated"
             found = RerunVerdict(Diagnosis.PERSISTENT, Remedy.REDO, proven.members, reason)
             self._reruns.step_spoiled(step.number, wrong.kind, found)
