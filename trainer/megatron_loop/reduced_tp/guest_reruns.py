@@ -3,7 +3,7 @@
 Megatron cannot rerun a step in a guest, so the controller repeats it in a new plan, in which the
 guest records checksums. If these point to one GPU, the full replicas then run the step without it.
 Otherwise the reduced TP degree may be the cause, so no GPU is blamed and guests are given up.
-The full replicas diagnose a spike, for which the guest only tells them its own result.
+The full replicas diagnose a NaN that no check rejects, for which the guest tells them its result.
 """
 
 from __future__ import annotations
