@@ -170,7 +170,7 @@ def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_pa
     def in_guest(step, **args):
         return kill(step, "forward", **GUEST, kind="nan_loss", args=args)
 
-    # The guest's recovery check needs a step to repeat, and then stands in for a control.
+    # The guest's recovery check needs a step to repeat.
     loss = kill(3, "optimizer", replica=1)
     faults = [wrong(4), in_guest(8), in_guest(12, persistent=True)]
     job = run(tmp_path, LONG, loss=loss, faults=faults)
@@ -178,7 +178,7 @@ def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_pa
     assert anomalies(job) == [
         (4, "transient", "redo", None),
         (8, "undecided", "redo", None),
-        (8, "transient", "continue", GUESTS_GPU),
+        (8, "transient", "continue", None),
         (12, "undecided", "redo", None),
         (12, "undecided", "redo", GUESTS_GPU),
         (12, "persistent", "fence", GUESTS_GPU),
@@ -195,7 +195,7 @@ def test_a_step_is_repeated_on_other_gpus_without_the_guest(check, tmp_path):
     job = run(tmp_path, flags, gpus=6, nodes=1, loss=loss, faults=faults)
 
     found = [each[:3] for each in anomalies(job)]
-    assert found == [(4, "undecided", "redo"), (3, "undecided", "redo"), (3, "persistent", "fence")]
+    assert found == [(4, "undecided", "redo"), (4, "undecided", "redo"), (4, "persistent", "fence")]
     # The guest's GPU stands in for the one suspect.
     assert degrees(job)[:4] == [[2, 2, 2], [2, 2, 1], [2, 2, 1], [2, 2]]
     assert sorted(devices_blamed(job)) == ["node0/0", "node0/4"]

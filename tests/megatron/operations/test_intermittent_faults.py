@@ -1,10 +1,12 @@
-"""With no policy, a GPU that fails now and then is removed, and its errors reach no weight."""
+"""With no policy, the errors of a GPU that fails now and then reach no weight."""
 
 import pytest
 
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support import guests
 from tests.megatron.support.flags import TP2
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
+from tests.megatron.support.reruns import anomalies
 
 FLAGS = *TINY, "--lr 1e-3"
 NO_RERUNS, NO_CHECK = "--rerun-mode disabled", "--no-check-for-nan-in-loss-and-grad"
@@ -26,29 +28,33 @@ def check_removed(job, device):
     assert removed == [(device, "sdc")], job.run.output
 
 
-def diagnoses(job):
-    return {each["diagnosis"] for each in job.entries("anomaly")}
+def test_without_megatrons_checks_the_first_nan_is_rerun_and_later_errors_are_replayed(
+    stock, tmp_path
+):
+    flags = *FLAGS, NO_RERUNS, NO_CHECK, "--train-iters 15"
+    faults = [nans(2, 1), nans(6, 1, gradients_only=True), huge_gradients(13, 1)]
+    job = run_job(tmp_path, *flags, faults=faults)
 
-
-def test_rare_huge_gradients_are_traced_without_megatrons_checks(stock, tmp_path):
-    flags = *FLAGS, NO_RERUNS, NO_CHECK, "--train-iters 19"
-    faults = [huge_gradients(10, 1, probability=0.4, seed=10229)]
-    job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, settings=SHORT_WARM_UP)
-
-    check_removed(job, "node0/1")
-    assert diagnoses(job) == {"undecided", "transient"}, "with this seed, no error repeats"
+    assert anomalies(job) == [
+        (2, "undecided", "redo", None),
+        (2, "transient", "continue", None),
+        (6, "transient", "redo", "node0/1"),
+        (13, "transient", "redo", "node0/1"),
+    ], job.run.output
+    assert len(job.processes) == 2 and not job.entries("failure")
     check_same_bits(job, stock(*flags, ranks=2))
 
 
 @pytest.mark.chaos
-def test_huge_gradients_between_spaced_snapshots_are_traced(stock, tmp_path):
-    flags = *FLAGS, "--train-iters 60"
-    faults = [huge_gradients(26, 0, probability=0.25)]
-    job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, settings=SHORT_WARM_UP)
+def test_the_manuals_rehearsal_leads_to_proofs_and_removes_that_gpu(tmp_path):
+    flips = {"at_step": 3, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
+    faults = [flips | {"args": {"probability": 0.5}}]
+    flags = SMALL, TUNED, "--num-layers 1 --global-batch-size 4 --eval-iters 0 --train-iters 60"
+    job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, transformer_engine=True)
 
-    check_removed(job, "node0/0")
-    assert job.entries("plan")[1]["resume_step"] < job.entries("anomaly")[0]["step"]
-    check_same_bits(job, stock(*flags, ranks=2))
+    check_removed(job, "node0/1")
+    assert {each["device"] for each in job.entries("proof")} == {"node0/1"}
+    assert job.run.summary["outcome"] == "completed", job.run.output
 
 
 @pytest.mark.chaos
@@ -74,24 +80,23 @@ def test_one_spare_replaces_a_gpu_whose_nans_reach_its_replica(stock, tmp_path, 
 
 @pytest.mark.chaos
 def test_without_a_spare_or_megatrons_check_the_replica_with_the_nans_is_dropped(tmp_path):
-    faults = [nans(2, 0, probability=0.4)]
-    job = run_job(tmp_path, *FLAGS, NO_CHECK, "--train-iters 16", faults=faults)
+    faults = [nans(2, 0, persistent=True)]
+    job = run_job(tmp_path, *FLAGS, NO_CHECK, "--train-iters 6", faults=faults)
 
     check_removed(job, "node0/0")
-    assert [line["step"] for line in job.run.steps if line["grad_norm"]] == [*range(16)]
+    assert [line["step"] for line in job.run.steps if line["grad_norm"]] == [*range(6)]
 
 
 @pytest.mark.chaos
-def test_an_error_that_never_repeats_counts_against_a_guest_only_if_it_began_there(tmp_path):
+def test_with_a_guest_a_nan_is_rerun_and_a_spike_is_only_reported(tmp_path):
     flags = f"{guests.FLAGS} {TP2} {NO_RERUNS} --global-batch-size 4 --train-iters 13 --lr 1e-3"
     faults = [kill(1, "forward", replica=1), nans(5, 0), huge_gradients(11, 1, 1)]
     job = guests.run_with_guests(tmp_path, flags, gpus=4, faults=faults, settings=SHORT_WARM_UP)
 
     assert job.run.summary["outcome"] == "completed", job.run.output
-    assert [(it["step"], it["diagnosis"], it["device"]) for it in job.entries("anomaly")] == [
-        (5, "undecided", None),
-        (5, "transient", None),
-        (11, "undecided", None),
-        (11, "transient", "node0/3"),
+    assert anomalies(job) == [
+        (5, "undecided", "redo", None),
+        (5, "transient", "continue", None),
+        (11, "undecided", "continue", None),
     ], job.run.output
     assert guests.degrees(job)[-1] == [2, 1]

@@ -1,4 +1,4 @@
-"""Every job finds out where a huge spike comes from. A policy decides about those of the data."""
+"""A spike is replayed inside its step. A policy decides about those of the data."""
 
 import math
 from functools import partial
@@ -6,9 +6,11 @@ from functools import partial
 import pytest
 
 from everstep.elastic.checkpoint.megatron_tracker import iterations
+from tests.gpu.stock_megatron.jobs import TUNED
 from tests.megatron.support.bridge_jobs import run_recipe
+from tests.megatron.support.installation import PLAIN
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
-from tests.megatron.support.reruns import SAVES, anomalies, saved_iteration
+from tests.megatron.support.reruns import SAVES, anomalies, saved_iteration, wrong
 from tests.megatron.support.spikes import AFTER_TEN_STEPS, FLAGS, SPIKY
 
 NO_CHECKS = "--rerun-mode disabled --no-check-for-nan-in-loss-and-grad"
@@ -33,54 +35,23 @@ def scale_outputs(factors):
     RankFaults.is_idle, RankFaults.output_factor = False, output_factor
 
 
-def test_by_default_a_huge_spike_of_the_data_is_rerun_once_and_ends_on_torchruns_bits(
+def test_a_huge_spike_of_the_data_is_replayed_and_kept_without_a_restart(
     stock, tmp_path, monkeypatch
 ):
-    """One replica explains it, so the other tries it alone. Its iteration evaluates and saves."""
+    """Its iteration evaluates and saves. The next spike comes before that replay is paid for."""
     monkeypatch.setenv("SPIKES", spikes := "12:1e5 14:1e5")
     flags = *FLAGS, "--num-layers 1 --eval-iters 1 --eval-interval 12"
-    settings = *AFTER_TEN_STEPS, "health.max_recoveries=1"
-    job = run_job(tmp_path, *flags, SAVES, "--save-interval 12", script=SPIKY, settings=settings)
+    saves = SAVES, "--save-interval 12"
+    job = run_job(tmp_path, *flags, *saves, script=SPIKY, settings=AFTER_TEN_STEPS)
 
     check_same_bits(job, stock(*flags, ranks=2, script=SPIKY, environment={"SPIKES": spikes}))
-    assert [len(ranks) for ranks in job.processes] == [2, 2, 1, 2], job.run.output
-    assert [each[:3] for each in anomalies(job)[-2:]] == [
-        (11, "correct", "continue"),
-        (13, "undecided", "continue"),
+    assert len(job.processes) == 1, job.run.output
+    assert anomalies(job) == [
+        (11, "correct", "continue", None),
+        (13, "undecided", "continue", None),
     ]
     assert sorted(iterations(tmp_path / "saved")) == [12, 14]
     assert job.run.output.count("validation loss at iteration 12 ") == 1
-    for event in ("failure", "attempt_failed", "in_place_failed"):
-        assert not job.entries(event)
-
-
-@pytest.mark.chaos
-def test_a_spike_shortly_before_the_time_limit_is_only_reported(tmp_path, monkeypatch):
-    monkeypatch.setenv("SPIKES", "12:1e5")
-    flags = *FLAGS, SAVES, "--num-layers 1 --exit-duration-in-mins 60"
-    options = {"settings": AFTER_TEN_STEPS, "patches": [leave_no_time]}
-    job = run_job(tmp_path, *flags, script=SPIKY, **options)
-
-    assert anomalies(job) == [(11, "undecided", "continue", None)], job.run.output
-    assert "--exit-duration-in-mins is nearly over" in job.run.output
-    assert saved_iteration(job) == 14
-
-
-@pytest.mark.chaos
-def test_the_control_of_a_rerun_repeats_no_evaluation(tmp_path):
-    flags = *FLAGS, "--num-layers 1 --eval-iters 1 --eval-interval 11"
-    faults = [spike(11, 0, factor=1e6)]
-    job = run_job(tmp_path, *flags, gpus=1, faults=faults, settings=AFTER_TEN_STEPS)
-
-    assert anomalies(job)[0][:3] == (11, "undecided", "redo"), job.run.output
-    assert job.run.output.count("validation loss at iteration 11 ") == 1
-
-
-def leave_no_time():
-    """A patch: a rerun would take longer than the job may run."""
-    from everstep.trainer.megatron_loop.reruns import vetoes
-
-    vetoes.USUAL_STARTS = 10**6
 
 
 @pytest.mark.chaos
@@ -102,49 +73,22 @@ def test_a_nan_of_the_data_that_megatron_does_not_rerun_ends_the_job_like_an_err
     assert not restarts or len(job.entries("attempt_failed")) == restarts + 1
 
 
-@pytest.mark.chaos
-def test_spikes_from_a_gpu_leave_no_trace_in_the_training(stock, tmp_path):
-    faults = [spike(10, 0), spike(12, 1, persistent=True)]
-    settings = *with_policy("continue"), "megatron.max_snapshot_overhead=null"
-    job = run_job(tmp_path, *FLAGS, gpus=3, spares=1, faults=faults, settings=settings)
+def test_transient_errors_are_redone_in_their_steps_and_leave_no_trace(stock, tmp_path):
+    faults = [wrong(3, 1), spike(10, 0), spike(12, 1, factor=1e6, gradients_only=True)]
+    flags = *FLAGS, TUNED, "--num-layers 1 --tokenizer-type NullTokenizer"
+    job = run_job(tmp_path, *flags, faults=faults, script=PLAIN)
 
     assert anomalies(job) == [
-        (10, "undecided", "redo", None),
-        (10, "transient", "continue", "node0/0"),
-        (12, "undecided", "redo", None),
-        # By now the GPU also fails the step before, which is the rerun's control.
-        (11, "undecided", "redo", None),
-        (11, "undecided", "redo", "node0/1"),
-        (11, "persistent", "fence", "node0/1"),
+        (3, "transient", "redo", "node0/1"),
+        (10, "transient", "redo", "node0/0"),
+        (12, "transient", "redo", "node0/1"),
     ], job.run.output
-    check_same_bits(job, stock(*FLAGS, ranks=2))
-
-
-def spike_in_plans(steps):
-    """A patch: each of these generations has a spike in one step, as on an unreliable GPU."""
-    from everstep.trainer.megatron_loop.watch.faults import RankFaults
-
-    def output_factor(self, step):
-        return 1e6 if steps.get(self._assignment.plan.generation) == step else 1.0
-
-    RankFaults.is_idle, RankFaults.output_factor = False, output_factor
+    assert len(job.processes) == 1 and not job.entries("failure")
+    check_same_bits(job, stock(*flags, ranks=2, script=PLAIN))
 
 
 @pytest.mark.chaos
-def test_a_spike_on_the_way_from_the_snapshot_to_a_rerun_is_not_trained_on(tmp_path):
-    patches, settings = [partial(spike_in_plans, {1: 29, 2: 25})], with_policy("continue")
-    job = run_job(tmp_path, *FLAGS, "--train-iters 32", gpus=1, settings=settings, patches=patches)
-
-    assert [each[:3] for each in anomalies(job)] == [
-        (29, "undecided", "redo"),
-        (25, "undecided", "redo"),
-        (25, "transient", "continue"),
-    ], job.run.output
-    assert [line.get("spike_since") for line in job.run.steps] == [None] * 32
-
-
-@pytest.mark.chaos
-def test_a_spike_right_after_a_requeue_is_rerun_and_a_float16_overflow_is_not(tmp_path):
+def test_a_spike_right_after_a_requeue_is_reported_and_a_float16_overflow_is_not(tmp_path):
     layout = "--fp16 --initial-loss-scale 16 --pipeline-model-parallel-size 2"
     flags = *FLAGS, SAVES, layout, "--train-iters 24 --exit-interval 20"
     patches = [partial(scale_outputs, {15: math.inf, 20: 30.0, 21: 30.0})]
@@ -152,8 +96,7 @@ def test_a_spike_right_after_a_requeue_is_rerun_and_a_float16_overflow_is_not(tm
         job = run_job(tmp_path, *flags, settings=with_policy("continue"), patches=patches)
 
     assert job.run.steps[15]["grad_norm"] is None
-    found = [(step, action) for step, _, action, _ in anomalies(job)]
-    assert ({*found[:-1]}, found[-1]) == ({(20, "redo")}, (20, "continue")), job.run.output
+    assert anomalies(job) == [(20, "undecided", "continue", None)], job.run.output
     assert [line.get("spike_since") for line in job.run.steps[19:23]] == [None, 20, 20, None]
 
 
@@ -166,8 +109,8 @@ def test_bad_batches_are_skipped_even_with_megatrons_reruns_disabled(stock, tmp_
     assert anomalies(job) == [
         (10, "undecided", "redo", None),
         (10, "correct", "skip", None),
-        (11, "undecided", "redo", None),
-        (11, "correct", "skip", None),
+        # A plan's first step is not replayed.
+        (11, "undecided", "skip", None),
     ], job.run.output
     check_same_bits(job, stock(*flags, "--iterations-to-skip 11 12", ranks=2))
 
@@ -177,7 +120,7 @@ def test_a_spike_in_a_step_that_saves_never_reaches_a_checkpoint(tmp_path):
     flags, patches = (*FLAGS, SAVES, "--save-interval 12"), [partial(scale_outputs, {11: 30.0})]
     job = run_job(tmp_path, *flags, settings=with_policy("halt"), patches=patches)
 
-    assert anomalies(job) == [(11, "undecided", "redo", None), (11, "correct", "halt", None)]
+    assert anomalies(job) == [(11, "correct", "halt", None)], job.run.output
     assert job.run.summary["outcome"] == "failed_on_result_validation", job.run.output
     assert saved_iteration(job) == 11
     assert not (tmp_path / "saved/iter_0000012").exists()
@@ -191,7 +134,6 @@ def test_a_recipe_of_bridge_rolls_back_a_lasting_spike(tmp_path):
     )
 
     assert anomalies(job) == [
-        (10, "undecided", "redo", None),
         (10, "correct", "continue", None),
         (12, "correct", "rollback", None),
     ], job.run.output

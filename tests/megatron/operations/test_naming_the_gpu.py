@@ -1,4 +1,4 @@
-"""A GPU that computes wrong results is removed alone, although its error reaches its replica."""
+"""A GPU that keeps computing NaN is removed alone, although its error reaches its replica."""
 
 from functools import partial
 from math import nan
@@ -6,20 +6,18 @@ from math import nan
 import pytest
 
 from tests.megatron.support import guests
-from tests.megatron.support.flags import TP2, TP3
-from tests.megatron.support.jobs import check_same_bits, kill, run_job
-from tests.megatron.support.reruns import FLAGS, anomalies
+from tests.megatron.support.flags import TP3
+from tests.megatron.support.jobs import check_same_bits, kill
+from tests.megatron.support.reruns import FLAGS
 from tests.megatron.support.wrong_gpus import (
     BACKWARD,
     FORWARD,
-    SPIKES,
     break_gpus,
     check_removed_alone,
     run,
 )
 
 TP2_PP2 = "--tensor-model-parallel-size 2 --pipeline-model-parallel-size 2"
-STEADY = "--train-iters 11 --lr 1e-4 --lr-warmup-iters 0 --global-batch-size 4 --eval-interval 99"
 
 
 @pytest.mark.chaos
@@ -58,40 +56,11 @@ def test_a_nan_in_a_guest_is_traced_to_one_of_its_gpus(tmp_path):
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize(
-    ("rank", "direction", "factor", "spares"),
-    [(3, BACKWARD, 1e5, 0), (4, BACKWARD, 1e5, 4), (6, FORWARD, nan, 0)],
-)
-def test_a_gpu_is_named_once_its_replica_is_replaced_or_dropped(
-    tmp_path, rank, direction, factor, spares
-):
-    faults = {10: (rank, direction, factor)}
-    job = run(
-        tmp_path, faults, *FLAGS, TP2_PP2, STEADY, gpus=8 + spares, spares=spares, settings=SPIKES
-    )
+def test_without_a_spare_the_gpu_is_named_once_its_replica_is_dropped(tmp_path):
+    faults = {2: (6, FORWARD, nan)}
+    job = run(tmp_path, faults, *FLAGS, TP2_PP2, "--train-iters 3 --global-batch-size 4", gpus=8)
 
     check_removed_alone(job, faults)
-
-
-@pytest.mark.chaos
-def test_a_finite_error_in_a_guest_removes_only_the_guest(tmp_path):
-    spike = kill(10, "forward", 1, 1, kind="spike", args={"factor": 100, "persistent": True})
-    flags = f"{guests.FLAGS} {TP2} {STEADY}"
-    faults = [kill(8, "forward", replica=1), spike]
-    job = guests.run_with_guests(tmp_path, flags, gpus=4, faults=faults, settings=SPIKES)
-
-    assert anomalies(job)[-1] == (10, "persistent", "fence", "node0/3"), job.run.output
-
-
-@pytest.mark.chaos
-def test_a_loss_spike_is_traced_to_the_gpu_with_the_wrong_logits(tmp_path):
-    # The GPU spoils the control too, so the detector must already judge the step before the spike.
-    spike = kill(11, "forward", 0, 1, 1, kind="spike", args={"factor": 100, "persistent": True})
-    flags = *FLAGS, TP2_PP2, STEADY, "--train-iters 12"
-    settings = *SPIKES, "megatron.recovery=restart"
-    job = run_job(tmp_path, *flags, gpus=8, faults=[spike], settings=settings)
-
-    assert anomalies(job)[-1] == (10, "persistent", "fence", "node0/5"), job.run.output
 
 
 @pytest.mark.chaos

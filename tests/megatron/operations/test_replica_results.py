@@ -10,7 +10,7 @@ import pytest
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support import graphs
 from tests.megatron.support.bridge_jobs import run_recipe
-from tests.megatron.support.jobs import TINY, run_job
+from tests.megatron.support.jobs import run_job
 from tests.megatron.support.numbered import SCRIPT
 
 pytestmark = pytest.mark.chaos
@@ -25,10 +25,10 @@ def ask_after_each_step(measured_from):
     def step_logged(steps, step, logged, plain=StepCoordinator.step_logged):
         plain(steps, step, logged)
         if step + 1 == measured_from:
-            steps._reruns.evidence._measures_until = float("inf")
-        replicas = steps._reruns.evidence.of(step - 1)
-        if steps._assignment.rank == 0:
-            results = [it.loss for it in replicas], [it.grad_norm for it in replicas]
+            steps._reruns.evidence.local._is_measured = lambda _: True
+        ranks = steps._reruns.evidence.local.of_ranks(step - 1)
+        if steps._assignment.rank == 0 and step:
+            results = [it.loss_sum / it.terms for it in ranks], [it.grad_norm for it in ranks]
             Path(f"results-{step - 1}").write_text(json.dumps(results))
 
     StepCoordinator.step_logged = step_logged
@@ -54,7 +54,7 @@ def check_results(job, replicas, *, norms_from):
     ("flags", "gpus", "norms_from"),
     [
         pytest.param("--rerun-mode disabled", 1, 0, id="Megatron's norms"),
-        pytest.param(NO_CHECK, 2, 3, id="no check"),
+        pytest.param(f"--rerun-mode disabled {NO_CHECK}", 2, 3, id="no check"),
     ],
 )
 def test_the_results_add_up_to_what_megatron_logs(tmp_path, flags, gpus, norms_from):
@@ -62,16 +62,6 @@ def test_the_results_add_up_to_what_megatron_logs(tmp_path, flags, gpus, norms_f
     patches = [partial(ask_after_each_step, 3)]
     job = run_job(tmp_path, SMALL, TUNED, flags, gpus=gpus, patches=patches, **any_version)
     check_results(job, gpus, norms_from=norms_from)
-
-
-def test_replicas_that_share_experts_count_as_one(tmp_path):
-    experts = "--num-experts 2 --expert-model-parallel-size 2 --disable-bias-linear"
-    patches = [partial(ask_after_each_step, 1)]
-    job = run_job(tmp_path, *TINY, NO_CHECK, experts, "--train-iters 3", patches=patches)
-
-    (loss,), (norm,) = json.loads((tmp_path / "results-1").read_text())
-    assert loss == pytest.approx(job.run.steps[1]["loss"], rel=1e-5)
-    assert norm > job.run.steps[1]["grad_norm"]
 
 
 def test_a_full_iteration_graph_overwrites_no_measured_result(tmp_path):

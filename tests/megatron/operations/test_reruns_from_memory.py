@@ -4,7 +4,14 @@ import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.megatron.support.jobs import check_same_bits, run_job
-from tests.megatron.support.reruns import FLAGS, SAVES, anomalies, saved_iteration, wrong
+from tests.megatron.support.reruns import (
+    FLAGS,
+    SAVES,
+    anomalies,
+    drift_apart,
+    saved_iteration,
+    wrong,
+)
 
 
 @pytest.mark.chaos
@@ -15,10 +22,9 @@ def test_a_transient_error_is_redone_and_a_wrong_gpu_is_fenced(stock, tmp_path):
     assert anomalies(job) == [
         (2, "transient", "redo", "node0/0"),
         (4, "undecided", "redo", "node0/1"),
-        # By now the GPU also fails the step before, which is the rerun's control.
-        (3, "undecided", "redo", "node0/1"),
-        (3, "persistent", "fence", "node0/1"),
-    ]
+        (4, "undecided", "redo", "node0/1"),
+        (4, "persistent", "fence", "node0/1"),
+    ], job.run.output
     assert [(each["device"], each["kind"]) for each in job.entries("failure")] == [
         ("node0/1", "sdc")
     ]
@@ -33,11 +39,11 @@ def test_without_other_gpus_the_job_saves_and_asks_for_them(tmp_path):
 
     assert [each[:3] for each in anomalies(job)] == [
         (3, "undecided", "redo"),
-        (2, "undecided", "redo"),
-        (2, "undecided", "halt"),
+        (3, "undecided", "redo"),
+        (3, "undecided", "halt"),
     ]
     assert job.run.summary["outcome"] == "resume_to_disambiguate", job.run.output
-    assert saved_iteration(job) == 2
+    assert saved_iteration(job) == 3
     assert not job.entries("failure")
 
 
@@ -79,8 +85,7 @@ def test_an_error_that_other_gpus_repeat_ends_the_job_and_blames_none(tmp_path):
 @pytest.mark.chaos
 def test_different_weights_roll_back_to_a_checkpoint_from_before_the_last_check(stock, tmp_path):
     flags = SMALL, LOCAL_LAYERS, "--train-iters 9 --check-weight-hash-across-dp-replicas-interval 4"
-    flip = {"at_step": 5, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
-    job = run_job(tmp_path, *flags, "--save saved --save-interval 3", faults=[flip])
+    job = run_job(tmp_path, *flags, "--save saved --save-interval 3", patches=[drift_apart])
 
     assert anomalies(job) == [(7, "undecided", "rollback", None)]
     plan = job.entries("plan")[-1]

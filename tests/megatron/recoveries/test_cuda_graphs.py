@@ -31,7 +31,8 @@ def test_ranks_with_captured_collectives_recover_in_place(stock, tmp_path, kind)
 def test_gpu_that_computes_nan_is_named_in_the_warm_up_after_a_recovery(tmp_path):
     flags = f"""{SHORT} --tensor-model-parallel-size 2 --global-batch-size 2
     --cuda-graph-impl transformer_engine --cuda-graph-modules attn"""
-    faults, options = {3: (1, naming.BACKWARD, nan)}, {"settings": naming.SPIKES, "spares": 1}
+    faults = {3: (1, naming.BACKWARD, nan)}
+    options = {"settings": ["rerun.on_correct_result=halt"], "spares": 1}
     job = naming.run(tmp_path, faults, flags, gpus=3, transformer_engine=True, **options)
     naming.check_removed_alone(job, faults)
 

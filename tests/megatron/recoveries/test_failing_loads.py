@@ -15,6 +15,7 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.megatron.support.bridge_jobs import run_recipe
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.reruns import drift_apart
 
 FLAGS = (SMALL, TUNED, LOCAL_LAYERS, "--train-iters 9 --save saved --load saved --save-interval 2")
 
@@ -79,10 +80,9 @@ def test_a_snapshot_whose_load_hangs_is_set_aside(stock, tmp_path):
 
 @pytest.mark.chaos
 def test_a_rollback_moves_the_checkpoint_with_corrupt_weights_aside(tmp_path):
-    flip = {"at_step": 5, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
     flags = "--train-iters 8 --check-weight-hash-across-dp-replicas-interval 4"
     saves = "--save saved --save-interval 3"
-    job = run_job(tmp_path, SMALL, LOCAL_LAYERS, flags, saves, faults=[flip])
+    job = run_job(tmp_path, SMALL, LOCAL_LAYERS, flags, saves, patches=[drift_apart])
     assert job.run.exit_code == 0, job.run.output
     assert iterations(tmp_path / "saved" / SKIPPED) == [6]
 

@@ -21,6 +21,7 @@ from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 from tests.megatron.support.loggers import LOGGERS, history, incidents
 from tests.megatron.support.numbered import SCRIPT
+from tests.megatron.support.reruns import drift_apart
 
 NO_FLAPPING = "health.flap_window_seconds=0.001"
 PHASES = ("forward", "backward", "grad_sync", "optimizer", "vote")
@@ -163,9 +164,8 @@ def test_survivors_stay_through_reduced_tp_a_failure_beside_a_guest_and_back(sto
 @pytest.mark.chaos
 def test_ranks_stay_in_a_rollback_to_a_checkpoint(stock, tmp_path):
     flags = SMALL, LOCAL_LAYERS, "--train-iters 9 --check-weight-hash-across-dp-replicas-interval 4"
-    flip = {"at_step": 5, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
     saves = "--save saved --save-interval 3"
-    job = run_job(tmp_path, *flags, saves, faults=[flip], patches=[note_processes])
+    job = run_job(tmp_path, *flags, saves, patches=[drift_apart, note_processes])
     assert job.entries("plan")[-1]["state_source"] == "checkpoint"
     check_same_bits(job, stock(*flags, ranks=2))
     check_survivors_stayed(job)

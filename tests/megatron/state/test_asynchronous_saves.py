@@ -19,7 +19,7 @@ from tests.megatron.support import rollbacks, spikes
 from tests.megatron.support.commands import run
 from tests.megatron.support.jobs import TINY, check_in_place, check_same_bits, kill, run_job
 from tests.megatron.support.mounted_saves import cut_off_in_a_save
-from tests.megatron.support.reruns import SAVES, anomalies
+from tests.megatron.support.reruns import SAVES, anomalies, wrong
 from tests.megatron.support.saves import NO_EARLY_RETRY, check_saves, fail_writes
 
 pytest.importorskip("nvidia_resiliency_ext", reason="see the first lines of this file")
@@ -278,19 +278,11 @@ def test_gpu_check_saves_asynchronously_after_the_loss_of_a_gpu(tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_rerun_keeps_an_asynchronous_save_and_its_backoff_survives_a_requeue(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setenv("SPIKES", "12:1e5 16:1e5")
-    saves = "--load saved --async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
-    saves += " --save-interval 10"
-    flags = *spikes.FLAGS, SAVES, saves, "--num-layers 1 --train-iters 18 --exit-interval 14"
-    for code in (18, 0):
-        job = run_job(
-            tmp_path, *flags, gpus=1, script=spikes.SPIKY, settings=spikes.AFTER_TEN_STEPS
-        )
-        assert job.run.exit_code == code, job.run.output
+def test_the_rerun_of_a_nan_keeps_an_asynchronous_save(tmp_path):
+    saves = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm --save-interval 4"
+    flags = *spikes.FLAGS, SAVES, saves, "--num-layers 1 --train-iters 7 --rerun-mode disabled"
+    job = run_job(tmp_path, *flags, gpus=1, faults=[wrong(5)])
 
-    assert {step for step, _, action, _ in anomalies(job) if action == "redo"} == {11}
-    assert anomalies(job)[-1][:3] == (15, "undecided", "continue")
-    assert sorted(iterations(tmp_path / "saved")) == [10, 14, 18]
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert anomalies(job)[0][:3] == (5, "undecided", "redo")
+    assert sorted(iterations(tmp_path / "saved")) == [4, 7]

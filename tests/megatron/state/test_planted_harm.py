@@ -8,6 +8,7 @@ from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.gpu.stock_megatron.oracle import FOCAL
 from tests.harm.oracle import Harm
 from tests.megatron.support.jobs import TINY, kill, run_job
+from tests.megatron.support.reruns import drift_apart
 
 FLAGS = *TINY, "--save saved --load saved --save-interval 2"
 LOADS_A_SECRET = f"""import os, runpy
@@ -102,11 +103,10 @@ def delete_abandoned_checkpoints():
     ],
 )
 def test_a_rollback_that_destroys_a_checkpoint_of_the_same_launch_is_caught(tmp_path, bug, says):
-    flip = {"at_step": 5, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
     flags = "--train-iters 8 --check-weight-hash-across-dp-replicas-interval 4"
     saves = "--save saved --save-interval 3"
     with pytest.raises(Harm, match=f"iter_0000006 {says}"):
-        run_job(tmp_path, SMALL, LOCAL_LAYERS, flags, saves, faults=[flip], patches=[bug])
+        run_job(tmp_path, SMALL, LOCAL_LAYERS, flags, saves, patches=[drift_apart, bug])
 
 
 def record_the_load_beside_its_checkpoint():

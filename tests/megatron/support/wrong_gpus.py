@@ -6,8 +6,6 @@ from tests.megatron.support.jobs import run_job
 from tests.megatron.support.reruns import anomalies
 
 FORWARD, BACKWARD = "forward", "backward"
-SPIKES = "rerun.on_correct_result=halt", "spike.window=8", "spike.threshold=30"
-"""With these settings, a spike is diagnosed from step 9 on."""
 
 
 def break_gpus(folder, faults):
