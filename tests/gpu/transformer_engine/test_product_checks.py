@@ -196,6 +196,7 @@ def check_unbounded():
         multiply(a, b[:0])
         multiply(a, b, gelu=True)
         multiply(a, b, alpha=2.0)
+        multiply(a, b, bias=random(32), out_dtype=torch.float32)
         multiply(a, b, out=random(32, 32), accumulate=True, beta=0.5)
         with torch.cuda.graph(torch.cuda.CUDAGraph()):
             multiply(a, b)

@@ -144,9 +144,7 @@ class Products:
             result = attributes["kernel"](*args, **named)
             with self._failing_alone():
                 for tile in tiles:
-                    out = result[0].flatten(0, -2) if tile.product.out is None else tile.product.out
-                    element = elements.worst_element(tile, out, self._signs)
-                    self.findings.add(element, tile.product, out.dtype)
+                    self._check(tile, result)
             return result
 
         # An injected fault takes the place of this attribute, and so comes before the check.
@@ -160,6 +158,13 @@ class Products:
         if products or self._count - self._due >= _MOST_TRIES:
             self._due += self._stride
         return [elements.choose_tile(it, len(products), self._chance) for it in products]
+
+    def _check(self, tile: elements.Tile, result: Any) -> None:
+        out = result[0].flatten(0, -2) if tile.product.out is None else tile.product.out
+        # cuBLAS may read a bias as if it had the output's type.
+        if tile.added is None or tile.added.dtype is out.dtype:
+            element = elements.worst_element(tile, out, self._signs)
+            self.findings.add(element, tile.product, out.dtype)
 
     def _choose_experts(self, experts: list[int]) -> list[int]:
         return [self._chance.choice(experts)] if experts and self._stride else experts
