@@ -98,7 +98,8 @@ def costs(step_seconds: float, share: float, *, is_fp8: bool) -> dict[str, Cost]
     """Return the cost of each check in one step."""
     with torch.device("meta"), patch.object(elements, "current_stream", lambda: None):
         each = list(_of_products(is_fp8))
-    checks = checks_per_step(share, len(each) * LAYERS * MICROBATCHES, step_seconds)
+    flops = 6 * TOKENS * PARAMETERS / LAYERS / len(each)
+    checks = checks_per_step(share, len(each) * LAYERS * MICROBATCHES, flops)
     return {
         f"{checks:.0f} products": Cost(*(checks * mean(it) for it in zip(*each, strict=True))),
         "optimizer's state, twice": Cost(2 * 12 * PARAMETERS / REPLICAS),

@@ -231,9 +231,8 @@ def run_steps(count, share=0.01):
 
 def check_sample():
     with matrix_unit(lambda _, result: result.add_(100)):
-        check, steps = run_steps(8)
-        assert check.findings.count == 6
-        assert steps[:5] == [2, 3, 4, 5, 6]
+        check, steps = run_steps(12)
+        assert (check.findings.count, steps) == (4, [2, 4, 7, 10])
         assert run_steps(4, share=0.0)[0].findings.count == 0
         with patch("torch.cuda.mem_get_info", return_value=(100 << 20, 80 << 30)):
             assert run_steps(4)[0].findings.count == 0
@@ -242,14 +241,14 @@ def check_sample():
         assert failing.call_count == 1
 
 
-def test_each_step_has_a_check_unless_that_is_off_lacks_memory_or_has_failed():
+def test_every_third_step_has_a_check_unless_that_is_off_lacks_memory_or_has_failed():
     on_gpu(check_sample)
 
 
-def test_short_products_are_sampled_by_time():
-    assert products.checks_per_step(0.01, 1000, 10.0) == 10
-    assert products.checks_per_step(0.01, 100_000, 2.0) == 5
-    assert products.checks_per_step(0.01, 50, 0.1) == 1
+def test_small_products_are_sampled_by_their_work():
+    assert products.checks_per_step(0.01, 1000, 1e13) == 10
+    assert products.checks_per_step(0.01, 100_000, 1e10) == 5
+    assert products.checks_per_step(0.1, 50, 1e6) == 3.5
 
 
 def check_waits():

@@ -48,7 +48,7 @@ def tile_shape(rows: int, columns: int, inner: int, *, is_fp8: bool, kept: int) 
 
 def choose_tile(product: Product, among: int, chance: Random) -> Tile:
     """Choose a tile before the kernel runs, which computes `among` checked products at once."""
-    whole = len(product.left.data), len(product.right.data)
+    whole = product.left.data.shape[0], product.right.data.shape[0]
     before = product.out if product.accumulates else None
     shape = tile_shape(
         *whole,
@@ -74,12 +74,12 @@ class Signs:
     def sums_of(self, matrix: Tensor) -> Tensor:
         """Return `SUMS` sums for each row."""
         key, columns = (current_stream(), matrix.dtype), matrix.shape[1]
-        if key not in self._matrices or len(self._matrices[key]) < columns:
+        if (known := self._matrices.get(key)) is None or known.shape[0] < columns:
             index = torch.arange(columns, device=matrix.device)[:, None]
             signs = 1 - 2 * (index * 2654435761 >> 15 & 1)
             is_in_sum = index % SUMS == torch.arange(SUMS, device=matrix.device)
-            self._matrices[key] = is_in_sum * signs.to(matrix.dtype)
-        return matrix.mm(self._matrices[key][:columns])
+            known = self._matrices[key] = is_in_sum * signs.to(matrix.dtype)
+        return matrix.mm(known[:columns])
 
 
 def worst_element(tile: Tile, out: Tensor, signs: Signs) -> Tensor:

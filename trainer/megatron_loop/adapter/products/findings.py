@@ -59,6 +59,8 @@ class Findings:
 
     def send(self, step: int) -> None:
         """Launch the copies of all that has been kept, which is from `step`."""
+        if not self._kept:
+            return
         kept, self._kept = self._kept, defaultdict(list)
         own = current_stream()
         for kind, elements in kept.items():

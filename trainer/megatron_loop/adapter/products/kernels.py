@@ -40,6 +40,13 @@ class Product(NamedTuple):
     accumulates: bool
     accumulator: Accumulator
     role: str
+    experts: int = 1
+    """The number of products that the same kernel computes."""
+
+    @property
+    def kernel_flops(self) -> int:
+        """An estimate of the whole kernel's work."""
+        return 2 * self.experts * self.left.data.numel() * self.right.data.shape[0]
 
 
 Choose = Callable[[list[int]], list[int]]
@@ -68,8 +75,8 @@ def _grouped(args: Sequence[Any], named: Mapping[str, Any], choose: Choose) -> l
         return []
     if is_joined and not is_plain(outs[0]):
         return []
-    products = []
-    for expert in choose([index for index, count in enumerate(tokens) if count]):
+    products, experts = [], [index for index, count in enumerate(tokens) if count]
+    for expert in choose(experts):
         if gelu_inputs[expert].numel():
             return []
         first = sum(tokens[:expert])
@@ -77,7 +84,7 @@ def _grouped(args: Sequence[Any], named: Mapping[str, Any], choose: Choose) -> l
         bias = None if is_backward or not biases[expert].numel() else biases[expert]
         operands = all_a[expert], transposes_a, all_b[expert], transposes_b
         products += _product(operands, out, bias, accumulates, is_split)
-    return products
+    return [it._replace(experts=len(experts)) for it in products]
 
 
 KERNELS: Final[dict[str, Reader]] = {"generic_gemm": _single, "te_general_grouped_gemm": _grouped}
@@ -93,7 +100,7 @@ def _product(
     right = operand_of(a, by_columns=not transposes_a)
     if left is None or right is None or not (left.data.numel() and right.data.numel()):
         return []
-    shape = len(left.data), len(right.data)
+    shape = left.data.shape[0], right.data.shape[0]
     if out is not None:
         if not is_plain(out) or out.numel() != shape[0] * shape[1]:
             return []

@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 import math
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from random import Random
@@ -28,8 +27,10 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import describe
 from everstep.trainer.process.gpu_metrics import peak_memory
 
-SHORTEST_SECONDS: Final = 0.004
-"""Products that follow each other faster are sampled by time, which limits the checks' cost."""
+FULL_FLOPS: Final = 2e12
+"""A smaller product is checked less often, in proportion, since a check has a fixed cost."""
+LEAST_PRODUCTS: Final = 35
+"""A step counts as at least so many products, so that a small model gets checks too."""
 ROOM_BYTES: Final = 512 << 20
 """The memory that must be left at the job's peak, for the copies and for cuBLAS's workspaces."""
 UNCHECKED_STEPS: Final = 2
@@ -49,9 +50,9 @@ class Listener(Protocol):
         """Pass a proof on."""
 
 
-def checks_per_step(share: float, products: int, seconds: float) -> float:
-    """Return how many of a step's products to check."""
-    return max(1.0, share * min(products, seconds / SHORTEST_SECONDS))
+def checks_per_step(share: float, products: int, flops: float) -> float:
+    """Return how many of a step's products to check, if each has `flops` on average."""
+    return share * max(LEAST_PRODUCTS, products * min(1.0, flops / FULL_FLOPS))
 
 
 class Products:
@@ -64,7 +65,9 @@ class Products:
         self._signs = elements.Signs()
         self._has_room = self._has_failed = False
         self._step = self._steps_done = 0
-        self._seconds = 0.0
+        self._sampled, self._sampled_flops = 0, 0
+        self._owed = 1.0
+        """The checks that are yet to be planned, including fractions from earlier steps."""
         self._count = 0
         """The number of products since the step began."""
         self._due = self._stride = math.inf
@@ -80,12 +83,11 @@ class Products:
         self._step = step
         with self._failing_alone():
             self._plan_checks()
-        self._count, began = 0, time.monotonic()
+        self._count = 0
         try:
             yield
         finally:
             self._due = math.inf
-        self._seconds = time.monotonic() - began
         self._steps_done += 1
         self._report(waits=False)
 
@@ -120,8 +122,11 @@ class Products:
         elif self._steps_done >= UNCHECKED_STEPS and self._steps_done.bit_count() == 1:
             self._has_room = _room_at_peak() >= ROOM_BYTES
         if self._count and self._is_on():
-            self._stride = self._count / checks_per_step(share, self._count, self._seconds)
-            self._due = self._chance.random() * self._stride
+            flops = self._sampled_flops / max(1, self._sampled)
+            checks, self._owed = divmod(self._owed + checks_per_step(share, self._count, flops), 1)
+            if checks:
+                self._stride = self._count / checks
+                self._due = self._chance.random() * self._stride
 
     def _wrap_kernels(self) -> None:
         extension = sys.modules.get("transformer_engine_torch")
@@ -157,6 +162,9 @@ class Products:
         products = [] if is_recorded else read(args, named, self._choose_experts)
         if products or self._count - self._due >= _MOST_TRIES:
             self._due += self._stride
+        if products:
+            self._sampled += 1
+            self._sampled_flops += products[0].kernel_flops
         return [elements.choose_tile(it, len(products), self._chance) for it in products]
 
     def _check(self, tile: elements.Tile, result: Any) -> None:
