@@ -25,9 +25,10 @@ def install_device() -> None:
 
 
 def install_stand_ins() -> None:
-    """Replace the kernels of other libraries, and everstep's search for the hardware."""
+    """Replace the kernels that are not torch's, and everstep's search for the hardware."""
     _install_after("torch", "recurrent")
     _install_after("torch", "start_costs")
+    _install_after("torch", "bit_sums")
     _install_after("megatron.core", "megatron_kernels")
     before_import("transformer_engine", lambda: _install("engine"))
     after_import("everstep.trainer.launch.gpu_count", _count_gpus)

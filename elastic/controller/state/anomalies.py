@@ -20,7 +20,7 @@ _DESCRIPTIONS = {
     AnomalyKind.INF: "the loss or a gradient was inf",
     AnomalyKind.SPIKE: "the loss was too large",
     AnomalyKind.GRAD_NORM: "the gradient norm was too large",
-    AnomalyKind.WEIGHTS: "the replicas' states differed",
+    AnomalyKind.WEIGHTS: "the weights or the optimizer's state were corrupt",
 }
 
 

@@ -27,6 +27,14 @@ def test_a_recovery_lasts_until_the_last_rank_has_done_the_failed_step(successor
 
 
 @pytest.mark.chaos
+def test_gpu_check_finds_every_flipped_bit(tmp_path):
+    output = tmp_path / "gpu-check.json"
+    run("everstep", "gpu-check", "--cpu", "--only", "optimizer checksums", "--output", output)
+    rows = {row["what"]: row for row in json.loads(output.read_text())["rows"]}
+    assert rows["every flipped bit is found"]["figure"] == "48 of 48"
+
+
+@pytest.mark.chaos
 def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
     output = tmp_path / "gpu-check.json"
     run("everstep", "gpu-check", "--cpu", "--only=bfloat16", "--only=guest", "--output", output)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from everstep.trainer.selftest.gpu_check import (
+    checksums,
     demo,
     hangs,
     in_place,
@@ -49,6 +50,8 @@ def _checks() -> dict[str, Check]:
         "hangs, timeout": hangs.timeout,
         "pair test": network.pair_test,
         "matrix products": products.rounding,
+        "optimizer checksums": checksums.optimizer_state,
+        "recomputed activations": checksums.recomputation,
         "delayed scaling": verified.delayed_fp8,
         "CUDA graphs": verified.cuda_graphs,
         "full-iteration graphs": verified.full_graphs,

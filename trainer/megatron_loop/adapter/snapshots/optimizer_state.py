@@ -47,6 +47,7 @@ SCALE = "scale of "
 IS_RELOADED = "everstep_is_reloaded"
 """The attribute that marks the frozen parameters that a rank loads from a checkpoint whenever it
 starts."""
+_PLAIN = frozenset({Tensor, torch.nn.Parameter})
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +66,7 @@ class Owners:
 
     def sharing(self, weight: Tensor, copies: int) -> ProcessGroup | None:
         """Return the group, if each of its ranks has one of the `copies` of a plain tensor."""
-        is_plain = type(weight) in (Tensor, torch.nn.Parameter)
-        return self.group if is_plain and copies == self.size > 1 else None
+        return self.group if type(weight) in _PLAIN and copies == self.size > 1 else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,10 +207,11 @@ class OptimizerState:
         return [shard for shard in self._shards if shard.optimizer is not None]
 
     @cached_property
-    def _holders(self) -> tuple[list[Tensor], list[Any]]:
-        """The shards' weights, and the torch optimizers that have their other tensors."""
+    def _holders(self) -> tuple[list[Tensor], list[Tensor], list[Any]]:
+        """All weights, the trained ones, and the torch optimizers that have their other tensors."""
         found = {id(it): it for shard in self._trained for it in (shard.optimizer, shard.keeper)}
-        return [shard.weight for shard in self._shards], list(found.values())
+        trained = [shard.weight for shard in self._trained]
+        return [shard.weight for shard in self._shards], trained, list(found.values())
 
     def find_again(self) -> None:
         """Forget where the tensors are, since the script may have replaced some."""
@@ -239,18 +240,28 @@ class OptimizerState:
 
         The result of `regions` can be reused until one of these addresses changes.
         """
+        held = self._with_state(self._holders[0])
+        if _PLAIN.issuperset(map(type, held)):
+            return list(map(Tensor.data_ptr, held))
+        return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
+
+    def updated_tensors(self) -> list[Tensor]:
+        """Return the weights and the state that an update changes, except quantized ones."""
+        held = self._with_state(self._holders[1])
+        if _PLAIN.issuperset(map(type, held)):
+            return held
+        return [it for it in map(_local, held) if type(it) in _PLAIN]
+
+    def _with_state(self, weights: list[Tensor]) -> list[Any]:
         # This holds the GIL in every step, so it runs no Python for each plain tensor.
-        weights, optimizers = self._holders
         held = weights.copy()
-        for it in optimizers:
+        for it in self._holders[2]:
             held += getattr(it, "param_to_inner_param", {}).values()
             for by_weight in it.state, getattr(it, "_scales", {}):
                 # Some optimizers also keep a counter next to the weights' dicts.
                 states = filter(dict.__instancecheck__, by_weight.values())
                 held += chain.from_iterable(map(dict.values, states))
-        if {Tensor, torch.nn.Parameter}.issuperset(map(type, held)):
-            return list(map(Tensor.data_ptr, held))
-        return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
+        return held
 
     def regions(self) -> list[Region]:
         """Return the flat slices of weights and optimizer state that this rank saves in a snapshot.

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import nn
 
-_CLASSES = ("DotProductAttention", "TEDotProductAttention")
+CLASSES = ("DotProductAttention", "TEDotProductAttention")
 """The attention classes that are timed. Other kinds of attention may communicate."""
 _SHARING = ("hybrid_context_parallel", "dynamic_context_parallel")
 _GRAPHS = ("cuda_graph_impl", "enable_cuda_graph", "external_cuda_graph")
@@ -42,7 +42,7 @@ def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> Callable[[], No
         for chunk in chunks
         for module in chunk.modules()
         for core in module.children()
-        if type(core).__name__ in _CLASSES
+        if type(core).__name__ in CLASSES
     ]
     config: Any = layers[0][0].config if layers else None
     if layers and _is_captured(config):
@@ -52,11 +52,20 @@ def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> Callable[[], No
     return None
 
 
+def has_graphs(config: Any) -> bool:
+    """Return whether CUDA graphs capture any part of a model with this TransformerConfig."""
+    return any((vars(config).get(name) or "none") != "none" for name in _GRAPHS)
+
+
+def is_shared(config: Any) -> bool:
+    """Return whether several GPUs may share the core attention of one sequence."""
+    return config.context_parallel_size > 1 or any(getattr(config, it, False) for it in _SHARING)
+
+
 def _is_captured(config: Any) -> bool:
     settings = vars(config)
-    has_graphs = any((settings.get(name) or "none") != "none" for name in _GRAPHS)
     scope = str(settings.get("cuda_graph_modules") or settings.get("cuda_graph_scope") or "full")
-    return has_graphs and ("attn" in scope or "full" in scope)
+    return has_graphs(config) and ("attn" in scope or "full" in scope)
 
 
 def _time_stand_in(timer: Timer, width: int) -> None:
@@ -81,8 +90,7 @@ class _Layer:
         self._shapes = set[Any]()
         self._times_projection = False
         self._skips_padding = type(core).__name__ == "TEDotProductAttention"
-        config = core.config
-        if config.context_parallel_size > 1 or any(getattr(config, it, False) for it in _SHARING):
+        if is_shared(core.config):
             self._time_projection()
 
     def attend(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -1,0 +1,28 @@
+"""Stands in for everstep's own Triton kernel, which sums the bits of the optimizer's state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.trainer.emulator.imports import after_import
+
+_WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+
+
+def install() -> None:
+    module = "everstep.trainer.megatron_loop.adapter.sums.bit_sums"
+    after_import(module, lambda it: setattr(it.Layout, "launch", launch))
+
+
+def launch(layout: Any, tensors: Sequence[Tensor], values: Tensor) -> None:
+    """Read the chunks through their tensors, whose use the emulator follows, and not by address."""
+    places = torch.arange(max(it.length for it in layout.chunks), device=values.device)
+    weights = torch.stack([torch.ones_like(places), places * places], 1)
+    for (number, start, length), row in zip(layout.chunks, values.unbind(), strict=True):
+        words = tensors[number].view(_WORDS[tensors[number].itemsize])
+        column = words.as_strided((length, 1), (1, 1), words.storage_offset() + start)
+        torch.sum(column * weights[:length], 0, out=row)

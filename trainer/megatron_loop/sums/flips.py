@@ -1,0 +1,149 @@
+"""Has the job go back if a bit flips in the optimizer's state between two updates.
+
+The state is checked before each update, and after each copy of it that the job may come to rely on.
+The thread that casts this rank's ballots reads the result, and casts no more after a flip. So
+training waits for nothing, and yet no later vote commits a step or frees the last sound snapshot.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.messages import Anomaly
+from everstep.elastic.run_files.output import say
+from everstep.elastic.worker.link import AgentLink
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.sums.bit_sums import Changes, Flip
+from everstep.trainer.megatron_loop.adapter.sums.feature import OptimizerSums
+from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.megatron_loop.base.host_copies import POLL_SECONDS, current_stream
+from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.script import code_archive
+
+BY_SUMS: Final = 5
+"""The number of a flip among a step's anomalies, after those in `reruns.reruns`."""
+_UNCOUNTED_WRITE: Final = re.compile(rb"(?<!utils)\.data(_ptr)?\b(?![\w.]* +import\b)")
+
+
+class Flips:
+    """A rank's checks of its optimizer's state during one plan. They begin with `watch`.
+
+    `can_go_back` returns whether the job keeps any snapshots or checkpoints.
+    """
+
+    def __init__(
+        self,
+        assignment: RankContext,
+        link: AgentLink,
+        interruption: Interruption,
+        votes: Votes,
+        can_go_back: Callable[[], bool],
+    ) -> None:
+        self._assignment = assignment
+        self._link = link
+        self._interruption = interruption
+        self._votes = votes
+        self._can_go_back = can_go_back
+        self._sums = OptimizerSums(list)
+        self._changes = Changes()
+        self._judged: Future[None] | None = None
+        self._followed = assignment.plan.resume_step - 1
+        """The newest step whose snapshot a check has followed."""
+        self._has_warned = False
+
+    def watch(self, tensors: Callable[[], list[Tensor]]) -> None:
+        """Check these tensors from the beginning of training on."""
+        if self._assignment.config.rerun.enabled:
+            self._sums = OptimizerSums(tensors)
+            hooks.attach(self._sums)
+
+    def check(self, done: int, newest_snapshot: int) -> None:
+        """Launch a check of the state after step `done`. The stream must wait for the snapshot."""
+        is_doubtful = newest_snapshot > self._followed
+        self._followed = newest_snapshot
+        self._launch(done + 1, sound_before=newest_snapshot if is_doubtful else done + 1)
+
+    @contextmanager
+    def saving(self, step: int) -> Iterator[None]:
+        """Check the state after the `with` block, which saves `step`."""
+        yield
+        self._launch(step + 1, sound_before=step)
+
+    def wait(self) -> None:
+        """Wait until all checks so far have passed. After a flip, this never returns."""
+        if self._judged is not None:
+            self._interruption.result(self._judged)
+
+    def _launch(self, step: int, sound_before: int) -> None:
+        if self._judged is not None and self._judged.done():
+            self._judged.result()
+        if (summed := self._sums.again()) is None:
+            return
+        difference, before, after = summed
+        gpu = difference.device
+        on_host = difference.to("cpu", non_blocking=True)
+        copied = current_stream().record_event()
+
+        def judge() -> None:
+            torch.cuda.set_device(gpu)
+            while not (self._interruption.has_come or copied.query()):
+                self._interruption.wait(seconds=POLL_SECONDS)
+            self._interruption.check()
+            if flip := self._changes.flip_in(on_host, before, after, step):
+                self._answer(flip, step, sound_before)
+
+        self._judged = self._votes.then(judge)
+
+    def _answer(self, flip: Flip, step: int, sound_before: int) -> None:
+        """Report a flip. If the job goes back, this returns only with the plan's end."""
+        assignment = self._assignment
+        member = assignment.spec.member
+        kind = str(flip.dtype).removeprefix("torch.")
+        reason = (
+            f"bit {flip.bit} of a {kind} value in the optimizer's state changed on rank "
+            f"{assignment.rank} ({member.device}) after iteration {step}, without an update"
+        )
+        if why := self._why_by_script(flip, step):
+            if not self._has_warned:
+                say(f"WARNING: The job trains on, although {reason}, because {why}.")
+            self._has_warned = True
+            return
+        goes_back = self._can_go_back()
+        if not goes_back:
+            reason += "; the job trains on, because it has neither snapshots nor --save"
+        now = assignment.spec.clock.now()
+        self._link.send(
+            Anomaly(
+                *(assignment.plan.generation, member, step, BY_SUMS),
+                kind=AnomalyKind.WEIGHTS,
+                diagnosis=Diagnosis.TRANSIENT,
+                remedy=Remedy.ROLLBACK if goes_back else Remedy.CONTINUE,
+                suspects=(member,),
+                reason=reason,
+                began_at=now,
+                at=now,
+                sound_before=sound_before,
+                has_stopped=goes_back,
+            )
+        )
+        if goes_back:
+            self._interruption.stand_by()
+
+    def _why_by_script(self, flip: Flip, step: int) -> str:
+        """Return why the change may be an edit that torch has not counted, or ""."""
+        if step + 1 == self._assignment.megatron.abandoned:
+            return "it has just gone back from there, so the script itself probably does that"
+        if flip.is_round and (code := code_archive.current()):
+            for path in code.entry, *code.imported.values():
+                if _UNCOUNTED_WRITE.search(code.files.get(path, b"")):
+                    return f"{path} may have done that through .data"
+        return ""

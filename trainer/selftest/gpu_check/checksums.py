@@ -1,0 +1,97 @@
+"""Tests the checksums of the optimizer's state, and of recomputed activations, on real kernels."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterator
+from importlib import import_module
+from multiprocessing.connection import Connection
+
+import torch
+from torch import Tensor, nn
+
+from everstep.trainer.megatron_loop.adapter.recomputation.feature import EQUAL_RUNS
+from everstep.trainer.megatron_loop.adapter.recomputation.runs import Runs
+from everstep.trainer.megatron_loop.adapter.sums.bit_sums import CHUNK, Changes, Flip
+from everstep.trainer.megatron_loop.adapter.sums.feature import OptimizerSums
+from everstep.trainer.selftest.gpu_check import launchers, remedies
+from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
+from everstep.trainer.selftest.ranks import give
+
+
+def optimizer_state(session: Session) -> Iterator[Row]:
+    """Flip each bit once in large and small tensors, and measure how fast they are summed."""
+    chunks = 2 if session.machine.is_emulated else 2000
+    yield from session.ranks("sums", _flip_bits, 1, chunks)[0]
+
+
+def _flip_bits(parent: Connection, _rank: int, _size: int, _store: str, chunks: int) -> None:
+    sizes = chunks * CHUNK + 3, 1, 77, 8192
+    dtypes = torch.float32, torch.bfloat16
+    # The shards of the distributed optimizer need not be aligned.
+    tensors = [torch.randn(n + 1, device="cuda").to(it)[1:] for it in dtypes for n in sizes]
+    sums = OptimizerSums(lambda: tensors)
+    sums.renew()
+
+    def check() -> Flip | None:
+        summed = sums.again()
+        assert summed is not None, "Triton cannot run the kernel; see the log"
+        return Changes().flip_in(summed[0].cpu(), *summed[1:], 0)
+
+    is_quiet = check() is None
+    began = time.perf_counter()
+    is_quiet &= check() is None
+    rate = sum(it.nbytes for it in tensors) / (time.perf_counter() - began) / 1e9
+    chance = random.Random(0)
+    flips = [Flip(dtype, bit) for dtype in dtypes for bit in range(8 * dtype.itemsize)]
+    found = 0
+    for flip in flips:
+        tensor = chance.choice([it for it in tensors if it.dtype == flip.dtype])
+        byte = chance.randrange(len(tensor)) * tensor.itemsize + flip.bit // 8
+        tensor.data.view(torch.uint8)[byte] ^= 1 << flip.bit % 8
+        found += check() == flip
+    rows = [
+        promise("unchanged tensors keep their sums", is_quiet),
+        promise("every flipped bit is found", found == len(flips), f"{found} of {len(flips)}"),
+        measured("GB summed per second", rate),
+    ]
+    give(parent, rows)
+
+
+def recomputation(session: Session) -> Iterator[Row]:
+    """Run attention and norms without and with gradients, as Megatron's recomputation does."""
+    if not launchers.has_engine():
+        yield needs("Transformer Engine", remedies.ENGINE)
+        return
+    length = 16 if session.machine.is_emulated else 4096
+    yield from session.ranks("recomputation", _run_twice, 1, length)[0]
+
+
+def _run_twice(parent: Connection, _rank: int, _size: int, _store: str, length: int) -> None:
+    engine = import_module("transformer_engine.pytorch")
+    pieces = {
+        "attention": (engine.DotProductAttention(8, 128), [(length, 1, 8, 128)] * 3),
+        "RMSNorm": (engine.RMSNorm(1024, params_dtype=torch.bfloat16), [(length, 1, 1024)]),
+        "LayerNorm": (engine.LayerNorm(1024, params_dtype=torch.bfloat16), [(length, 1, 1024)]),
+    }
+    rows = []
+    for name, (module, shapes) in pieces.items():
+        equal = 0
+        for _ in range(EQUAL_RUNS):
+            inputs = [torch.randn(it, device="cuda", dtype=torch.bfloat16) for it in shapes]
+            equal += _is_repeated(module, inputs)
+        # A job leaves kernels alone that always vary. Those that rarely do could blame a GPU.
+        figure = f"the same bits in {equal} of {EQUAL_RUNS} runs"
+        rows.append(promise(f"{name} repeats always or never", equal in (0, EQUAL_RUNS), figure))
+    give(parent, rows)
+
+
+def _is_repeated(module: nn.Module, inputs: list[Tensor]) -> bool:
+    runs = Runs()
+    with module.register_forward_hook(runs, with_kwargs=True):
+        with torch.no_grad():
+            module(*inputs)
+        module(*(it.clone().requires_grad_() for it in inputs))
+    first, second = runs.found
+    return first.inputs.equal(second.inputs) and first.output.equal(second.output)
