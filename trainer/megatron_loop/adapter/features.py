@@ -34,6 +34,7 @@ from everstep.trainer.megatron_loop.adapter.installation import MISSING_KERNELS
 from everstep.trainer.megatron_loop.adapter.layer_patterns import pattern_of
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
 from everstep.trainer.megatron_loop.adapter.products.products import PRODUCTS
+from everstep.trainer.megatron_loop.adapter.recomputation.feature import RECOMPUTATION
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import (
     MEGATRON_LM_GUESTS,
     PADDED_GPT,
@@ -48,6 +49,7 @@ from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.steps import feature as steps
 from everstep.trainer.megatron_loop.adapter.steps import order
+from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS
 from everstep.trainer.megatron_loop.adapter.warm_up.recipe import BRIDGE_RECORDING, RECORDING
 
 REMEDY: Final = "All nodes need the same Megatron"
@@ -92,6 +94,9 @@ def in_order() -> tuple[Feature, ...]:
         PADDED_GPT,
         PADDED_HYBRID,
         PADDED_ROUTERS,
+        # No other hook may come between an update and its sums.
+        SUMS,
+        RECOMPUTATION,
         steps.STEPS,
         # The library's own hooks update the counters that those of STEPS report.
         *loop,

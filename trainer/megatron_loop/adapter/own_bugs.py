@@ -20,8 +20,10 @@ from typing import Final, NamedTuple
 from everstep.health.error_causes import ErrorCause, cause_of_crash, chain_of, device_error
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.patches import Patch
+from everstep.trainer.megatron_loop.adapter.recomputation.feature import RECOMPUTATION
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
+from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import classify, describe
 
@@ -37,7 +39,12 @@ _WORK_FOR_SCRIPT: Final = (
 )
 """The modules that run the script's code, imports and collectives, and so raise its errors."""
 _TAKE_APART: Final = ("UNPACK_", "BINARY_", "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_ATTR")
-_PACKAGES: Final = {"snapshots": SNAPSHOTS, "reduced_tp": REDUCED_TP}
+_PACKAGES: Final = {
+    "snapshots": SNAPSHOTS,
+    "reduced_tp": REDUCED_TP,
+    "sums": SUMS,
+    "recomputation": RECOMPUTATION,
+}
 """The features whose code also runs in the hooks of others, by the name of their packages."""
 
 

@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -44,6 +44,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
 from everstep.trainer.megatron_loop.adapter.in_place import switches
 from everstep.trainer.megatron_loop.adapter.products.products import Products
+from everstep.trainer.megatron_loop.adapter.recomputation.feature import Recomputations
 from everstep.trainer.megatron_loop.adapter.replay.taped_steps import TapedSteps
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
@@ -83,6 +84,7 @@ from everstep.trainer.megatron_loop.snapshots.replica_states import ReplicaState
 from everstep.trainer.megatron_loop.snapshots.resume import Resume
 from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
 from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
+from everstep.trainer.megatron_loop.sums.flips import Flips
 from everstep.trainer.megatron_loop.votes.step_end import (
     EXIT,
     ORDERS,
@@ -213,6 +215,10 @@ class StepCoordinator:
             resources.callback(self._resume.close)
         self._check = RecoveryCheck(assignment, link, watch, votes)
         self._replica_states = ReplicaStates(assignment, votes, self._own)
+        can_save = assignment.config.checkpoint.is_on
+        self._flips = Flips(
+            assignment, link, self._interruption, votes, lambda: can_save or self.takes_snapshots
+        )
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early, votes)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
@@ -285,6 +291,9 @@ class StepCoordinator:
         self._files.state_loaded(state.iteration, self._resume.values if self._resume else {})
         self.done = state.iteration - 1
         self._guests.state_loaded(state)
+        if self._can_read_state:
+            self._flips.watch(state.optimizer.updated_tensors)
+        hooks.attach(Recomputations(state.model, self._proofs))
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
 
     def training_begins(self) -> None:
@@ -420,6 +429,13 @@ class StepCoordinator:
         switches.note()
         with self._schedule.cost.waiting():
             self._snapshots.before_update()
+        self._look_for_flips()
+
+    def _look_for_flips(self) -> None:
+        """Check the optimizer's state, and with it the newest snapshot, before the next vote."""
+        if self._snapshots is not None:
+            self._snapshots.before_update()
+            self._flips.check(self.done, self._schedule.newest)
 
     def step_logged(self, step: int, logged: Logged) -> None:
         """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
@@ -456,11 +472,14 @@ class StepCoordinator:
         seconds = self._assignment.spec.clock.now() - self._evaluation_began
         self._reports.add_evaluation(losses, seconds)
 
-    def saving(self, step: int) -> AbstractContextManager[None]:
-        """Return the context for a checkpoint save."""
+    @contextmanager
+    def saving(self, step: int) -> Iterator[None]:
+        """Treat the `with` block as a checkpoint save."""
         self._confirm_resume()
         self._peaks.before("a save")
-        return self._saves.saving(step)
+        self._look_for_flips()
+        with self._saves.saving(step), self._flips.saving(step):
+            yield
 
     def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have vouched for the state (`soundness`) and seen its loss."""
@@ -474,7 +493,9 @@ class StepCoordinator:
         """Watch the `with` block for the script's own files."""
         self._peaks.before("a non-persistent save")
         self._gate.before_non_persistent_save()
-        with sigterm.postponed(), self._files.saving(step + 1):
+        self._look_for_flips()
+        self._flips.wait()
+        with sigterm.postponed(), self._files.saving(step + 1), self._flips.saving(step):
             yield
 
     # The end of a step.
@@ -550,6 +571,7 @@ class StepCoordinator:
             self.commit_pending()
         else:
             self._snapshots.wait()
+            self._look_for_flips()
         self.leave(pauses=True)
         raise Paused
 
@@ -605,6 +627,7 @@ class StepCoordinator:
         assert self._snapshots is not None
         self._count_vote()
         self._snapshots.wait()
+        self._look_for_flips()
         self._cast_ballot()
         self._count_vote()
 
@@ -632,6 +655,7 @@ class StepCoordinator:
         assert self._snapshots is not None
         with suppress(Withheld):
             self._snapshots.wait()
+        self._look_for_flips()
         self.votes.cast("snapshots complete").result()
 
     def newest_reading(self) -> Reading | None:
@@ -697,6 +721,7 @@ class StepCoordinator:
             self._snapshots.wait_for_gpu()
             self._snapshots.before_update()
         self._reports.wait_for_gpu()
+        self._flips.wait()
         self.votes.wait_for_gpu()
 
     # The end of the loop.
