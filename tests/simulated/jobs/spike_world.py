@@ -1,8 +1,9 @@
 """Simulated jobs whose data has a stretch of bad batches.
 
-The ranks rerun the first bad step on the same and on other GPUs, and then ask for a skip, or train
-on and ask for a rollback. In some jobs, a user asks for a rollback too. The faults and invariants
-are those of a job that recovers in place, and these hold as well:
+The real table of verdicts and the real policy have the ranks ask for a skip, or train on and ask
+for a rollback. In most jobs Megatron rejects the first bad step, which the real diagnosis then
+reruns on the same and on other GPUs. In some, a user asks for a rollback too. The faults and
+invariants are those of a job that recovers in place, and these hold as well:
 
 - No rank loads a state with a step that a rollback has abandoned or that the job skips.
 - A skip is never forgotten, and the journal has it, so the run can be reproduced.
@@ -32,6 +33,11 @@ from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.messages import Anomaly, RollbackRequested
 from everstep.elastic.snapshots.commits import Commits
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
+from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict, Run, diagnose
+from everstep.trainer.megatron_loop.reruns.policy import Policy
+from everstep.trainer.numerics.loss_curve import Point, Reading
+from everstep.trainer.numerics.verdict import Evidence, Replay, Verdict, verdict_on
 
 PATIENCE = 2
 IN_RERUN = "the loss was high in the rerun too"
@@ -69,18 +75,30 @@ class SpikingRank(SimRank):
         plan, world, now = self.plan, self._world, self._worker.clocks.now()
         spike = [each for _, each in self.state.trained if each in world.bad_steps] + [step]
         rerun = plan.pending_rerun
-        is_rerun = rerun is not None and rerun.step == step
-        if step == world.bad_steps.start and not (is_rerun and (rerun.suspects or rerun.has_moved)):
-            suspects = (plan.placement[-1].member,) * is_rerun
-            found, since = (Diagnosis.UNDECIDED, Remedy.REDO, suspects), step
-        elif world.reruns.on_correct_result == "skip_batch":
-            found, since = (Diagnosis.CORRECT, Remedy.SKIP, ()), step
-        elif len(spike) >= PATIENCE:
-            found, since = (Diagnosis.CORRECT, Remedy.ROLLBACK, ()), spike[0]
+        rerun = rerun if rerun and rerun.step == step else None
+        policy = Policy(world.reruns, PATIENCE)
+        if step == world.bad_steps.start and world.is_rejected:
+            found = policy.applied_to(diagnose(self._rejected(step), rerun), step, may_apply=False)
         else:
+            reading = Reading(Point(step, 9.0, 1.0), AnomalyKind.SPIKE, in_a_row=len(spike))
+            found = policy.at_first_sight(reading, can_repeat=True, replayed=_replayed())
+        if found is None:
             return None
-        rest = IN_RERUN if is_rerun else "the loss was high", now, now, since, True
-        return Anomaly(plan.generation, self.member, step, 0, AnomalyKind.SPIKE, *found, *rest)
+        found = found._replace(reason=IN_RERUN if rerun else "the loss was high")
+        which = plan.generation, self.member, step, 0, AnomalyKind.SPIKE
+        return Anomaly(*which, *found, now, now, spike[0], has_stopped=True)
+
+    def _rejected(self, step):
+        replicas = [tuple(member for _, member in row) for row in self.plan.rows.values()]
+        run = Run(AnomalyKind.SPIKE, replicas, None, Finding.REPEATED, replicas[-1][-1:])
+        return run._replace(is_first=step == self.plan.resume_step)
+
+
+def _replayed():
+    """Return what a replay finds that has the spike again."""
+    verdict = verdict_on(Evidence(9.0, (Replay(9.0, from_first=0.0, from_previous=0.0),)))
+    assert verdict is Verdict.DATA
+    return RerunVerdict(Diagnosis.CORRECT, Remedy.CONTINUE, (), verdict.value)
 
 
 class SpikeOracle(Oracle):
@@ -157,6 +175,7 @@ class _BadDataWorld(World):
         self._asks_at = rng.randrange(2, 2 * steps)
         skip = rng.randrange(steps - 2)
         skips = rng.choice(((), (Range(skip, skip + 2),)))
+        self.is_rejected = seed % 3 > 0
         self._request = RollbackRequested("r", rng.randrange(self._asks_at), skips)
 
     def new_rank(self, worker, plan, place):
