@@ -59,9 +59,9 @@ class Model:
             if module in own or not all(is_same(old.get(k), v) for k, v in vars(module).items())
         ]
 
-    def state(self, *, is_complete: bool = False) -> State:
-        """Return a copy of all but the gradients. For `is_complete`, see `State`."""
-        roots = [*self._buffers, *_trackers(), *self._own.functions]
+    def state(self, *more: object, is_complete: bool = False) -> State:
+        """Return a copy of all but the gradients, and of `more`. For `is_complete`, see `State`."""
+        roots = [*self._buffers, *_trackers(), *self._own.functions, *more]
         if self.has_own_code:
             roots.append(vars(library.current().parsed_arguments()))
         scales = [holder[key] for holder, key in self._scales]

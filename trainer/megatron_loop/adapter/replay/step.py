@@ -24,6 +24,7 @@ from everstep.trainer.megatron_loop.adapter.replay.state import State
 from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
 from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
 from everstep.trainer.megatron_loop.base.errors import classify
+from everstep.trainer.numerics.verdict import SAME_SPIKE, distance
 
 NOISE: Final = 4
 """How many times further from a replay than the other replay the first run's outputs may be."""
@@ -87,6 +88,9 @@ class Step:
         self._model = model
         self._local = local
         self._outputs = [first.outputs]
+        self._needs_loss = False
+        # Putting a tensor back makes it look changed, so this is asked before any replay.
+        self._lacks_loss = not recording.tape.has_loss_functions
         self._changes = recording.before.changes()
         self._after: tuple[State, list[tuple[Tensor, Tensor]]] | None = None
         obstacle = recording.tape.obstacle()
@@ -100,17 +104,12 @@ class Step:
 
     def replay(self) -> Run:
         """Run the passes again, and leave no trace of that."""
-        before = self._recording.before
-        # The mode would make torch compile each fused function again, and stock models need none.
-        drawn_from = DrawnFrom()
-        measured, _ = self._run(drawn_from if self._model.has_own_code else nullcontext())
-        has_missed = not self._changes <= before.changes()
-        for generator, state in drawn_from.states.items():
-            generator.set_state(state)
-        self._put_first_back()
-        self._outputs.append(measured.outputs)
-        has_stranger = has_missed or not drawn_from.states.keys() <= before.random.states.keys()
-        return Run(measured.readings, self._rise_of(measured.readings), has_stranger)
+        run, outputs = self._replay()
+        if not self._needs_loss and self._has_spoiled_gradients(run, outputs):
+            self._needs_loss = True
+            run, outputs = self._replay()
+        self._outputs.append(outputs)
+        return run
 
     def redo(self) -> str:
         """Replace the first run after two replays, or return a clause that says why it stays.
@@ -122,7 +121,7 @@ class Step:
         recording = self._recording
         first, one, other = self._outputs[0], *self._outputs[-2:]
         is_wrong = not _gap(first, other) <= NOISE * _gap(one, other)
-        needs_loss, lacks_loss = _largest(is_wrong, not recording.tape.has_loss_functions)
+        needs_loss, lacks_loss = _largest(is_wrong, self._lacks_loss)
         if needs_loss and lacks_loss:
             return "the loss cannot be computed again without the script's forward_step"
         measured, reports = self._run(nullcontext(), with_losses=bool(needs_loss))
@@ -139,10 +138,36 @@ class Step:
         self._local.error = None
         return ""
 
+    def _replay(self) -> tuple[Run, list[float]]:
+        before = self._recording.before
+        drawn_from = DrawnFrom()
+        # The mode makes torch compile each fused function again, and stock models need none.
+        around = drawn_from if self._model.has_own_code else nullcontext()
+        measured, _ = self._run(around, with_losses=self._needs_loss)
+        has_missed = not self._changes <= before.changes()
+        for generator, state in drawn_from.states.items():
+            generator.set_state(state)
+        self._put_first_back()
+        has_stranger = has_missed or not drawn_from.states.keys() <= before.random.states.keys()
+        run = Run(measured.readings, self._rise_of(measured.readings), has_stranger)
+        return run, measured.outputs
+
+    def _has_spoiled_gradients(self, run: Run, outputs: list[float]) -> bool:
+        """Return whether the tape's gradients are the loss's answer to wrong outputs, as to NaNs.
+
+        They then keep the spike alive in a replay whose outputs are right.
+        """
+        lacks_loss = run.has_stranger or self._lacks_loss
+        gap, is_refused, old_rise, new_rise = _largest(
+            distance(self._outputs[0], outputs), lacks_loss, self.first.rise, run.rise
+        )
+        return gap >= SAME_SPIKE and not is_refused and new_rise >= old_rise / 2
+
     def _run(self, around: Any, *, with_losses: bool = False) -> tuple[Measured, list[Any]]:
         recording = self._recording
         if self._after is None:
-            self._after = self._model.state(is_complete=True), self._model.copy_of_gradients()
+            state = self._model.state(*recording.tape.loss_functions, is_complete=True)
+            self._after = state, self._model.copy_of_gradients()
         recording.before.put_back()
         self._model.zero_gradients()
         iterators = recording.arguments.get("data_iterator")

@@ -151,6 +151,11 @@ class Tape:
         return self._obstacle
 
     @property
+    def loss_functions(self) -> list[object]:
+        """The script's code that the tape runs if it is played `with_losses`."""
+        return [it.loss[0] for it in self._entries if it.loss]
+
+    @property
     def has_loss_functions(self) -> bool:
         """Whether the tape can be played `with_losses`."""
         last = (it for it in self._entries if it.gradients is not None)
