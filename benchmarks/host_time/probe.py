@@ -39,6 +39,7 @@ WRAPPED: Final = {
     "RowParallelLinear.forward",
     "TELinear.forward",
     "RerunDataIterator.__next__",
+    "RerunStateMachine.validate_result",
 }
 """The job's own functions that everstep calls other than through its hooks."""
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from everstep.trainer.megatron_loop.adapter.replay import generators, own_code, tape
+from everstep.trainer.megatron_loop.adapter.replay import own_code
 from everstep.trainer.megatron_loop.adapter.replay.own_code import OwnCode
 from everstep.trainer.megatron_loop.adapter.replay.state import SMALL_BYTES, State
 from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
@@ -21,9 +21,7 @@ calls = 0
 
 
 @pytest.fixture(autouse=True)
-def _without_a_gpu(monkeypatch):
-    monkeypatch.setattr(tape, "RandomState", MagicMock())
-    monkeypatch.setattr(generators, "RandomState", MagicMock())
+def _without_megatron(monkeypatch):
     monkeypatch.setattr(own_code.hooks, "is_changed_by_script", lambda _: False)
 
 
@@ -54,7 +52,7 @@ def run_schedule(forward_step, model, *, is_last=True):
 
 
 def recorded(forward_step, most_bytes=1 << 30, **options):
-    model, recording = Model(), Tape([], [], most_bytes)
+    model, recording = Model(), Tape([], MagicMock(), most_bytes)
     with recording.recording([model]):
         gradients = run_schedule(partial(recording.record, forward_step), model, **options)
     return recording, model, gradients
@@ -140,7 +138,7 @@ def test_only_the_last_stage_may_change_its_output_and_then_keeps_its_loss():
 
 
 def test_a_schedule_that_reads_ahead_is_an_obstacle():
-    model, recording = Model(), Tape([iter([])], [], 1 << 30)
+    model, recording = Model(), Tape([iter([])], MagicMock(), 1 << 30)
     with recording.recording([model]):
         recording.record(usual, iter([]), model)
     assert recording.obstacle() is Obstacle.OTHER_SCHEDULE
@@ -230,7 +228,7 @@ def test_the_copy_of_each_step_keeps_no_activation_and_nothing_large():
 
 def test_the_generators_of_a_hook_are_found():
     own = random.Random(1), torch.Generator()
-    assert State([], [lambda: own]).generators[-2:] == [*own]
+    assert State([], [lambda: own]).generators == [*own]
 
 
 def test_the_variables_of_an_installed_library_are_left_alone():

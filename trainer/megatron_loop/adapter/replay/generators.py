@@ -14,25 +14,37 @@ KINDS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random
 ON_HOST: Final = (torch.default_generator, random, np.random)
 """The global generators from which only a script's own code draws in a model."""
 
+RandomState = tuple[dict[str, Any], list[tuple[Any, Any]]]
+"""What Megatron's tracker holds, and each generator with its state."""
 
-class RandomState:
-    """The present state of the GPU's generators and of `others`. This does not wait for the GPU."""
+
+class Generators:
+    """The GPU's generators, and some `others`."""
 
     def __init__(self, others: Iterable[Any] = ()) -> None:
         from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
         self._tracker = get_cuda_rng_tracker()
-        self._tracked = dict(self._tracker.get_states())
-        # A tracker for CUDA graphs holds live generators instead of their states.
-        live = [it for it in self._tracked.values() if isinstance(it, torch.Generator)]
-        on_gpu = torch.cuda.default_generators[torch.cuda.current_device()]
-        self.states = {it: _state_of(it) for it in (on_gpu, *live, *others)}
+        self._default = torch.cuda.default_generators[torch.cuda.current_device()]
+        self._others = list(others)
 
-    def put_back(self) -> None:
-        """Make each generator draw the same numbers again."""
-        self._tracker.set_states(dict(self._tracked))
-        for generator, state in self.states.items():
-            _set_state(generator, state)
+    def __contains__(self, generator: object) -> bool:
+        return any(generator is it for it, _ in self.state()[1])
+
+    def state(self) -> RandomState:
+        """Return their present state. This does not wait for the GPU."""
+        tracked = dict(self._tracker.get_states())
+        states = [(self._default, self._default.get_state())]
+        # A tracker for CUDA graphs holds live generators instead of their states.
+        live = [it for it in tracked.values() if not isinstance(it, torch.Tensor)]
+        return tracked, states + [(it, _state_of(it)) for it in live + self._others]
+
+    def put_back(self, state: RandomState) -> None:
+        """Make each of them draw the numbers again that have followed `state`."""
+        tracked, states = state
+        self._tracker.set_states(dict(tracked))
+        for generator, each in states:
+            _set_state(generator, each)
 
 
 class DrawnFrom(TorchFunctionMode):

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from everstep.elastic.snapshots import host_memory
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.replay.generators import ON_HOST, Generators
 from everstep.trainer.megatron_loop.adapter.replay.own_code import OwnCode
 from everstep.trainer.megatron_loop.adapter.replay.state import State, is_same
 from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
@@ -39,6 +40,7 @@ class Model:
         self._modules = [module for chunk in chunks for module in chunk.module.modules()]
         self._own = OwnCode(chunks)
         self.has_own_code = self._own.exists
+        self._of_gpu = Generators()
         self._changing = self._modules
         self._buffers = [it._buffers for it in self._modules if it._buffers]
         self._scales = [at for it in self._modules for _, at in delayed_scaling.places("", it)]
@@ -68,14 +70,14 @@ class Model:
         modules = self._modules if is_complete else self._changing
         return State(modules, roots, scales, is_complete=is_complete)
 
-    def has_room_for_gradients(self) -> bool:
-        """Return whether the host has the memory for `copy_of_gradients` on all its ranks."""
-        needed = RANKS_PER_HOST * sum(it.nbytes for it in self._gradients())
-        return host_memory.shortage(needed) is None
+    def generators(self, state: State) -> Generators:
+        """Return the generators that the model may draw from, given its present `state`."""
+        return Generators([*ON_HOST, *state.generators]) if self.has_own_code else self._of_gpu
 
-    def copy_of_gradients(self) -> list[tuple[Tensor, Tensor]]:
-        """Return the gradients that the update will read, each with a copy on the host."""
-        return [(it, it.to("cpu", copy=True)) for it in self._gradients()]
+    def has_room_for_gradients(self) -> bool:
+        """Return whether the host has the memory for a copy of the `gradients` of its ranks."""
+        needed = RANKS_PER_HOST * sum(it.nbytes for it in self.gradients())
+        return host_memory.shortage(needed) is None
 
     def zero_gradients(self) -> None:
         """Prepare for the passes as Megatron's `train_step` does."""
@@ -90,7 +92,8 @@ class Model:
                 if hasattr(each, "_copy_main_params_to_param_buffer"):
                     each._copy_main_params_to_param_buffer()
 
-    def _gradients(self) -> Iterator[Tensor]:
+    def gradients(self) -> Iterator[Tensor]:
+        """Yield the parts of the gradient buffers that the update will read on this rank."""
         for chunk in self.chunks:
             for group in chunk.bucket_groups + chunk.expert_parallel_bucket_groups:
                 shards = group.cached_grad_buffer_shard_list

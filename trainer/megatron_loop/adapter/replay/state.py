@@ -52,7 +52,8 @@ class State:
         *,
         is_complete: bool = False,
     ) -> None:
-        self.generators: list[Any] = [*generators.ON_HOST]
+        self.generators: list[Any] = []
+        """The random number generators among the variables, which `put_back` leaves alone."""
         self._is_complete = is_complete
         self._seen: set[int] = set()
         self._dicts: list[tuple[dict[Any, Any], dict[Any, Any], Collection[str] | None]] = []
@@ -67,7 +68,6 @@ class State:
             self._add(root, DEEPEST)
         self._versions = [it._version for it in self._found]
         self._copies = _copies_of([*self._found, *tensors], on_host=is_complete)
-        self.random = generators.RandomState(self.generators)
 
     def changes(self) -> set[Place]:
         """Return the places that have been written to since they were copied or put back."""
@@ -97,7 +97,6 @@ class State:
                 if tensor.numel() == part.numel():
                     tensor.copy_(part.view(tensor.shape))
         self._versions = [it._version for it in self._found]
-        self.random.put_back()
 
     def _add(self, value: Any, depth: int) -> bool:
         """Copy what `value` holds, and return whether a reference to it may be kept."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
@@ -18,7 +19,7 @@ from torch import Tensor
 
 from everstep.health.error_causes import ErrorCause
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.replay.generators import DrawnFrom
+from everstep.trainer.megatron_loop.adapter.replay.generators import ON_HOST, DrawnFrom, Generators
 from everstep.trainer.megatron_loop.adapter.replay.model import Model
 from everstep.trainer.megatron_loop.adapter.replay.state import State
 from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
@@ -70,6 +71,26 @@ class Recording(NamedTuple):
     """The list from which Megatron will log the step's losses."""
 
 
+class _FirstRun:
+    """A copy of all that the first run has left in `model`, and in the script's `functions`."""
+
+    def __init__(self, model: Model, functions: list[object]) -> None:
+        self._state = model.state(*functions, is_complete=True)
+        self._gradients = [(it, it.to("cpu", copy=True)) for it in model.gradients()]
+        self._generators = Generators([*ON_HOST, *self._state.generators])
+        self._random = self._generators.state()
+
+    @torch.no_grad()
+    def put_back(self) -> None:
+        self._state.put_back()
+        for gradient, copy in self._gradients:
+            gradient.copy_(copy)
+        self.put_generators_back()
+
+    def put_generators_back(self) -> None:
+        self._generators.put_back(self._random)
+
+
 class Step:
     """A step that may be replayed. All ranks must create it, and call its methods, together."""
 
@@ -92,7 +113,6 @@ class Step:
         # Putting a tensor back makes it look changed, so this is asked before any replay.
         self._lacks_loss = not recording.tape.has_loss_functions
         self._changes = recording.before.changes()
-        self._after: tuple[State, list[tuple[Tensor, Tensor]]] | None = None
         obstacle = recording.tape.obstacle()
         if not model.has_room_for_gradients():
             obstacle = obstacle or Obstacle.NO_HOST_MEMORY
@@ -124,31 +144,34 @@ class Step:
         needs_loss, lacks_loss = _largest(is_wrong, self._lacks_loss)
         if needs_loss and lacks_loss:
             return "the loss cannot be computed again without the script's forward_step"
+        first_run = self._first_run
         measured, reports = self._run(nullcontext(), with_losses=bool(needs_loss))
         old_rise, new_rise = _largest(self.first.rise, self._rise_of(measured.readings))
         if new_rise >= old_rise / 2:
-            self._put_first_back()
+            first_run.put_back()
             return "the spike came back when the step was computed for its update"
         if needs_loss:
             recording.reports[:] = reports
-        assert self._after is not None
         # The script may have drawn more numbers after its last call of the model.
-        self._after[0].random.put_back()
+        first_run.put_generators_back()
         get_rerun_state_machine().rerun_requested = False
         self._local.error = None
         return ""
 
     def _replay(self) -> tuple[Run, list[float]]:
-        before = self._recording.before
+        recording = self._recording
+        first_run = self._first_run
         drawn_from = DrawnFrom()
         # The mode makes torch compile each fused function again, and stock models need none.
         around = drawn_from if self._model.has_own_code else nullcontext()
         measured, _ = self._run(around, with_losses=self._needs_loss)
-        has_missed = not self._changes <= before.changes()
+        has_missed = not self._changes <= recording.before.changes()
         for generator, state in drawn_from.states.items():
             generator.set_state(state)
-        self._put_first_back()
-        has_stranger = has_missed or not drawn_from.states.keys() <= before.random.states.keys()
+        first_run.put_back()
+        has_stranger = has_missed or any(
+            it not in recording.tape.generators for it in drawn_from.states
+        )
         run = Run(measured.readings, self._rise_of(measured.readings), has_stranger)
         return run, measured.outputs
 
@@ -165,9 +188,6 @@ class Step:
 
     def _run(self, around: Any, *, with_losses: bool = False) -> tuple[Measured, list[Any]]:
         recording = self._recording
-        if self._after is None:
-            state = self._model.state(*recording.tape.loss_functions, is_complete=True)
-            self._after = state, self._model.copy_of_gradients()
         recording.before.put_back()
         self._model.zero_gradients()
         iterators = recording.arguments.get("data_iterator")
@@ -182,13 +202,10 @@ class Step:
             reports = recording.schedule(**recording.arguments | replaced)
         return Measured.read(sizes, norms), reports
 
-    @torch.no_grad()
-    def _put_first_back(self) -> None:
-        assert self._after is not None
-        state, gradients = self._after
-        state.put_back()
-        for gradient, copy in gradients:
-            gradient.copy_(copy)
+    @cached_property
+    def _first_run(self) -> _FirstRun:
+        """The copy is made before the first replay, which many steps never get."""
+        return _FirstRun(self._model, self._recording.tape.loss_functions)
 
 
 def _gap(one: list[float], other: list[float]) -> float:

@@ -18,7 +18,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter.replay.generators import RandomState
+from everstep.trainer.megatron_loop.adapter.replay.generators import Generators, RandomState
 
 LARGE: Final = 1 << 20
 """The bytes from which a mask or a loss function is too large to keep for each microbatch."""
@@ -43,17 +43,21 @@ class Obstacle(Enum):
 class _Kept:
     """The tensors that a `value` refers to, which must stay as they are."""
 
+    __slots__ = ("_versions", "has_graph", "size", "tensors")
+
     def __init__(self, value: object) -> None:
         self.tensors = _tensors_in(value)
         self._versions = _versions(self.tensors)
+        self.has_graph = False
+        self.size = 0
+        """The bytes that these references keep."""
+        for tensor in self.tensors:
+            self.has_graph |= tensor.requires_grad
+            self.size += _bytes(_whole(tensor))
 
     @property
     def is_intact(self) -> bool:
         return _versions(self.tensors) == self._versions
-
-    @property
-    def has_graph(self) -> bool:
-        return any(it.requires_grad for it in self.tensors)
 
 
 @dataclass(slots=True)
@@ -84,20 +88,18 @@ class Sizes:
     def add(self, outputs: list[Tensor]) -> None:
         """Add the sum of the absolute values of each output."""
         for output in outputs:
-            self.sums.append(torch.linalg.vector_norm(output.detach(), 1, dtype=_wide(output)))
+            wide = None if output.itemsize >= 4 else torch.float32
+            self.sums.append(torch.linalg.vector_norm(output.detach(), 1, dtype=wide))
             self.elements += output.numel()
 
 
 class Tape:
-    """The recording of a step, which may keep `most_bytes` of memory.
+    """The recording of a step, which follows `generators` and may keep `most_bytes` of memory."""
 
-    The model's code may draw from the `generators`, besides those of the GPU.
-    """
-
-    def __init__(self, iterators: list[object], generators: list[Any], most_bytes: int) -> None:
+    def __init__(self, iterators: list[object], generators: Generators, most_bytes: int) -> None:
         self.sizes = Sizes()
+        self.generators = generators
         self._iterators = iterators
-        self._generators = generators
         self._bytes_left = most_bytes
         self._counted: set[int] = set()
         self._entries: list[_Entry] = []
@@ -106,7 +108,8 @@ class Tape:
         self._masks_differ: list[Tensor] = []
         self._calls: list[_Entry | None] = []
         """The calls of the model in the running forward step."""
-        self._returned: tuple[Any, _Kept] | None = None
+        self._returned: tuple[Any, list[Tensor], list[int]] | None = None
+        """What the latest one has returned, with its floating tensors and their versions."""
 
     def recording(self, chunks: Iterable[nn.Module]) -> AbstractContextManager[object]:
         """Return the context in which the schedule must run `record`."""
@@ -127,12 +130,12 @@ class Tape:
         if len(calls) != 1 or returned is None:
             self.give_up(Obstacle.NOT_ONE_CALL)
             return result, loss_function
-        output, outputs = returned
-        if not outputs.is_intact:
+        output, outputs, versions = returned
+        if _versions(outputs) != versions:
             self.give_up(Obstacle.CHANGED_OUTPUT)
         if entry := calls[0]:
             entry.is_passed_on = result is output
-        return result, loss_function and partial(self._loss, entry, outputs.tensors, loss_function)
+        return result, loss_function and partial(self._loss, entry, outputs, loss_function)
 
     def give_up(self, obstacle: Obstacle) -> None:
         """Free the tape's memory, and record only the sizes of the outputs from now on."""
@@ -172,7 +175,7 @@ class Tape:
 
         def forward_step(_: object, chunk: nn.Module, *__: object) -> tuple[Any, Any]:
             entry = next(entries)
-            entry.random.put_back()
+            self.generators.put_back(entry.random)
             casting = torch.autocast("cuda", entry.autocast) if entry.autocast else nullcontext()
             with around, casting:
                 output = chunk(*entry.args, **entry.kwargs)
@@ -189,18 +192,22 @@ class Tape:
         if self._obstacle:
             self._calls.append(None)
             return
-        given = [*map(self._shared, args)], {name: self._shared(it) for name, it in kwargs.items()}
+        given = [*args], dict(kwargs)
+        inputs = _Kept([*args, *kwargs.values()])
+        if inputs.size >= LARGE:
+            given = [*map(self._shared, args)], {k: self._shared(it) for k, it in kwargs.items()}
+            inputs = _Kept(given)
         autocast = torch.get_autocast_dtype("cuda") if torch.is_autocast_enabled("cuda") else None
-        entry = _Entry(*given, _Kept(given), RandomState(self._generators), autocast)
+        entry = _Entry(*given, inputs, self.generators.state(), autocast)
         self._calls.append(entry)
         self._entries.append(entry)
-        if entry.inputs.has_graph:
+        if inputs.has_graph:
             self.give_up(Obstacle.BYPASSED)
-        else:
-            self._spend(self._bytes_of(entry.inputs.tensors))
+        self._spend(inputs.size if inputs.size < LARGE else self._new_bytes(inputs.tensors))
 
     def _leave(self, _: nn.Module, __: object, output: object) -> None:
-        self._returned = output, _Kept(_outputs_in(output))
+        outputs = _outputs_in(output)
+        self._returned = output, outputs, _versions(outputs)
 
     def _shared(self, value: Any) -> Any:
         """Return the step's first attention mask for a later one, which nearly always equals it."""
@@ -211,9 +218,9 @@ class Tape:
             self._masks_differ.append((_as_words(first) != _as_words(value)).any())
         return first
 
-    def _bytes_of(self, tensors: list[Tensor]) -> int:
-        """Return the memory that the tape would keep for `tensors`, besides what it has."""
-        sizes = {id(_whole(it)): _bytes(it) for it in tensors}
+    def _new_bytes(self, tensors: list[Tensor]) -> int:
+        """Return the memory of those `tensors` that no earlier microbatch has had."""
+        sizes = {id(whole): _bytes(whole) for whole in map(_whole, tensors)}
         size = sum(sizes[it] for it in sizes.keys() - self._counted)
         self._counted.update(sizes)
         return size
@@ -244,10 +251,10 @@ class Tape:
         loss, *entry.tokens, _ = result = function(*args, **kwargs)
         if not outputs or _bypasses(loss, ends):
             self.give_up(Obstacle.BYPASSED)
-        elif not (kept := _Kept(function)).has_graph and sum(map(_bytes, kept.tensors)) < LARGE:
+        elif not (kept := _Kept(function)).has_graph and kept.size < LARGE:
             # Only a wrong output needs the function, so a large one must not fill the tape.
             entry.loss = function, kept
-            self._spend(self._bytes_of(kept.tensors))
+            self._spend(kept.size)
         return result
 
 
@@ -281,8 +288,13 @@ def _bypasses(loss: Any, ends: set[Any]) -> bool:
 def _tensors_in(value: Any, depth: int = 6) -> list[Tensor]:
     if isinstance(value, Tensor):
         return [value]
-    parts = _parts_of(value) if depth else ()
-    return [it for part in parts if part is not None for it in _tensors_in(part, depth - 1)]
+    found = []
+    for part in _parts_of(value) if depth else ():
+        if isinstance(part, Tensor):
+            found.append(part)
+        elif part is not None:
+            found += _tensors_in(part, depth - 1)
+    return found
 
 
 def _parts_of(value: Any) -> Iterable[Any]:
@@ -307,12 +319,11 @@ def _outputs_in(output: object) -> list[Tensor]:
 
 
 def _whole(tensor: Tensor) -> Tensor:
-    return tensor if tensor._base is None else tensor._base
+    return tensor if (base := tensor._base) is None else base
 
 
 def _bytes(tensor: Tensor) -> int:
-    """Return the memory that a reference to `tensor` keeps."""
-    return _whole(tensor).numel() * tensor.element_size()
+    return tensor.numel() * tensor.itemsize
 
 
 def _versions(tensors: list[Tensor]) -> list[int]:
@@ -323,7 +334,3 @@ def _as_words(mask: Tensor) -> Tensor:
     """Return a view whose comparison takes an eighth of the memory, if there is one."""
     fits = mask.is_contiguous() and mask.shape[-1] % 8 == mask.storage_offset() % 8 == 0
     return mask.view(torch.int64) if fits else mask
-
-
-def _wide(tensor: Tensor) -> torch.dtype:
-    return torch.promote_types(tensor.dtype, torch.float32)

@@ -116,8 +116,7 @@ class TapedSteps:
             self._searched_at = step
             self._most_bytes = min(MOST_BYTES, _spare_bytes() // SHARE_OF_SPARE_MEMORY)
         before = model.state()
-        generators = before.generators if model.has_own_code else []
-        tape = Tape(_as_list(given["data_iterator"]), generators, self._most_bytes)
+        tape = Tape(_as_list(given["data_iterator"]), model.generators(before), self._most_bytes)
         forward_step = partial(tape.record, given["forward_step_func"])
         watching = model.watching() if step == self._searched_at else nullcontext()
         with watching, tape.recording(chunks), self._local.all_norms() as norms:
