@@ -41,14 +41,14 @@ class Trigger(NamedTuple):
             return not self._at(step).survives_not_finite
         return rise >= self.threshold(step, has_own_code=has_own_code)
 
-    def after(self, step: int, rise: float, runs: int, *, is_kept: bool) -> Trigger:
-        """Return the trigger after so many more `runs` of a step, whose first result `is_kept`."""
+    def after(self, step: int, rise: float, runs: int, *, is_of_data: bool) -> Trigger:
+        """Return the trigger after so many more `runs` of a step."""
         paid_at, explained, survives = self._at(step)
         paid_at += runs * STEPS_PER_RUN
         if math.isinf(rise):
-            return Trigger(paid_at, explained, survives_not_finite=True) if is_kept else self
+            return Trigger(paid_at, explained, survives_not_finite=True) if is_of_data else self
         # An error explains nothing, and must not get the next huge one trained on.
-        rise = rise if is_kept else min(rise, HUGE_RISE / LARGE_RISE)
+        rise = rise if is_of_data else min(rise, HUGE_RISE / LARGE_RISE)
         return Trigger(paid_at, max(explained, rise), survives)
 
     def _at(self, step: int) -> Trigger:

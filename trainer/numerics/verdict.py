@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 from everstep.elastic.protocol.proofs import ENOUGH_PROOFS
 
 REPLAYS: Final = 2
+MOST_REPLAYS: Final = 4
+"""A GPU that often errs may spoil a replay too, and more of them can still outvote it."""
 SAME_SPIKE: Final = math.log(2)
 """The distance below which a replay has had the first run's spike, whatever its kernels' order."""
 AGREEMENT: Final = 20
@@ -66,14 +68,30 @@ class Evidence(NamedTuple):
         return any(it.from_first < SAME_SPIKE for it in sound)
 
     @property
+    def has_stranger(self) -> bool:
+        """Whether the replays may have computed something else than the first run."""
+        return any(it.has_stranger for it in self.replays)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the last two replays lack the spike."""
+        return all(it.rise < self.rise / 2 for it in self.replays[-REPLAYS:])
+
+    @property
+    def agrees(self) -> bool:
+        """Whether the last two replays have computed the same."""
+        return self.replays[-1].from_previous <= self.replays[-1].from_first / AGREEMENT
+
+    @property
     def is_outvoted(self) -> bool:
-        """Whether the replays have computed the same as each other, and lack the spike."""
-        last = self.replays[-1]
-        return (
-            not any(it.has_stranger for it in self.replays)
-            and last.from_previous <= last.from_first / AGREEMENT
-            and all(it.rise < self.rise / 2 for it in self.replays)
-        )
+        """Whether the replays show that the first run was wrong."""
+        return self.is_gone and self.agrees and not self.has_stranger
+
+    @property
+    def is_erratic(self) -> bool:
+        """Whether the same computation has given wildly different results, as on a faulty GPU."""
+        differ = any(it.from_previous >= SAME_SPIKE for it in self.replays[1:])
+        return differ and not self.has_stranger
 
 
 _TABLE: Final[tuple[tuple[Callable[[Evidence], bool], Verdict | None], ...]] = (
@@ -81,6 +99,7 @@ _TABLE: Final[tuple[tuple[Callable[[Evidence], bool], Verdict | None], ...]] = (
     (lambda it: it.repeats, Verdict.DATA),
     (lambda it: len(it.replays) < REPLAYS, None),
     (lambda it: it.is_outvoted, Verdict.TRANSIENT),
+    (lambda it: it.is_erratic and len(it.replays) < MOST_REPLAYS, None),
     (lambda _: True, Verdict.UNDECIDED),
 )
 

@@ -79,7 +79,7 @@ class Replays:
         if not self.fires(number, rise, has_own_code=step.has_own_code):
             return
         if step.why_impossible:
-            self._trigger = self._trigger.after(number, rise, 1, is_kept=True)
+            self._trigger = self._trigger.after(number, rise, 1, is_of_data=True)
             self._keep(step, rise, f"it was not replayed, because {step.why_impossible}")
             return
         runs = [step.first]
@@ -89,7 +89,8 @@ class Replays:
         debug_log.debug("step %d: %s after %s", number, verdict, evidence)
         is_kept = self._carry_out(verdict, step, evidence, runs[-1])
         cost = len(evidence.replays) + (verdict is Verdict.TRANSIENT)
-        self._trigger = self._trigger.after(number, rise, cost, is_kept=is_kept)
+        is_of_data = is_kept and not evidence.is_erratic
+        self._trigger = self._trigger.after(number, rise, cost, is_of_data=is_of_data)
         self._watched_until = number + WATCHED_STEPS
 
     def _replay(self, step: Step, runs: list[Run]) -> Replay:

@@ -60,7 +60,7 @@ class Job:
         facts = {"number": number, "has_own_code": False, "why_impossible": ""} | facts
         steps = [
             Mock(first=runs[0], replay=Mock(side_effect=runs[1:]), **facts)
-            for runs in ([NORMAL] * 3, [first, *replays])
+            for runs in ([NORMAL] * 5, [first, *replays])
         ]
         for step in steps:
             step.redo.return_value = why_not
@@ -87,6 +87,12 @@ def test_a_transient_error_is_redone_and_reported_with_its_gpu_and_value(first, 
     step, reported_kind, found = job.reruns.step_redone.call_args.args
     assert (step, reported_kind, *found[:3]) == (20, kind, "transient", "redo", (WORKERS[1],))
     assert f"had loss 4 and wrong values on rank 1 (node0/1), such as {value}" in found.reason
+
+
+def test_an_error_that_the_replays_cannot_settle_hides_no_later_one():
+    job, huge = Job(), Run((4.0, 1e9), 1e9)
+    assert job.run(huge, NORMAL, NAN, NORMAL, NAN) == (4, 0)
+    assert job.run(huge, NORMAL, NORMAL, number=21) == (2, 1)
 
 
 def test_a_redo_that_fails_blames_no_gpu():

@@ -8,13 +8,13 @@ import pytest
 from everstep.trainer.numerics.trigger import STEPS_PER_RUN, Trigger
 
 
-def replayed(rises, *, is_kept=True):
+def replayed(rises, *, is_of_data=True):
     """Return for each of these consecutive steps whether it is replayed."""
     trigger, found = Trigger(), []
     for step, rise in enumerate(rises):
         found.append(trigger.fires(step, rise, has_own_code=False))
         if found[-1]:
-            trigger = trigger.after(step, rise, 1, is_kept=is_kept)
+            trigger = trigger.after(step, rise, 1, is_of_data=is_of_data)
     return found
 
 
@@ -36,7 +36,7 @@ def test_a_spike_is_replayed_again_once_the_last_is_paid_for():
 
 
 def test_errors_hide_no_later_huge_one():
-    found = replayed([1e6, 1e6, 1000, 999, math.inf, math.inf], is_kept=False)
+    found = replayed([1e6, 1e6, 1000, 999, math.inf, math.inf], is_of_data=False)
     assert found == [True, True, True, False, True, True]
 
 

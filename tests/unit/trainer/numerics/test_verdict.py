@@ -17,6 +17,7 @@ from everstep.trainer.numerics.verdict import (
 SAME = Replay(rise=90.0, from_first=0.1, from_previous=0.1)
 NORMAL = Replay(rise=1.0, from_first=4.6, from_previous=4.6)
 NORMAL_AGAIN = NORMAL._replace(from_previous=0.01)
+WORSE = Replay(rise=1e6, from_first=9.2, from_previous=13.8)
 
 
 def proving(replay, *ranks):
@@ -40,6 +41,9 @@ def proving(replay, *ranks):
             Verdict.UNDECIDED,
             id="worse twice",
         ),
+        pytest.param([NORMAL, WORSE], None, id="a replay is wrong too"),
+        pytest.param([NORMAL, WORSE, NORMAL, NORMAL_AGAIN], Verdict.TRANSIENT, id="both outvoted"),
+        pytest.param([NORMAL, WORSE] * 2, Verdict.UNDECIDED, id="never twice the same"),
         pytest.param([proving(SAME, 3, 3)], Verdict.FAULTY, id="two proofs"),
         pytest.param([proving(SAME, 3)], None, id="a replay with a proof confirms nothing"),
         pytest.param([proving(SAME, 3)] * 2, Verdict.FAULTY, id="a proof in each replay"),
