@@ -20,14 +20,13 @@ import numpy as np
 from builders import STEP_METRICS, step_done
 from msgspec.structs import replace
 from sdc_numbers import LOSS, Numbers, quiet_result
-from sdc_scenarios import PRODUCTS, SCRIPTS, WARM_UP
+from sdc_scenarios import SCRIPTS, WARM_UP
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.proofs import Proof, ProofKind
 from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.products.products import checks_per_step
 from everstep.trainer.megatron_loop.adapter.replay.step import Run
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding
 from everstep.trainer.megatron_loop.base.assignment import RankContext
@@ -283,7 +282,6 @@ class _Erring:
 
     def __init__(self, gpu, assignment, world):
         self._rng = world.clock.rng
-        self._seconds = world.job.step_seconds
         self.gpu = gpu
         self.place = assignment.place
         self.rank = assignment.rank
@@ -296,10 +294,7 @@ class _Erring:
         """Report the wrong products that are checked, and return their number, up to two."""
         if not self.proofs.share:
             return 0
-        count = PRODUCTS * self.microbatches
-        share = (
-            1.0 if checks_all else checks_per_step(self.proofs.share, count, self._seconds) / count
-        )
+        share = 1.0 if checks_all else self.proofs.share
         wrong = range(wrong_microbatches * self.gpu.fault.products)
         found = [*islice((it for it in wrong if self._rng.random() < share), 2)]
         for _ in found:
