@@ -31,8 +31,7 @@ class Results:
     batches: dict
     """For each iteration, the sorted samples of its last attempt."""
     sizes: dict
-    """For each DP size, the first iteration whose last attempt had it. A spike's rerun on fewer
-    GPUs does not count, since it must change no bit."""
+    """For each DP size, the first iteration whose last attempt had it."""
     curves: dict
     """For each of TensorBoard's tags, the (step, value) of all its events."""
     checkpoints: dict

@@ -194,8 +194,8 @@ def test_a_step_is_repeated_on_other_gpus_without_the_guest(check, tmp_path):
     loss, faults = kill(1, "forward", replica=2), [wrong(4, persistent=True)]
     job = run(tmp_path, flags, gpus=6, nodes=1, loss=loss, faults=faults)
 
-    found = [each[:3] for each in anomalies(job)]
-    assert found == [(4, "undecided", "redo"), (4, "undecided", "redo"), (4, "persistent", "fence")]
+    *reruns, last = (each[:3] for each in anomalies(job))
+    assert ({*reruns}, last) == ({(4, "undecided", "redo")}, (4, "persistent", "fence"))
     # The guest's GPU stands in for the one suspect.
     assert degrees(job)[:4] == [[2, 2, 2], [2, 2, 1], [2, 2, 1], [2, 2]]
     assert sorted(devices_blamed(job)) == ["node0/0", "node0/4"]

@@ -48,7 +48,7 @@ def test_without_megatrons_checks_the_first_nan_is_rerun_and_later_errors_are_re
 @pytest.mark.chaos
 def test_the_manuals_rehearsal_leads_to_proofs_and_removes_that_gpu(tmp_path):
     flips = {"at_step": 3, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
-    faults = [flips | {"args": {"probability": 0.5}}]
+    faults = [flips | {"args": {"probability": 1}}]
     flags = SMALL, TUNED, "--num-layers 1 --global-batch-size 4 --eval-iters 0 --train-iters 60"
     job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, transformer_engine=True)
 

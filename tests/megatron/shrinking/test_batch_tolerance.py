@@ -141,7 +141,8 @@ def test_a_rerun_on_all_replicas_keeps_the_smaller_batch_of_its_first_attempt(tm
         tmp_path,
         *flags,
         gpus=3,
-        settings=TOLERANCE,
+        # Without replays, the NaN takes a recovery, in which the job grows.
+        settings=[*TOLERANCE, "rerun.enabled=false"],
         faults=[kill(2, "backward", 1, heal_at_step=3), wrong(6)],
         patches=[partial(wait_for_growth, 6)],
         **OPTIONS,
