@@ -66,6 +66,7 @@ nav:
       - throughput.md
       - faults.md
       - numerics.md
+      - silent-corruption.md
       - updates.md
       - scaling.md
       - resume.md

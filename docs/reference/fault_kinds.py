@@ -14,10 +14,10 @@ happens. [Inject faults](faults.md) explains the faults file, `everstep inject` 
 `everstep chaos`.
 
 The arguments in the tables go into the fault's `args`. A fault of a worker process also accepts
-`run: 2`, which makes it fire in the second run of an iteration that had a NaN or a loss spike.
-The third run is usually the one on other GPUs.
+`run: 2`, which makes it fire when the process runs the iteration's passes for the second time,
+as in the first [replay](numerics.md#replays) of a NaN or a loss spike.
 
-A [guest](reduced-tp.md#guests) never reruns an iteration.
+A job with a [guest](reduced-tp.md#guests) has no replays.
 """
 
 

@@ -22,7 +22,7 @@ RIGHT_PAGES = {
     "mixed precision": "parallelism",
     "MFU": "throughput",
     "loss spike": "numerics",
-    "silent data corruption": "numerics",
+    "silent data corruption": "silent-corruption",
     "straggler": "hardware",
     "multi-node": "multi-node",
     "LoRA": "fine-tuning",

@@ -215,7 +215,7 @@ def refusals(_):
 
 def more_starts(it):
     """**The script starts more often.** It is [read](torchrun.md#how-everstep-reads-a-script)
-    before the job starts. It starts again to [rerun a NaN or a 1,000-fold spike](numerics.md), to
+    before the job starts. It starts again to [rerun a NaN](numerics.md#a-nan-that-remains), to
     [save after a failure](resume.md#saving-when-a-job-ends), and at once if it
     [sets a variable for each rank](forks.md#patching-megatron) before it imports Megatron.
     `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
