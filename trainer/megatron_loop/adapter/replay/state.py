@@ -210,7 +210,7 @@ def _copies_of(
 
 def _joined(tensors: list[Tensor]) -> Tensor:
     # This takes one call for any number of tensors, but only makes a view of a single one.
-    flat: Tensor = torch._utils._flatten_dense_tensors(tensors)  # type: ignore[no-untyped-call]
+    flat: Tensor = torch._utils._flatten_dense_tensors(tensors)
     return flat.clone() if len(tensors) == 1 else flat
 
 

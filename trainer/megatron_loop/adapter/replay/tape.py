@@ -275,7 +275,7 @@ def _loss_with(gradients: dict[int, Tensor], outputs: list[Tensor]) -> Tensor:
 def _bypasses(loss: Any, ends: set[Any]) -> bool:
     """Return whether a gradient flows from `loss` to any weight without passing one of `ends`."""
     seen = {None, *ends}
-    pending = [getattr(loss, "grad_fn", None)]
+    pending: list[Any] = [getattr(loss, "grad_fn", None)]
     while pending:
         if (node := pending.pop()) not in seen:
             if not node.next_functions or len(seen) > MOST_NODES:
