@@ -45,6 +45,7 @@ class Trial(NamedTuple):
     """What the check has made of one recipe's products."""
 
     checked: int
+    """It is 0 if the check has switched itself off, for a reason that is in the log."""
     largest_excess: float
     finds_error: bool
 
@@ -101,7 +102,8 @@ def try_recipe(name: str, shapes: list[Shape]) -> Trial | None:
     with patch.object(extension, "generic_gemm", spoiled), checking() as faulty:
         train_layer(name, shapes[-1])
         finds_error = bool(faulty.wait_for_proofs())
-    return Trial(healthy.findings.count, healthy.findings.largest_excess, finds_error)
+    checked = 0 if healthy.has_failed else healthy.findings.count
+    return Trial(checked, healthy.findings.largest_excess, finds_error)
 
 
 @contextmanager

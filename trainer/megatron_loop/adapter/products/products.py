@@ -63,7 +63,7 @@ class Products:
         self._listener = listener
         self._chance = Random()
         self._signs = elements.Signs()
-        self._has_room = self._has_failed = False
+        self._has_room = self.has_failed = False
         self._step = self._steps_done = 0
         self._sampled, self._sampled_flops = 0, 0
         self._owed = 1.0
@@ -111,7 +111,7 @@ class Products:
         self.findings, self._signs = Findings(), elements.Signs()
 
     def _is_on(self) -> bool:
-        return self._listener.share > 0 and self._has_room and not self._has_failed
+        return self._listener.share > 0 and self._has_room and not self.has_failed
 
     def _plan_checks(self) -> None:
         if not (share := self._listener.share):
@@ -141,7 +141,7 @@ class Products:
         # A step has thousands of products, for which a `Call` would take too long.
         def multiply(*args: Any, **named: Any) -> Any:
             self._count += 1
-            if self._count <= self._due or self._has_failed:
+            if self._count <= self._due or self.has_failed:
                 return attributes["kernel"](*args, **named)
             tiles: list[elements.Tile] = []
             with self._failing_alone():
@@ -193,9 +193,9 @@ class Products:
             with torch.no_grad():
                 yield
         except Exception as error:
-            if not self._has_failed:
+            if not self.has_failed:
                 say(f"Switched off {PRODUCTS.name} on this GPU, because of {describe(error)}")
-            self._has_failed = True
+            self.has_failed = True
 
 
 def _room_at_peak() -> int:
