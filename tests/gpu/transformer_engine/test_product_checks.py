@@ -225,7 +225,7 @@ def run_steps(count, share=0.01):
             for _ in range(20):
                 multiply(a, a)
         torch.cuda.synchronize()
-    products.hooks.detach_all()
+    assert not hasattr(sys.modules["transformer_engine_torch"].generic_gemm, "kernel")
     return check, steps
 
 

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.proofs import Proof
-from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.products.products import UNCHECKED_STEPS, Products
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
@@ -110,14 +109,11 @@ def try_recipe(name: str, shapes: list[Shape]) -> Trial | None:
 def checking() -> Iterator[Products]:
     """Check every product of the `with` block, outside a job."""
     products = Products(_Unheard())
-    try:
-        for step in range(UNCHECKED_STEPS):
-            with products.sampled(step):
-                pass
-        with products.sampled(UNCHECKED_STEPS), products.all_checked():
-            yield products
-    finally:
-        hooks.detach_all()
+    for step in range(UNCHECKED_STEPS):
+        with products.sampled(step):
+            pass
+    with products.sampled(UNCHECKED_STEPS), products.all_checked():
+        yield products
 
 
 def train_layer(

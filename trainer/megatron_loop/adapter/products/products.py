@@ -10,7 +10,7 @@ import inspect
 import math
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -18,7 +18,7 @@ import torch
 
 from everstep.elastic.protocol.proofs import Proof
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.products import elements
 from everstep.trainer.megatron_loop.adapter.products.findings import Findings
@@ -35,6 +35,7 @@ ROOM_BYTES: Final = 512 << 20
 """The memory that must be left at the job's peak, for the copies and for cuBLAS's workspaces."""
 UNCHECKED_STEPS: Final = 2
 """The optimizer allocates its state in the first step, so memory peaks only in the second."""
+_EXTENSION: Final = "transformer_engine_torch"
 _MOST_TRIES: Final = 8
 """So many products in a row are tried for one that has a bound."""
 
@@ -68,8 +69,8 @@ class Products:
         self._sampled, self._sampled_flops = 0, 0
         self._owed = 1.0
         """The checks that are yet to be planned, including fractions from earlier steps."""
-        self._count = 0
-        """The number of products since the step began."""
+        self._count = self._per_step = 0
+        """The number of products so far, and that of the last step in which they were counted."""
         self._due = self._stride = math.inf
         """The count at which the next check is due, and the distance to the one after it."""
 
@@ -81,26 +82,22 @@ class Products:
     def sampled(self, step: int) -> Iterator[None]:
         """Check some products of the `with` block. Their proofs are reported a step later."""
         self._step = step
+        checks = 0.0
         with self._failing_alone():
-            self._plan_checks()
-        self._count = 0
-        try:
+            checks = self._plan_checks()
+        is_last_unchecked = self._steps_done == UNCHECKED_STEPS - 1 and self._listener.share > 0
+        if checks or is_last_unchecked:
+            with self._checking(self._per_step / checks if checks and self._per_step else math.inf):
+                yield
+                self._per_step = self._count
+        else:
             yield
-        finally:
-            self._due = math.inf
         self._steps_done += 1
         self._report(waits=False)
 
-    @contextmanager
-    def all_checked(self) -> Iterator[None]:
-        """Check every product of the `with` block, unless the check is off."""
-        before = self._count, self._due, self._stride
-        if self._is_on():
-            self._due = self._stride = 0.0
-        try:
-            yield
-        finally:
-            self._count, self._due, self._stride = before
+    def all_checked(self) -> AbstractContextManager[None]:
+        """Return a context in which every product is checked, unless the check is off."""
+        return self._checking(0.0) if self._is_on() else nullcontext()
 
     def wait_for_proofs(self) -> list[Proof]:
         """Wait for all checks so far, and return the new proofs, which this has reported."""
@@ -113,29 +110,41 @@ class Products:
     def _is_on(self) -> bool:
         return self._listener.share > 0 and self._has_room and not self.has_failed
 
-    def _plan_checks(self) -> None:
-        if not (share := self._listener.share):
-            return
-        if not self._steps_done:
-            self._wrap_kernels()
+    def _plan_checks(self) -> float:
+        share = self._listener.share
         # NCCL allocates some of its buffers late, so this looks again at doubling intervals.
-        elif self._steps_done >= UNCHECKED_STEPS and self._steps_done.bit_count() == 1:
+        is_due = self._steps_done >= UNCHECKED_STEPS and self._steps_done.bit_count() == 1
+        if share and is_due and _EXTENSION in sys.modules:
             self._has_room = _room_at_peak() >= ROOM_BYTES
-        if self._count and self._is_on():
-            flops = self._sampled_flops / max(1, self._sampled)
-            checks, self._owed = divmod(self._owed + checks_per_step(share, self._count, flops), 1)
-            if checks:
-                self._stride = self._count / checks
-                self._due = self._chance.random() * self._stride
+        if not self._is_on():
+            return 0.0
+        flops = self._sampled_flops / max(1, self._sampled)
+        whole, self._owed = divmod(self._owed + checks_per_step(share, self._per_step, flops), 1)
+        return whole
 
-    def _wrap_kernels(self) -> None:
-        extension = sys.modules.get("transformer_engine_torch")
-        # The bounds are those of NVIDIA's kernels. A script's own may compute anything on purpose.
-        for name, read in KERNELS.items() if extension and not torch.version.hip else ():
-            kernel = vars(extension).get(name)
-            home = getattr(kernel, "__globals__", {}).get("__name__", "")
-            if inspect.isbuiltin(kernel) or home.startswith("everstep."):
-                hooks.replace(extension, name, self._checked(kernel, read))
+    @contextmanager
+    def _checking(self, stride: float) -> Iterator[None]:
+        """Count the products of the `with` block, and check one in every `stride`.
+
+        Outside such blocks, the kernels are not wrapped, which saves a microsecond per product.
+        """
+        before = self._count, self._due, self._stride
+        self._count, self._due, self._stride = 0, (1 - self._chance.random()) * stride, stride
+        # The bounds are those of NVIDIA's kernels.
+        names = {} if torch.version.hip else getattr(sys.modules.get(_EXTENSION), "__dict__", {})
+        wrappers = {
+            name: self._checked(names[name], read)
+            for name, read in KERNELS.items()
+            if _is_stock(names.get(name))
+        }
+        names.update(wrappers)
+        try:
+            yield
+        finally:
+            self._count, self._due, self._stride = before
+            for name, wrapper in wrappers.items():
+                if names[name] is wrapper:
+                    names[name] = vars(wrapper)["kernel"]
 
     def _checked(self, kernel: Any, read: Reader) -> Callable[..., Any]:
         # A step has thousands of products, for which a `Call` would take too long.
@@ -196,6 +205,12 @@ class Products:
             if not self.has_failed:
                 say(f"Switched off {PRODUCTS.name} on this GPU, because of {describe(error)}")
             self.has_failed = True
+
+
+def _is_stock(kernel: object) -> bool:
+    """Return whether a kernel is neither wrapped yet nor a script's, which may compute anything."""
+    home = getattr(kernel, "__globals__", {}).get("__name__", "")
+    return inspect.isbuiltin(kernel) or (home.startswith("everstep.") and home != __name__)
 
 
 def _room_at_peak() -> int:
