@@ -89,7 +89,8 @@ def _of_products(is_fp8: bool) -> Iterator[Cost]:
             factors = operand(rows, inner), operand(columns, inner)
             product = Product(*factors, out, None, accumulates, Accumulator.WIDE, "")
             for _ in range(2):  # The first check builds a matrix that the later ones reuse.
-                with _Counter() as counter, patch.object(Random, "randrange", return_value=0):
+                counter = _Counter()  # type: ignore[no-untyped-call]
+                with counter, patch.object(Random, "randrange", return_value=0):
                     elements.worst_element(elements.choose_tile(product, 1, Random()), out, signs)
             yield counter.cost
 
