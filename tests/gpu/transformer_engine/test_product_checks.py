@@ -235,7 +235,9 @@ def check_sample():
         assert (check.findings.count, steps) == (4, [2, 4, 7, 10])
         assert run_steps(4, share=0.0)[0].findings.count == 0
         with patch("torch.cuda.mem_get_info", return_value=(100 << 20, 80 << 30)):
-            assert run_steps(4)[0].findings.count == 0
+            with patch.object(products, "say") as say:
+                assert run_steps(6)[0].findings.count == 0
+            say.assert_called_once()
         with patch.object(elements, "worst_element", side_effect=torch.OutOfMemoryError) as failing:
             assert run_steps(6)[1] == []
         assert failing.call_count == 1

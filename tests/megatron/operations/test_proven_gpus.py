@@ -9,7 +9,8 @@ from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support.jobs import EVERY_STEP, run_job
 
 FLAGS = SMALL, TUNED, "--num-layers 1 --train-iters 24 --eval-iters 0 --attention-backend unfused"
-FIRST_STEP = 5
+FIRST_STEP = 4
+"""A small model has a check in this step, whose proof arrives well before the next save."""
 
 
 def spoil_products(devices):

@@ -1,7 +1,8 @@
 """Tells from the arguments of Transformer Engine's kernels which products they will compute.
 
 Only a product with a known bound counts. That leaves out float32 and FP4 operands, FP8 outputs,
-fused activations, and products that overlap with their own communication.
+fused activations, and products that overlap with their own communication. The kernels for grouped
+tensors, whose sizes only the GPU knows, and those of cuDNN are not seen at all.
 """
 
 from __future__ import annotations

@@ -80,7 +80,8 @@ class Products:
 
     @contextmanager
     def sampled(self, step: int) -> Iterator[None]:
-        """Check some products of the `with` block. Their proofs are reported a step later."""
+        """Check some products of the `with` block. Their proofs follow within a step."""
+        self._report(waits=False)
         self._step = step
         checks = 0.0
         with self._failing_alone():
@@ -115,7 +116,12 @@ class Products:
         # NCCL allocates some of its buffers late, so this looks again at doubling intervals.
         is_due = self._steps_done >= UNCHECKED_STEPS and self._steps_done.bit_count() == 1
         if share and is_due and _EXTENSION in sys.modules:
+            was_hoped_for = self._has_room or self._steps_done == UNCHECKED_STEPS
             self._has_room = _room_at_peak() >= ROOM_BYTES
+            if was_hoped_for and not self._has_room:
+                say(
+                    f"This GPU gets no {PRODUCTS.name}, which need {ROOM_BYTES >> 20} MiB to spare."
+                )
         if not self._is_on():
             return 0.0
         flops = self._sampled_flops / max(1, self._sampled)
