@@ -20,6 +20,8 @@ class ProofKind(StrEnum):
     """An element of a matrix product is further from its exact value than rounding can explain."""
     RECOMPUTATION = "recomputation"
     """A deterministic piece of the model has given other bits for the same inputs."""
+    FLIP = "flip"
+    """The optimizer's state has changed between two updates. Ranks report that as an anomaly."""
 
 
 class Proof(NamedTuple):
