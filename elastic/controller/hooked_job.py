@@ -285,8 +285,8 @@ class HookedJob(Job):
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Record a wrong result that the ranks have found. `complete_if_done` acts on it."""
-        self._proofs.record_anomaly(anomaly)
-        return self._problems.record_anomaly(anomaly, now)
+        proofs = self._proofs.record_anomaly(anomaly, now)
+        return self._problems.record_anomaly(anomaly, now) + proofs
 
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float

@@ -347,7 +347,7 @@ def _of_anomalies(entry: JournalEntry) -> str | None:
         case ProofEntry():
             return f"WARNING: GPU {entry.device} has computed wrongly: {entry.finding}"
         case GpuProvenEntry():
-            fate = "stays until another can replace it" if entry.is_needed else "is removed"
+            fate = "stays until another can replace it" if entry.stays else "is removed"
             doubt = f"It may have spoiled {doubtful_steps_of(entry)}"
             return f"WARNING: GPU {entry.device} is faulty, and {fate}. {doubt}"
         case AnomalyEntry(diagnosis=Diagnosis.TRANSIENT, action=Remedy.REDO):

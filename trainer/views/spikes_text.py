@@ -35,7 +35,7 @@ def rollback_of(entry: RollbackEntry) -> str:
 def doubtful_steps_of(entry: GpuProvenEntry) -> str:
     """Name the iterations that a faulty GPU may have spoiled, and the checkpoint before them."""
     steps = batch_names([(entry.step, entry.last_step)])
-    if entry.is_needed:
+    if entry.stays:
         steps = f"iterations from {entry.step + 1} on"
     if entry.checkpoint is None:
         return f"{steps}, with no checkpoint before them"

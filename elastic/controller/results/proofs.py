@@ -6,7 +6,10 @@ ranks check more, which takes no longer than if one did, and gives each the same
 A GPU with two proofs is removed once the others have had `TRIAL_STEPS` to follow. If many do, the
 check is switched off and nobody is blamed.
 
-A job that cannot do without the GPU trains on, as under torchrun, until another GPU can replace it.
+Wrong products remove a GPU even if the job needs it, provided that other GPUs pass the same check.
+On weaker evidence, such a job trains on with a warning until another GPU can replace it. So does a
+later allocation that gets the GPU again, since it might otherwise never start.
+
 The journal has all that the next leader or allocation needs, under the GPUs' physical names.
 """
 
@@ -26,7 +29,7 @@ from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.entry import EntryId
 from everstep.elastic.protocol.journal.failures import FailureEntry
@@ -52,6 +55,11 @@ from everstep.health.formatting import counted
 
 TRIAL_STEPS: Final = 5
 """This covers a step each for the order, the late reading of a check and the late commit."""
+FINAL_STEPS: Final = 100
+"""A check that is wrong would accuse the successor of a removed GPU within so many steps."""
+NEEDED_PROOFS: Final = 3 * ENOUGH_PROOFS
+"""The proofs that remove a GPU that the job needs. If false ones are rare, one of n GPUs gives the
+first two by a chance of 1/n, but all of these only by 1/n**5."""
 WINDOWS_KEPT: Final = 30
 """How many times longer than a single proof a proven GPU or a failed check is remembered."""
 FEW_PEERS: Final = 4
@@ -90,6 +98,8 @@ class Proofs:
         self._alone_in_replay: set[tuple[int, str]] = set()
         """The GPUs that alone gave proofs while all ranks checked all products, by generation."""
         self._fenced: set[Member] = set()
+        self._needed: dict[DeviceId, object] = {}
+        """The GPUs that the job could not spare, with its workers at the time."""
         self._rolled_back = 0
         self._told: Scrutiny | None = Scrutiny()
         self._banned_for: object = None
@@ -118,7 +128,6 @@ class Proofs:
 
     def record(self, found: ProofsFound, now: float) -> list[Effect]:
         """Journal the proofs that are news, and switch off a check that many GPUs fail."""
-        self._forget_old(now)
         device = found.member.device
         gpu = self._job.members.physical_names()[device]
         result: list[Effect] = []
@@ -136,23 +145,46 @@ class Proofs:
                 found_at=now,
                 found_in=max(proof.step, self._job.step_in_flight()),
             )
-            if self._is_news(entry):
-                self._seen.add(entry.identity)
-                self._proofs.append(entry)
-                result += [entry, *self._doubt_check(entry.kind, now)]
+            result += self._add(entry, now)
         return result
 
-    def _is_news(self, entry: ProofEntry) -> bool:
+    def _add(self, entry: ProofEntry, now: float) -> list[Effect]:
+        self._forget_old(now)
         is_known = entry.identity in self._seen
         is_settled = entry.kind in self._off or entry.gpu in self._proven
-        return not (is_known or is_settled or entry.gpu in self._with_enough(entry.kind))
+        if is_known or is_settled or entry.gpu in self._with_enough(entry.kind, NEEDED_PROOFS):
+            return []
+        self._seen.add(entry.identity)
+        self._proofs.append(entry)
+        return [entry, *self._doubt_check(entry.kind, now)]
 
-    def record_anomaly(self, anomaly: Anomaly) -> None:
+    def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Check more after a transient error. Spare a GPU its trial if a replay has been one."""
         if anomaly.diagnosis is Diagnosis.TRANSIENT:
             self._transient_at = max(self._transient_at, anomaly.at)
         elif anomaly.diagnosis is Diagnosis.PERSISTENT and len(anomaly.suspects) == 1:
             self._alone_in_replay.add((anomaly.generation, str(anomaly.suspects[0].device)))
+        is_flip = anomaly.kind is AnomalyKind.WEIGHTS and anomaly.diagnosis is Diagnosis.TRANSIENT
+        # Only a job that goes back finds out whether the script makes that change itself.
+        return self._record_flip(anomaly, now) if is_flip and anomaly.has_stopped else []
+
+    def _record_flip(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        device = anomaly.member.device
+        entry = ProofEntry(
+            generation=anomaly.generation,
+            device=str(device),
+            # A flip ends the plan, and a rank counts its other proofs from 1.
+            number=0,
+            gpu=self._job.members.physical_names()[device],
+            kind=ProofKind.FLIP,
+            step=anomaly.step,
+            operation=anomaly.reason,
+            wrong="",
+            right="",
+            found_at=now,
+            found_in=anomaly.step,
+        )
+        return self._add(entry, now)
 
     def record_failure(self, failure: FailureEntry) -> None:
         """Forget a GPU that was removed for an injected fault, so that healing brings it back."""
@@ -172,16 +204,27 @@ class Proofs:
         self._off = {kind: it for kind, it in self._off.items() if it.found_at > since}
 
     def _by_gpu(self, kind: str) -> dict[str, list[ProofEntry]]:
+        """Return the proofs of each GPU, except those whose case is closed."""
         found = defaultdict(list)
         for entry in self._proofs:
             if entry.kind == kind:
                 found[entry.gpu].append(entry)
-        return found
+        return {gpu: it for gpu, it in found.items() if not self._is_final(gpu)}
 
-    def _with_enough(self, kind: str) -> dict[str, list[ProofEntry]]:
-        """Return the GPUs that stand out. Each other GPU with proofs raises the bar by two."""
+    def _is_final(self, gpu: str) -> bool:
+        """Return whether `FINAL_STEPS` without another proof have followed a GPU's conviction."""
+        if (proven := self._proven.get(gpu)) is None:
+            return False
+        end = proven.last_step + FINAL_STEPS
+        later = (it for it in self._proofs if it.found_at > proven.found_at)
+        is_contested = any(it.kind == proven.kind and it.found_in < end for it in later)
+        return self._job.step_in_flight() >= end and not is_contested
+
+    def _with_enough(self, kind: str, count: int) -> dict[str, list[ProofEntry]]:
+        """Return the GPUs with `count` proofs for each GPU that has any, and that many of these."""
         found = self._by_gpu(kind)
-        return {gpu: it for gpu, it in found.items() if len(it) >= ENOUGH_PROOFS * len(found)}
+        bar = count * len(found)
+        return {gpu: it[:bar] for gpu, it in found.items() if len(it) >= bar}
 
     # A check that is wrong.
 
@@ -217,9 +260,9 @@ class Proofs:
         self._forget_old(now)
         result: list[Effect] = []
         for kind in ProofKind:
-            for gpu, proofs in self._with_enough(kind).items():
+            for gpu, proofs in self._with_enough(kind, ENOUGH_PROOFS).items():
                 if gpu not in self._proven and self._is_trial_over(proofs[-1]):
-                    result += self._convict(proofs, now)
+                    result += self._convict(gpu, kind, now)
         self._update_bans()
         scrutiny = self._scrutiny(now)
         # A rank that is still starting might miss the order.
@@ -232,31 +275,51 @@ class Proofs:
         job = self._job
         if job.plan is None or job.ending is not None or job.step_in_flight() >= job.shape.steps:
             return False
-        if (last.generation, last.device) in self._alone_in_replay:
+        # The first flip stops all ranks, so a trial would show nothing.
+        if last.kind == ProofKind.FLIP or self._was_alone_in_replay(last.gpu):
             return True
         first = last.found_in if last.generation == self._generation else job.plan.resume_step
         return job.step_in_flight() >= first + TRIAL_STEPS
 
-    def _convict(self, proofs: list[ProofEntry], now: float) -> list[Effect]:
+    def _was_alone_in_replay(self, gpu: str) -> bool:
+        own = (it for it in self._proofs if it.gpu == gpu)
+        return any((it.generation, it.device) in self._alone_in_replay for it in own)
+
+    def _needs(self, device: DeviceId, now: float) -> bool:
+        # The planner is slow for a large job, and this is asked at every tick.
+        workers = self._job.members.changes, self._job.members.starting(), self._generation
+        if self._needed.get(device) != workers and self._policy.can_spare({device}, now):
+            return False
+        self._needed[device] = workers
+        return True
+
+    def _convict(self, gpu: str, kind: str, now: float) -> list[Effect]:
+        """Convict a GPU, unless that would stop the job and more proofs are needed for it."""
         job = self._job
+        proofs = self._by_gpu(kind)[gpu]
         last = proofs[-1]
-        present = self._devices([last.gpu]).get(last.gpu)
+        present = self._devices([gpu]).get(gpu)
         device = present or DeviceId.parse(last.device)
         worker = job.members.workers().get(device) if present else None
         trains = worker in job.placed
-        is_needed = trains and not self._policy.can_spare({device}, now)
+        is_needed = trains and self._needs(device, now)
+        is_fatal = is_needed and kind == ProofKind.PRODUCT and len(job.placed) > 1
+        is_sure = gpu in self._with_enough(kind, NEEDED_PROOFS) or self._was_alone_in_replay(gpu)
+        if is_fatal and not is_sure:
+            return []
+        stays = is_needed and not is_fatal
         first = min(it.step for it in proofs)
         wants_rollback = self._settings.on_correct_result == "rollback"
-        entry = self._proven[last.gpu] = GpuProvenEntry(
+        entry = self._proven[gpu] = GpuProvenEntry(
             generation=self._generation,
             device=str(device),
-            gpu=last.gpu,
-            kind=last.kind,
+            gpu=gpu,
+            kind=kind,
             step=first,
             last_step=max(last.step, job.step_in_flight()),
             checkpoint=next((it.step for it in job.saves.usable if it.step < first), None),
-            is_needed=is_needed,
-            rolls_back=wants_rollback and trains and not is_needed,
+            stays=stays,
+            rolls_back=wants_rollback and trains and not stays,
             found_at=now,
             reason=f"{counted(len(proofs), 'proof')} of wrong results; {last.finding}",
         )
@@ -264,7 +327,7 @@ class Proofs:
             # An anomaly would blame whatever GPU has its number now.
             return [entry]
         entries: list[Effect] = [entry, _as_anomaly(entry, proofs[0].found_at)]
-        if is_needed:
+        if stays:
             return entries
         self._fenced.add(worker)
         return [Send(Fence(worker, FaultKind.SDC, entry.reason)), *entries]
@@ -336,7 +399,7 @@ class Proofs:
 
     def faulty(self) -> frozenset[DeviceId]:
         """Return the GPUs that are proven faulty, or on trial."""
-        on_trial = (gpu for kind in ProofKind for gpu in self._with_enough(kind))
+        on_trial = (gpu for kind in ProofKind for gpu in self._with_enough(kind, ENOUGH_PROOFS))
         return frozenset(self._devices({*self._proven, *on_trial}).values())
 
     def annotate_plan(self, plan: Plan, now: float) -> Plan:
@@ -365,7 +428,7 @@ def _as_anomaly(entry: GpuProvenEntry, began_at: float) -> AnomalyEntry:
         generation=entry.generation,
         kind=entry.kind,
         diagnosis=Diagnosis.PERSISTENT,
-        action=Remedy.CONTINUE if entry.is_needed else Remedy.FENCE,
+        action=Remedy.CONTINUE if entry.stays else Remedy.FENCE,
         device=entry.device,
         began_at=began_at,
         diagnosed_at=entry.found_at,

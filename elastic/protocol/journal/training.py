@@ -69,14 +69,14 @@ class ProofEntry(JournalEntry, frozen=True, kw_only=True, tag="proof"):
     gpu: str
     """The GPU's UUID, or else `host/index`, by which a later allocation recognizes it."""
     kind: str
-    """`product` (the host has computed an element of a matrix product again) or `recomputation`
-    (the GPU gave other bits for the same inputs)."""
+    """`product` (the host has computed an element of a matrix product again), `recomputation`
+    (the GPU gave other bits for the same inputs) or `flip` (the optimizer's state has changed)."""
     step: int
     """The step that computed the result."""
     operation: str
-    """What the GPU computed."""
+    """What the GPU computed, or what has flipped."""
     wrong: str
-    """The GPU's value, or for a recomputation the checksum of one result."""
+    """The GPU's value, or for a recomputation the checksum of one result. Empty for a flip."""
     right: str
     """The host's value, or the checksum of the other result."""
     found_at: float
@@ -87,6 +87,8 @@ class ProofEntry(JournalEntry, frozen=True, kw_only=True, tag="proof"):
     @property
     def finding(self) -> str:
         """The wrong result, as a clause."""
+        if self.kind == ProofKind.FLIP:
+            return self.operation
         if self.kind == ProofKind.PRODUCT:
             values = f"{self.wrong} instead of {self.right}"
         else:
@@ -112,9 +114,11 @@ class GpuProvenEntry(JournalEntry, frozen=True, kw_only=True, tag="gpu_proven"):
     last_step: int
     """The last doubtful step, unless the job trains on with the GPU."""
     checkpoint: int | None
-    """The step of the newest checkpoint from before the doubtful steps, or null."""
-    is_needed: bool
-    """Whether the job cannot do without the GPU, and so uses it until another can replace it."""
+    """The step of the newest checkpoint from before the doubtful steps, or null. Retention may
+    have deleted it if a later one was saved before the first proof arrived."""
+    stays: bool
+    """Whether the job uses the GPU until another can replace it. It does so if it needs the GPU,
+    and either has no other or has no proofs of the kind `product`."""
     rolls_back: bool
     """Whether the job goes back before the doubtful steps, if it has a state from then."""
     found_at: float

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from everstep.elastic.checkpoint.megatron_tracker import iterations
+from everstep.elastic.controller.results.proofs import NEEDED_PROOFS
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support.jobs import EVERY_STEP, run_job
 
@@ -59,3 +60,18 @@ def test_a_check_that_all_gpus_fail_is_switched_off_and_costs_none(tmp_path):
     assert [entry["kind"] for entry in job.entries("check_off")] == ["product"], job.run.output
     assert not job.entries("gpu_proven") and not job.entries("failure")
     assert len(job.processes) == 1
+
+
+@pytest.mark.chaos
+def test_a_job_that_needs_the_gpu_halts_rather_than_train_on_wrong_products(tmp_path):
+    flags = "--pipeline-model-parallel-size 2 --num-layers 2 --train-iters 60"
+    job = run_job(
+        *(tmp_path, *FLAGS, flags, "--save saved --save-interval 100"),
+        transformer_engine=True,
+        patches=[partial(spoil_products, ["node0/1"])],
+        settings=[EVERY_STEP],
+    )
+
+    assert job.run.summary["outcome"] == "halted", job.run.output
+    assert [(it["device"], it["kind"]) for it in job.entries("failure")] == [("node0/1", "sdc")]
+    assert len(job.entries("proof")) == NEEDED_PROOFS

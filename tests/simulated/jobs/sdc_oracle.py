@@ -9,6 +9,8 @@ from sdc_scenarios import LONG_RUN
 
 STEPS_TO_REMOVE = 20
 """The steps that a GPU may still train after its second proof."""
+PROOFS_TO_STOP = 6
+"""The proofs from which that also holds for a GPU that the job needs."""
 MOST_ERRORS = 300
 MOST_PLANS = 40
 """A job that has not found its faulty GPU after so many errors or plans is not played further."""
@@ -110,12 +112,30 @@ class FaultyOracle(_Oracle):
 
 
 class NeededOracle(FaultyOracle):
-    """A job trains on with a proven GPU that it needs, and tries only once to do without it."""
+    """A job stops rather than train on with a GPU that keeps giving proofs.
+
+    If it has no other GPU, it trains on, and tries only once to do without it.
+    """
 
     is_over = False
 
-    def passes(self, count):
-        """The GPU may stay."""
+    def hears_of_proof(self):
+        super().hears_of_proof()
+        self.figures["proofs"] += 1
+        self._is_proven = self.figures["proofs"] >= PROOFS_TO_STOP and self._has_peers
+
+    @property
+    def _has_peers(self):
+        return self._world.job.layout.workers > 1
+
+    def halts(self, reason):
+        if not (self._has_peers and self._world.fenced):
+            super().halts(reason)
+        self.figures["halted"] = 1
+
+    def completed(self):
+        self._clock.check(self._has_peers or not self._world.fenced, "the only GPU is fenced")
+        self.figures["alone"] = int(not self._has_peers)
 
     def planned(self, plan):
         super().planned(plan)

@@ -157,12 +157,13 @@ def with_faulty_gpu(seed):
 
 
 def with_needed_faulty_gpu(seed):
-    """A job with one replica and no spare, whose GPU often makes gross but finite errors."""
+    """A job with one replica and no spare, whose GPU often makes gross or silent errors."""
     rng = Random(f"{seed} needed")
     job = _job(rng, needs_other_gpus=False)
     job.layout = job.layout._replace(replicas=1, together=1, spares=0)
     job.steps = WARM_UP + 200
-    job.fault = Fault(0, rng.choice((0.03, 1.0)), WARM_UP, "backward", (1e4, 1e4), 8)
+    rate, sizes = rng.choice((0.03, 1.0)), rng.choice(((1e4, 1e4), SILENT))
+    job.fault = Fault(0, rate, WARM_UP, "backward", sizes, 8)
     return job
 
 

@@ -40,11 +40,16 @@ def test_a_gpu_with_proofs_is_removed_for_all_seeds():
         assert all(figures[it] for it in ("proven", *verdicts)), figures
 
 
-def test_a_proven_gpu_that_the_job_needs_trains_on_for_all_seeds():
+def test_a_job_that_needs_a_proven_gpu_stops_unless_it_has_no_other_for_all_seeds():
     figures = Counter()
     for seed in SEEDS:
         figures += world_that_needs_its_faulty_gpu(seed).run()
-    assert figures["persistent, so redo"] or CHOSEN
+    print(
+        f"\nOf {len(SEEDS)} jobs that needed their faulty GPU, {figures['halted']} halted, and "
+        f"{figures['alone']} had no other GPU."
+    )
+    if len(SEEDS) >= 16:
+        assert all(figures[it] for it in ("halted", "alone", "persistent, so redo")), figures
 
 
 def test_spiky_data_costs_no_gpu_and_little_time_for_all_seeds():

@@ -6,8 +6,13 @@ from unittest.mock import patch
 import pytest
 from clock import Violation
 from msgspec.structs import replace
-from sdc_scenarios import DAY, LONG_RUN
-from sdc_world import faulty_world, healthy_world, world_with_false_proofs
+from sdc_scenarios import DAY, LONG_RUN, SILENT
+from sdc_world import (
+    faulty_world,
+    healthy_world,
+    world_that_needs_its_faulty_gpu,
+    world_with_false_proofs,
+)
 
 from everstep.elastic.controller.results import proofs
 from everstep.elastic.controller.state.anomalies import Anomalies
@@ -47,6 +52,14 @@ def test_removing_a_gpu_before_the_others_can_fail_the_check_is_found():
 def test_ignored_proofs_are_found():
     bug = patch.object(proofs, "ENOUGH_PROOFS", 100)
     assert_found(bug, "a proven GPU trains on", faulty_world, lambda job: job.fault.products)
+
+
+def test_training_on_with_a_proven_gpu_because_the_job_needs_it_is_found():
+    def suits(job):
+        return job.layout.workers > 1 and job.fault.sizes == SILENT
+
+    bug = patch.object(proofs, "NEEDED_PROOFS", 10**6)
+    assert_found(bug, "a proven GPU trains on", world_that_needs_its_faulty_gpu, suits)
 
 
 def test_proofs_that_a_requeue_forgets_are_found():

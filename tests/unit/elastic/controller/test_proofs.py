@@ -9,16 +9,23 @@ from megatron_stage import MegatronStage, shape_of
 from msgspec.structs import replace
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.controller.results.proofs import TRIAL_STEPS, WINDOWS_KEPT
+from everstep.elastic.controller.results.proofs import (
+    FINAL_STEPS,
+    NEEDED_PROOFS,
+    TRIAL_STEPS,
+    WINDOWS_KEPT,
+)
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import CheckOffEntry, GpuProvenEntry, ProofEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.elastic.protocol.proofs import Proof, ProofKind, ScrutinyChanged
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.run_files.hardware_faults import is_hardware_fault
 from everstep.elastic.run_files.proof_history import ProofHistory
 from everstep.health.events import DeviceId, FaultKind
 from everstep.trainer.megatron_loop.base.interruption import Interruption
@@ -29,6 +36,8 @@ FAULTY = DeviceId(1, 1)
 OTHER = DeviceId(2, 0)
 THIRD = DeviceId(0, 1)
 DAY = RerunConfig().transient_window_seconds
+PIPELINE = {"shape": shape_of(tensor=1, stages=4, replicas=1), "per_node": 2}
+"""A job that needs all of its GPUs."""
 any_leader = pytest.mark.parametrize("successors", [False, True], ids=["one", "many leaders"])
 
 
@@ -75,19 +84,41 @@ class Job(MegatronStage):
         self.step = self.plan.resume_step
 
     def obey_fence(self, **fields):
+        self.report_fence(**fields)
+        self.recover()
+
+    def report_fence(self, **fields):
         report = failed(self.sent(Fence)[-1].member, self.now)
         self.fail(
             replace(
                 report, failure=dataclasses.replace(report.failure, kind=FaultKind.SDC), **fields
             )
         )
-        self.recover()
 
     def replayed(self, diagnosis, *devices):
         found = AnomalyKind.GRAD_NORM, diagnosis, Remedy.REDO, tuple(map(self.ready.get, devices))
         which = self.plan.generation, self.ranks[0], self.step, 3
         stops = diagnosis is Diagnosis.PERSISTENT
         self.report(0, Anomaly(*which, *found, "why", self.now, self.now, has_stopped=stops))
+
+    def flip(self, device):
+        member = self.ready[device]
+        which = self.plan.generation, member, self.step, 5
+        found = (
+            AnomalyKind.WEIGHTS,
+            Diagnosis.TRANSIENT,
+            Remedy.ROLLBACK,
+            (member,),
+            "bit 3 flipped",
+        )
+        back = {"sound_before": self.step, "has_stopped": True}
+        self.report(device.node, Anomaly(*which, *found, self.now, self.now, **back))
+        self.wait()
+
+    def keep_proving(self, device, steps):
+        for _ in range(steps):
+            self.prove(device)
+            self.train(1)
 
     @property
     def fenced(self):
@@ -102,18 +133,21 @@ class Job(MegatronStage):
         return [ban.what for record in self.sent(FailureRecord)[-1:] for ban in record.bans]
 
     @property
+    def all_entries(self):
+        return [it for it in self.effects if isinstance(it, JournalEntry)]
+
+    @property
     def output(self):
-        entries = (it for it in self.effects if isinstance(it, JournalEntry))
-        return "\n".join(filter(None, map(describe, entries)))
+        return "\n".join(filter(None, map(describe, self.all_entries)))
 
 
-def convicted(**options):
+def convicted(kind=ProofKind.PRODUCT, **options):
     """Return a job that has saved step 3, and whose GPU `FAULTY` gave two proofs in step 6."""
     job = Job(**options)
     job.train(4)
     job.finalize(3)
     job.train(2)
-    job.prove(FAULTY, 2)
+    job.prove(FAULTY, 2, kind)
     job.train()
     return job
 
@@ -174,7 +208,7 @@ def test_one_proof_only_makes_all_ranks_check_more_for_a_day(successors):
 
 def test_proofs_of_two_kinds_do_not_add_up_since_one_error_may_cause_both():
     job = Job()
-    for kind in ProofKind:
+    for kind in ProofKind.PRODUCT, ProofKind.RECOMPUTATION:
         job.prove(FAULTY, kind=kind)
     job.train()
     assert not job.fenced
@@ -269,9 +303,136 @@ def test_a_new_worker_brings_the_gpu_back_only_after_an_injected_fault(fault):
 
 
 @any_leader
-def test_a_job_that_needs_the_gpu_trains_on_until_a_spare_comes(successors):
-    shape = shape_of(tensor=1, stages=4, replicas=1)
-    job = convicted(shape=shape, per_node=2, spares=1, late=[2], successors=successors)
+def test_wrong_products_remove_a_needed_gpu_like_broken_hardware_after_more_proofs(successors):
+    job = convicted(**PIPELINE, successors=successors)
+    job.keep_proving(FAULTY, NEEDED_PROOFS - 3)
+    assert not job.fenced and job.rank(THIRD).share == RAISED_SHARE
+    job.prove(FAULTY)
+    assert job.fenced == [FAULTY] and "is faulty, and is removed" in job.output
+    job.report_fence()
+    job.answer()
+    job.wait()
+    assert job.plan.generation == 1 and "the job needs 4 GPUs and has 3" in job.output
+    (failure,) = (it for it in job.effects if isinstance(it, FailureEntry))
+    assert is_hardware_fault(failure, Journaled(job.all_entries), Mock())
+    job.wait(job.limits.spawn_timeout_seconds)
+    assert job.finish and "the job needs 4 GPUs and has 3" in job.finish.reason
+
+
+def test_two_proofs_suffice_for_a_needed_gpu_if_a_replay_has_cleared_all_others():
+    job = Job(**PIPELINE)
+    job.train(2)
+    job.prove(FAULTY, 2)
+    job.replayed(Diagnosis.PERSISTENT, FAULTY)
+    job.wait()
+    assert job.fenced == [FAULTY]
+
+
+def test_two_proofs_suffice_once_a_spare_has_come():
+    job = convicted(**PIPELINE, spares=1, late=[2])
+    job.record(2)
+    job.wait()
+    assert job.fenced == [FAULTY]
+
+
+def test_rare_false_proofs_do_not_stop_a_job_that_needs_the_first_gpu_to_give_them():
+    job = convicted(**PIPELINE)
+    job.train(2 * FINAL_STEPS)
+    job.prove(THIRD)
+    assert job.entries("check_off") and not job.fenced
+
+
+def test_a_job_trains_on_with_its_only_gpu_since_no_other_can_vouch_for_the_check():
+    job = Job(shape_of(tensor=1, stages=1, replicas=1), per_node=1)
+    job.keep_proving(DeviceId(0, 0), 2 * NEEDED_PROOFS)
+    assert not job.fenced and "stays until another can replace it" in job.output
+
+
+def test_a_later_allocation_that_needs_the_same_gpu_trains_with_a_warning():
+    earlier = convicted(**PIPELINE)
+    earlier.keep_proving(FAULTY, NEEDED_PROOFS - 2)
+    job = Job(**PIPELINE, earlier=earlier)
+    job.keep_proving(FAULTY, 2 * NEEDED_PROOFS)
+    assert earlier.fenced == [FAULTY] and not job.fenced and FAULTY in job.training
+    assert [ban.is_in_use for ban in job.sent(FailureRecord)[-1].bans] == [True]
+
+
+def replaced_in_a_small_job(steps, **options):
+    """Return a job in which two GPUs are many, so many `steps` after it has removed `FAULTY`."""
+    shape = shape_of(tensor=1, stages=3, replicas=2)
+    job = convicted(shape=shape, per_node=2, spares=2, **options)
+    job.obey_fence()
+    job.train(steps)
+    return job
+
+
+@any_leader
+def test_a_much_later_proof_elsewhere_is_a_case_of_its_own(successors):
+    job = replaced_in_a_small_job(FINAL_STEPS, successors=successors)
+    job.prove(OTHER, 2)
+    job.train()
+    assert not job.entries("check_off") and job.fenced == [FAULTY, OTHER]
+    assert str(FAULTY) in job.banned
+
+
+def test_a_final_conviction_outlasts_the_check_also_in_the_next_allocation():
+    job = replaced_in_a_small_job(FINAL_STEPS)
+    job.prove(OTHER)
+    job.prove(THIRD)
+    for each in job, Job(earlier=job):
+        assert each.banned == [str(FAULTY), "the check of products"]
+
+
+def test_a_proof_soon_after_a_removal_still_puts_the_check_in_doubt():
+    job = replaced_in_a_small_job(FINAL_STEPS - 1)
+    job.prove(OTHER)
+    assert job.banned == ["the check of products"]
+
+
+def test_a_conviction_that_another_proof_has_followed_closely_does_not_become_final():
+    job = convicted()
+    job.obey_fence()
+    job.prove(OTHER)
+    job.train(FINAL_STEPS)
+    job.prove(THIRD)
+    assert job.banned == ["the check of products"]
+
+
+def after_flips(*devices, **options):
+    job = Job(**options)
+    for device in devices:
+        if job.step:
+            job.recover()
+        job.train(2)
+        job.flip(device)
+    return job
+
+
+@any_leader
+def test_a_second_flip_removes_the_gpu_before_the_job_runs_out_of_rollbacks(successors):
+    assert not after_flips(FAULTY, successors=successors).fenced
+    job = after_flips(FAULTY, FAULTY, successors=successors)
+    assert job.fenced == [FAULTY] and "bit 3 flipped" in job.output
+    job.obey_fence()
+    assert job.plan.resume_step == 4 and FAULTY not in job.training
+
+
+def test_flips_on_many_gpus_switch_that_check_off():
+    job = after_flips(FAULTY, OTHER, THIRD)
+    job.recover()
+    assert not job.fenced and not job.rank(OTHER).is_on(ProofKind.FLIP)
+
+
+def test_flips_do_not_remove_a_needed_gpu():
+    job = after_flips(FAULTY, FAULTY, **PIPELINE)
+    job.recover()
+    assert not job.fenced and FAULTY in job.training and job.banned == [str(FAULTY)]
+
+
+@any_leader
+def test_wrong_recomputations_leave_a_needed_gpu_in_the_job_until_a_spare_comes(successors):
+    kind = ProofKind.RECOMPUTATION
+    job = convicted(kind, **PIPELINE, spares=1, late=[2], successors=successors)
     assert not job.fenced and job.plan.generation == 1 and job.banned == [str(FAULTY)]
     assert "stays until another can replace it" in job.output
     job.record(2)
