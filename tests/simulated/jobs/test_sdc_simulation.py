@@ -93,4 +93,5 @@ def test_a_gpu_that_always_gives_nans_is_removed_without_proofs_for_all_seeds():
         world = faulty_world(seed, rate=1.0, sizes=(math.nan, math.nan), products=0)
         world.job.hidden_state = HIDDEN_STATES[seed % 2]
         figures = world.run()
-        assert figures["gone"] or not figures["errors"], seed
+        # A ban of its TP peers may idle it too.
+        assert figures["gone"] or world.ranks.faulty is None, seed
