@@ -78,7 +78,7 @@ class SpikingRank(SimRank):
         rerun = rerun if rerun and rerun.step == step else None
         policy = Policy(world.reruns, PATIENCE)
         if step == world.bad_steps.start and world.is_rejected:
-            found = policy.applied_to(diagnose(self._rejected(step), rerun), step, may_apply=False)
+            found = policy.applied_to(diagnose(self._rejected(), rerun), step, may_apply=False)
         else:
             reading = Reading(Point(step, 9.0, 1.0), AnomalyKind.SPIKE, in_a_row=len(spike))
             found = policy.at_first_sight(reading, can_repeat=True, replayed=_replayed())
@@ -88,10 +88,9 @@ class SpikingRank(SimRank):
         which = plan.generation, self.member, step, 0, AnomalyKind.SPIKE
         return Anomaly(*which, *found, now, now, spike[0], has_stopped=True)
 
-    def _rejected(self, step):
+    def _rejected(self):
         replicas = [tuple(member for _, member in row) for row in self.plan.rows.values()]
-        run = Run(AnomalyKind.SPIKE, replicas, None, Finding.REPEATED, replicas[-1][-1:])
-        return run._replace(is_first=step == self.plan.resume_step)
+        return Run(AnomalyKind.SPIKE, replicas, None, Finding.REPEATED, replicas[-1][-1:])
 
 
 def _replayed():

@@ -6,8 +6,8 @@ its result. The data is to blame only once no single GPU can explain all runs, a
 `Policy` decides.
 
 A recovery resets whatever state everstep cannot see, such as a private random generator, and that
-alone can make a NaN vanish. So a GPU is blamed only for a wrong run that started from the same
-snapshot as the normal run on other GPUs.
+alone can make a NaN vanish. So a GPU is blamed only after three wrong runs, the last of which
+started from the same snapshot as the normal run on other GPUs.
 
 In each of the two tables, the first row that applies gives the verdict.
 """
@@ -63,8 +63,6 @@ class Run(NamedTuple):
     finding: Finding = Finding.PASSED
     rejecting: tuple[Member, ...] = ()
     """The workers on which these checks failed, or whose own result was not finite."""
-    is_first: bool = True
-    """Whether the plan began with this step."""
     takes_snapshots: bool = True
     knows_history: bool = True
     """Whether Megatron's spike checks still have the values of earlier steps to compare with."""
@@ -121,10 +119,10 @@ class _Case:
 
     @property
     def needs_third_run(self) -> bool:
-        """Whether the run on other GPUs would start from a later snapshot than this one has."""
+        """Whether a recovery alone, or noise that no snapshot has, may end an error seen twice."""
         # Without snapshots, this run and the next begin at the same checkpoint anyway.
-        is_later = self.run.takes_snapshots and not self.run.is_first
-        return is_later and self.rerun.failures == 1 and not self.has_tried_to_move
+        is_second = self.run.takes_snapshots and self.rerun.failures == 1
+        return is_second and not (self.has_tried_to_move or self.rerun.is_explained)
 
     @property
     def has_tried_to_move(self) -> bool:

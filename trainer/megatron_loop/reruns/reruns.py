@@ -90,7 +90,7 @@ class Reruns:
         pending_rerun = self._assignment.plan.pending_rerun
         return pending_rerun if pending_rerun and pending_rerun.step == step else None
 
-    def _run(self, step: int, kind: AnomalyKind | None, rejecting: tuple[Member, ...]) -> Run:
+    def _run(self, kind: AnomalyKind | None, rejecting: tuple[Member, ...]) -> Run:
         plan = self._assignment.plan
         replicas = [
             tuple(it.member for replica in group for it in plan.rows[replica])
@@ -100,7 +100,6 @@ class Reruns:
             kind,
             replicas,
             rejecting=rejecting,
-            is_first=all(map(plan.skips, range(plan.resume_step, step))),
             takes_snapshots=self._steps.takes_snapshots,
             knows_history=self._has_snapshot,
         )
@@ -162,7 +161,7 @@ class Reruns:
         # What has overflowed once may stay just below the limit the next time.
         is_as_bad = rerun.kind in NOT_FINITE and max(reading.rise) >= HUGE_RISE
         kind = reading.kind if is_as_bad or not is_finite else None
-        run = self._run(step, kind, self.evidence.not_finite_on(step))._replace(reading=reading)
+        run = self._run(kind, self.evidence.not_finite_on(step))._replace(reading=reading)
         if found := diagnose(run, rerun):
             kind = kind or rerun.kind
             found = self._narrowed(self._policy.after_rerun(found, reading), kind)
@@ -175,7 +174,7 @@ class Reruns:
         step = reading.point.step
         seen = None
         if reading.kind in NOT_FINITE:
-            run = self._run(step, reading.kind, self.evidence.not_finite_on(step))
+            run = self._run(reading.kind, self.evidence.not_finite_on(step))
             seen = run._replace(reading=reading).seen
         self._conclude(BY_LOSS_CURVE, found, reading, seen)
 
@@ -224,7 +223,7 @@ class Reruns:
         kind = ranks.kind
         if pending_rerun is not None and finding is Finding.PASSED:
             kind = pending_rerun.kind
-        run = self._run(step, kind if ends else None, ranks.members)._replace(finding=finding)
+        run = self._run(kind if ends else None, ranks.members)._replace(finding=finding)
         if (found := diagnose(run, pending_rerun)) is not None:
             found = self._narrowed(self._policy.applied_to(found, step, may_apply=False), kind)
         if found is not None and self._assignment.reports_for_all:

@@ -172,8 +172,8 @@ def test_a_nan_in_all_replicas_that_vanishes_on_a_few_spares_fences_nobody():
     assert diagnose(Run(None, []), rerun)[:3] == ("undecided", "continue", ())
 
 
-def test_other_gpus_are_tried_only_after_a_wrong_run_from_the_same_snapshot():
-    run = Run(NAN.kind, [A], NAN, is_first=False)
+def test_other_gpus_are_tried_only_after_three_wrong_runs():
+    run = Run(NAN.kind, [A], NAN)
     reruns = SECOND_RUN, replace(SECOND_RUN, failures=2)
     assert [diagnose(run, rerun)[1:3] for rerun in reruns] == [("redo", ()), ("redo", A)]
 
