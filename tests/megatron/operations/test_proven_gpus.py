@@ -10,8 +10,8 @@ from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support.jobs import EVERY_STEP, run_job
 
 FLAGS = SMALL, TUNED, "--num-layers 1 --train-iters 24 --eval-iters 0 --attention-backend unfused"
-FIRST_STEP = 4
-"""A small model has a check in this step, whose proof arrives well before the next save."""
+FIRST_STEP = 5
+"""A small model's next check is in step 7, just before a save whose retention must know of it."""
 
 
 def spoil_products(devices):

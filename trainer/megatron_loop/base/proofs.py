@@ -6,6 +6,7 @@ check (`elastic.controller.results.proofs`).
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from everstep.elastic.protocol.proofs import (
@@ -37,6 +38,8 @@ class Proofs:
         self._scrutiny = assignment.megatron.scrutiny
         self._ordered_at = 0.0
         self._latest: dict[int, Proof] = {}
+        self._first_step: int | None = None
+        self._first_of_ranks: list[int] = []
 
     def is_on(self, kind: ProofKind) -> bool:
         """Return whether to make a check. The answer may change at any time, and differ by rank."""
@@ -52,13 +55,21 @@ class Proofs:
     @property
     def doubtful_since(self) -> int | None:
         """The first step in which any GPU of the job was recently proven wrong."""
-        return self._scrutiny.doubtful_since
+        known = self._scrutiny.doubtful_since, *self._first_of_ranks
+        return max((step for step in known if step is not None), default=None)
+
+    def share_doubts(self, cast: Callable[[list[str]], Iterable[str]]) -> None:
+        """Learn of the other ranks' proofs by a vote, before the controller has passed them on."""
+        own = [] if self._first_step is None else [str(self._first_step)]
+        self._first_of_ranks = [*map(int, cast(own))]
 
     def report(self, proof: Proof) -> None:
         """Send a proof to the controller, unless its step has had enough of its kind."""
         # After an abort, a kernel's operands may change under it.
         if self._interruption.has_come or not self.is_on(proof.kind):
             return
+        if self._first_step is None:
+            self._first_step = proof.step
         alike = [number for number, it in self._latest.items() if it.kind is proof.kind]
         if len(alike) == ENOUGH_PROOFS and self._latest[alike[0]].step == proof.step:
             return

@@ -484,6 +484,9 @@ class StepCoordinator:
     def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have vouched for the state (`soundness`) and seen its loss."""
         self.exchange_metrics("sound")
+        # The save's retention must spare the checkpoint before a wrong product of this very step.
+        self._products.wait_for_proofs()
+        self._proofs.share_doubts(lambda own: self.votes.cast("doubts", own).result().flags)
         if self._snapshots is not None and self._can_read_state:
             # A checkpoint commits its step too, and would be loaded rather than a snapshot.
             self._snapshots.check_weights(step)
