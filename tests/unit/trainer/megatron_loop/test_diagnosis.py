@@ -29,6 +29,7 @@ STAYED = replace(MOVED, has_moved=False)
 AFTER_TRANSIENT = replace(STAYED, suspects=(), is_explained=True)
 NAN = Reading(Point(50, 3.0, math.nan), AnomalyKind.NAN, None, 1, 50)
 SECOND_RUN = replace(STAYED, suspects=())
+THIRD_RUN = replace(SECOND_RUN, failures=2)
 
 
 def policy(choice, skips=0, **kwargs):
@@ -122,7 +123,7 @@ def test_a_nan_is_never_applied(chosen, expected):
     ],
 )
 def test_a_replica_is_suspect_only_if_it_alone_may_explain_the_nan(broken, expected):
-    assert diagnose(Run(NAN.kind, [A, B], NAN, rejecting=broken), SECOND_RUN)[:3] == expected
+    assert diagnose(Run(NAN.kind, [A, B], NAN, rejecting=broken), THIRD_RUN)[:3] == expected
 
 
 @pytest.mark.parametrize(
@@ -174,7 +175,7 @@ def test_a_nan_in_all_replicas_that_vanishes_on_a_few_spares_fences_nobody():
 
 def test_other_gpus_are_tried_only_after_three_wrong_runs():
     run = Run(NAN.kind, [A], NAN)
-    reruns = SECOND_RUN, replace(SECOND_RUN, failures=2)
+    reruns = SECOND_RUN, THIRD_RUN
     assert [diagnose(run, rerun)[1:3] for rerun in reruns] == [("redo", ()), ("redo", A)]
 
 
