@@ -19,6 +19,7 @@ from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.flags import SHARDED
 from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.kernels import NO_CHECKS
 from tests.megatron.support.loggers import LOGGERS, history, incidents
 from tests.megatron.support.numbered import SCRIPT
 from tests.megatron.support.reruns import drift_apart
@@ -274,7 +275,7 @@ def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(s
         *flags,
         "--tensorboard-dir curves --num-workers 1",
         faults=faults,
-        settings=[NO_FLAPPING],
+        settings=[NO_FLAPPING, NO_CHECKS],
         patches=[note_processes, shrink_checksum_buffers],
         transformer_engine=True,
     )
