@@ -32,6 +32,8 @@ MAX_EMULATED_GPUS = 2
 JOBS = 5
 """The most jobs that one `everstep verify` runs."""
 MAX_MEMORY = 1.01
+CHECKS_BYTES = 32 << 10
+"""Room for what the checks for wrong results keep, which shows only in a tiny model."""
 LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
 --max-position-embeddings 1024 --vocab-size 8191"""
 """Flags of a model with 110 million parameters."""
@@ -78,7 +80,8 @@ def bfloat16(session: Session) -> Iterator[Row]:
     yield from _rows(report, Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE)
     stock, ours = (row.peak_memory_bytes for row in report.rows[:2])
     if stock and ours:
-        yield promise("peak memory relative to torchrun", ours < MAX_MEMORY * stock, ours / stock)
+        fits = ours < MAX_MEMORY * stock + CHECKS_BYTES
+        yield promise("peak memory relative to torchrun", fits, ours / stock)
     if report.costs:
         yield measured("torchrun: step time, ms", 1e3 * report.costs["step"])
         yield measured("torchrun: time to start, s", report.costs["restart"])
