@@ -7,7 +7,6 @@ import pytest
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support.jobs import TINY, check_same_bits, run_job
 
-NO_DROPOUT = "--attention-dropout 0"
 SELECTIVE = "--recompute-granularity selective"
 EXPERTS = "--num-experts 2 --disable-bias-linear"
 FULL = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
@@ -34,7 +33,7 @@ def spoil_attention():
 
 
 def test_a_gpu_whose_attention_errs_is_removed(tmp_path):
-    flags = *TINY, NO_DROPOUT, SELECTIVE, "--train-iters 36"
+    flags = *TINY, SELECTIVE, "--train-iters 36"
     job = run_job(tmp_path, *flags, gpus=3, spares=1, patches=[spoil_attention])
 
     assert job.run.summary["outcome"] == "completed", job.run.output
@@ -43,14 +42,19 @@ def test_a_gpu_whose_attention_errs_is_removed(tmp_path):
 
 
 def note_comparisons():
-    """A patch: each rank writes down the pieces whose inputs and outputs were equal."""
+    """A patch: each rank writes down the roles with equal runs, or else what has differed."""
     from everstep.trainer.megatron_loop.adapter.recomputation.feature import Determinism
 
     def is_proof(self, role, first, second, plain=Determinism.is_proof):
-        is_equal = first.inputs.equal(second.inputs) and first.output.equal(second.output)
-        is_equal &= first.form == second.form
+        found = role
+        if first.chance != second.chance:
+            found = "other-random-numbers"
+        elif first.form != second.form or not first.inputs.equal(second.inputs):
+            found = "other-inputs"
+        elif not first.output.equal(second.output):
+            found = "other-output"
         with Path("compared").open("a") as file:
-            print(role if is_equal else "unequal", file=file)
+            print(found, file=file)
         return plain(self, role, first, second)
 
     Determinism.is_proof = is_proof
@@ -79,8 +83,15 @@ def note_comparisons():
     ],
 )
 def test_a_healthy_job_is_compared_and_keeps_its_bits(stock, tmp_path, more, engine, roles):
-    flags = SMALL, TUNED, NO_DROPOUT, more, "--train-iters 9"
+    flags = SMALL, TUNED, more, "--train-iters 9"
     job = run_job(tmp_path, *flags, transformer_engine=engine, patches=[note_comparisons])
 
     check_same_bits(job, stock(*flags, ranks=2, transformer_engine=engine))
     assert {*(tmp_path / "compared").read_text().split()} == {"core_attention", *roles}
+
+
+@pytest.mark.chaos
+def test_a_recomputation_that_draws_other_random_numbers_is_not_compared(tmp_path):
+    flags = SMALL, TUNED, FULL, "--fp8-format hybrid --te-rng-tracker"
+    run_job(tmp_path, *flags, gpus=1, transformer_engine=True, patches=[note_comparisons])
+    assert {*(tmp_path / "compared").read_text().split()} == {"other-random-numbers"}

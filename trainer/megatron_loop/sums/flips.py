@@ -143,7 +143,9 @@ class Flips:
         if step + 1 == self._assignment.megatron.abandoned:
             return "it has just gone back from there, so the script itself probably does that"
         if flip.is_round and (code := code_archive.current()):
-            for path in code.entry, *code.imported.values():
+            # A checkout of Megatron is among these files, and edits nothing between two updates.
+            own = (path for name, path in code.imported.items() if not name.startswith("megatron/"))
+            for path in code.entry, *own:
                 if _UNCOUNTED_WRITE.search(code.files.get(path, b"")):
                     return f"{path} may have done that through .data"
         return ""

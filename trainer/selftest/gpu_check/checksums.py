@@ -70,7 +70,7 @@ def recomputation(session: Session) -> Iterator[Row]:
 
 def _run_twice(parent: Connection, _rank: int, _size: int, _store: str, length: int) -> None:
     engine = import_module("transformer_engine.pytorch")
-    pieces = {
+    pieces: dict[str, tuple[nn.Module, list[tuple[int, ...]]]] = {
         "attention": (engine.DotProductAttention(8, 128), [(length, 1, 8, 128)] * 3),
         "RMSNorm": (engine.RMSNorm(1024, params_dtype=torch.bfloat16), [(length, 1, 1024)]),
         "LayerNorm": (engine.LayerNorm(1024, params_dtype=torch.bfloat16), [(length, 1, 1024)]),

@@ -63,6 +63,13 @@ def test_inputs_whose_changes_cancel_in_one_direction_prove_nothing(dimension):
     assert not after_equal_runs(EQUAL_RUNS).is_proof("norm", *runs)
 
 
+def test_other_random_numbers_prove_nothing():
+    values = torch.randn(4, 2, 8)
+    first, second = runs_of(values, values, spoil=True)
+    second = second._replace(chance=[b"drawn anew"])
+    assert not after_equal_runs(EQUAL_RUNS).is_proof("norm", first, second)
+
+
 def test_weights_count_as_inputs():
     norm, values, runs = nn.LayerNorm(8), torch.randn(4, 2, 8), Runs()
     norm.register_forward_hook(runs, with_kwargs=True)
@@ -90,18 +97,16 @@ def test_attention_with_padding_or_packed_sequences_is_left_alone(named, count):
 
 
 class DotProductAttention(nn.Module):
-    def __init__(self, dropout=0.0, **settings):
+    def __init__(self, **settings):
         super().__init__()
         stock = {"recompute_granularity": "full", "context_parallel_size": 1}
         self.config = SimpleNamespace(**stock | settings)
-        self.attention_dropout = nn.Dropout(dropout)
 
 
 @pytest.mark.parametrize(
     ("settings", "roles"),
     [
         ({}, ["core", "norm"]),
-        ({"dropout": 0.1}, ["norm"]),
         ({"context_parallel_size": 2}, ["norm"]),
         ({"fp8_dot_product_attention": True}, ["norm"]),
         ({"recompute_granularity": None}, []),

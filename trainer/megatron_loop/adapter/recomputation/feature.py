@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from everstep.elastic.protocol.proofs import Proof, ProofKind
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.recomputation.pieces import Piece, pieces_of
@@ -39,7 +40,7 @@ class Determinism:
         """Take in two runs whose checksums are on the host, and return whether one is wrong."""
         if role in self.varying or first.form != second.form:
             return False
-        if not first.inputs.equal(second.inputs):
+        if first.chance != second.chance or not first.inputs.equal(second.inputs):
             return False
         form, count = self._equal.get(role, ([], 0))
         # Another shape may have another kernel.
@@ -49,6 +50,7 @@ class Determinism:
             return False
         if count < EQUAL_RUNS:
             self.varying.add(role)
+            debug_log.debug("%s is not deterministic, and is no longer compared", role)
         return count >= EQUAL_RUNS
 
 
@@ -69,6 +71,7 @@ class Recomputations:
     def __init__(self, chunks: Iterable[nn.Module], proofs: Proofs) -> None:
         self._proofs = proofs
         self._pieces = deque(pieces_of(chunks))
+        self._recomputed: set[Piece] = set()
         self._copies: deque[_Copy] = deque()
         self._determinism = Determinism()
         self._is_first_step = True
@@ -82,17 +85,19 @@ class Recomputations:
             return call()
         piece = self._pieces.popleft()
         step = library.current().iteration(call)
-        runs = Runs()
+        runs = Runs(_states_of_generators)
         with piece.module.register_forward_hook(runs, prepend=True, with_kwargs=True):
             result = call()
-        if len(runs.found) == 2 and piece.role not in self._determinism.varying:
-            self._pieces.append(piece)
+        if len(runs.found) == 2:
+            self._recomputed.add(piece)
             on_host = [
-                Run(form, *(it.to("cpu", non_blocking=True) for it in checksums))
-                for form, *checksums in runs.found
+                Run(form, chance, *(it.to("cpu", non_blocking=True) for it in checksums))
+                for form, chance, *checksums in runs.found
             ]
             arrived = current_stream().record_event()
             self._copies.append(_Copy(step, piece, on_host, runs.found, arrived))
+        if piece in self._recomputed and piece.role not in self._determinism.varying:
+            self._pieces.append(piece)
         return result
 
     def _judge_arrived(self) -> None:
@@ -104,8 +109,19 @@ class Recomputations:
                 self._proofs.report(Proof(ProofKind.RECOMPUTATION, step, operation, first, second))
 
 
+def _states_of_generators() -> list[bytes]:
+    """Megatron restores these for a recomputation, whereas a script's second pass draws anew."""
+    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+
+    states = torch.cuda.get_rng_state(), *get_cuda_rng_tracker().get_states().values()
+    # A graph-safe tracker holds live generators.
+    plain = (it.get_state() if isinstance(it, torch.Generator) else it for it in states)
+    return [it.numpy().tobytes() for it in plain]
+
+
 RECOMPUTATION: Final = Feature(
     "comparing recomputed activations",
     without="A GPU that errs only in attention or in norms goes unnoticed.",
     hooks={Recomputations: {"train_step": Recomputations.train_step}},
+    uses=("megatron.core.tensor_parallel.random:get_cuda_rng_tracker",),
 )

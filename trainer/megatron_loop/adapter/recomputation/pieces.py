@@ -1,4 +1,4 @@
-"""Finds the pieces of a model whose output depends only on their inputs and on one GPU."""
+"""Finds the pieces of a model whose output depends only on their inputs, dropout and one GPU."""
 
 from __future__ import annotations
 
@@ -47,7 +47,5 @@ def _is_pure(module: Any) -> bool:
         return False
     if kind.__name__ in _NORMS:
         return True
-    # A script may run a batch twice with different random numbers.
-    dropout = getattr(module, "attention_dropout", True)
     has_scales = any(getattr(module.config, it, False) for it in _IN_FP8)
-    return not (getattr(dropout, "p", dropout) or has_scales or attention.is_shared(module.config))
+    return not (has_scales or attention.is_shared(module.config))

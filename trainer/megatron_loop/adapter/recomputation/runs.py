@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, NamedTuple
@@ -18,6 +19,8 @@ class Run(NamedTuple):
 
     form: list[object]
     """The shapes, types and other arguments, by which the kernels are chosen."""
+    chance: list[bytes]
+    """The states in which it has left the random generators."""
     inputs: Tensor
     output: Tensor
     """The checksums of the input tensors with the piece's weights, and those of its result."""
@@ -27,10 +30,12 @@ class Runs:
     """A forward hook that records the first call without gradients, and the first one with them.
 
     Megatron's schedules begin both their forward and their backward passes with the same
-    microbatch. If a schedule does not, the inputs differ, and nothing is concluded.
+    microbatch. If a schedule does not, the inputs differ, and nothing is concluded. `chance`
+    returns the states of the random generators.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, chance: Callable[[], list[bytes]] = list) -> None:
+        self._chance = chance
         self.found: list[Run] = []
         self._is_over = False
 
@@ -44,11 +49,12 @@ class Runs:
         if len(self.found) == is_recomputed:
             # A job that has no memory to spare trains without the check.
             with torch.no_grad(), suppress(torch.OutOfMemoryError):
-                if run := _run_of([*args, *kwargs.values(), *module.parameters()], output):
+                inputs = [*args, *kwargs.values(), *module.parameters()]
+                if run := _run_of(inputs, output, self._chance()):
                     self.found.append(run)
 
 
-def _run_of(inputs: list[Any], output: Any) -> Run | None:
+def _run_of(inputs: list[Any], output: Any, chance: list[bytes]) -> Run | None:
     """Return a call's checksums, or None if they could not cover all that its result depends on."""
     tensors = [it for it in inputs if type(it) in (Tensor, nn.Parameter)]
     settings = [it for it in inputs if isinstance(it, _SETTINGS)]
@@ -58,10 +64,10 @@ def _run_of(inputs: list[Any], output: Any) -> Run | None:
         return None
     if any(it.device != output.device for it in tensors) or not output.numel():
         return None
-    form = [*((it.shape, it.dtype) for it in (*tensors, output)), *settings]
+    form: list[object] = [*((it.shape, it.dtype) for it in (*tensors, output)), *settings]
     # Changes that cancel in one direction would make different inputs pass for equal ones.
     sums = [part for it in tensors for part in _sums(it, kept=(0, it.ndim - 1))]
-    return Run(form, torch.cat(sums), _sums(output, kept=(output.ndim - 1,))[0])
+    return Run(form, chance, torch.cat(sums), _sums(output, kept=(output.ndim - 1,))[0])
 
 
 def _sums(tensor: Tensor, kept: tuple[int, ...]) -> list[Tensor]:

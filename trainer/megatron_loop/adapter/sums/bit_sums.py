@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -109,7 +110,7 @@ class Changes:
         if not (rows := difference.numpy()).any():
             return None
         by_tensor = defaultdict(list)
-        for row in rows.any(axis=1).nonzero()[0]:
+        for row in np.flatnonzero(rows.any(axis=1)):
             by_tensor[after.layout.chunks[row].number].append(rows[row].tolist())
         flips = []
         for number, (first, *others) in by_tensor.items():

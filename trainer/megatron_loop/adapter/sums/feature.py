@@ -9,6 +9,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import torch_names
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
@@ -62,6 +63,7 @@ class OptimizerSums:
             return None
         if places_of(tensors := self._tensors()) != before.layout.places:
             self._moves += 1
+            debug_log.debug("no check of the optimizer's state, which has moved")
             return None
         self._moves = 0
         with self._or_do_without():
