@@ -63,15 +63,15 @@ def test_a_check_that_all_gpus_fail_is_switched_off_and_costs_none(tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_job_that_needs_the_gpu_halts_rather_than_train_on_wrong_products(tmp_path):
+def test_a_job_that_needs_the_gpu_saves_and_ends_rather_than_train_on_wrong_products(tmp_path):
     flags = "--pipeline-model-parallel-size 2 --num-layers 2 --train-iters 60"
     job = run_job(
         *(tmp_path, *FLAGS, flags, "--save saved --save-interval 100"),
         transformer_engine=True,
         patches=[partial(spoil_products, ["node0/1"])],
-        settings=[EVERY_STEP],
+        settings=[EVERY_STEP, "cluster.return_timeout_seconds=1"],
     )
 
-    assert job.run.summary["outcome"] == "halted", job.run.output
+    assert job.run.summary["outcome"] == "saved", job.run.output
     assert [(it["device"], it["kind"]) for it in job.entries("failure")] == [("node0/1", "sdc")]
     assert len(job.entries("proof")) == NEEDED_PROOFS

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly
+from everstep.elastic.protocol.proofs import ProofKind
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import hooks
@@ -62,7 +63,9 @@ class Flips:
 
     def watch(self, tensors: Callable[[], list[Tensor]]) -> None:
         """Check these tensors from the beginning of training on."""
-        if self._assignment.config.rerun.enabled:
+        # The flip that switches this check off also ends the plan, so no order comes during one.
+        is_off = ProofKind.FLIP in self._assignment.megatron.scrutiny.off
+        if self._assignment.config.rerun.enabled and not is_off:
             self._sums = OptimizerSums(tensors)
             hooks.attach(self._sums)
 
