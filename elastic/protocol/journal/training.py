@@ -114,8 +114,7 @@ class GpuProvenEntry(JournalEntry, frozen=True, kw_only=True, tag="gpu_proven"):
     last_step: int
     """The last doubtful step, unless the job trains on with the GPU."""
     checkpoint: int | None
-    """The step of the newest checkpoint from before the doubtful steps, or null. Retention may
-    have deleted it if a later one was saved before the first proof arrived."""
+    """The step of the newest checkpoint from before the doubtful steps, or null."""
     stays: bool
     """Whether the job uses the GPU until another can replace it. It does so if it needs the GPU,
     and either has no other or has no proofs of the kind `product`."""
