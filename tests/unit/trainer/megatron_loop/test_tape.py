@@ -102,6 +102,11 @@ def with_a_static_batch(_, model, batch=torch.zeros(4)):  # noqa: B008
     return model(batch.normal_()), squares
 
 
+def with_a_reused_dict(_, model, extra={}):  # noqa: B006
+    extra["lengths"] = torch.ones(2)
+    return model(torch.randn(4), extra), squares
+
+
 def scaled_in_place(_, model):
     return model(torch.randn(4)).mul_(2), squares
 
@@ -118,6 +123,7 @@ def scaled(_, model):
         (twice, Obstacle.NOT_ONE_CALL),
         (past_the_hooks, Obstacle.NOT_ONE_CALL),
         (with_a_static_batch, Obstacle.CHANGED_INPUT),
+        (with_a_reused_dict, Obstacle.CHANGED_INPUT),
         (scaled_in_place, Obstacle.CHANGED_OUTPUT),
     ],
 )
@@ -249,6 +255,9 @@ def own(*_):
     pass
 
 
+Dispatcher = type("Dispatcher", (), {"__module__": "megatron.core.moe", "dispatch": own})
+
+
 @pytest.mark.parametrize(
     "change",
     [
@@ -257,6 +266,7 @@ def own(*_):
         lambda model, _: model[0].weight.register_hook(own),
         lambda model, _: setattr(model[0], "forward", own),
         lambda model, _: setattr(model.config, "activation_func", own),
+        lambda model, _: setattr(model[0], "dispatcher", Dispatcher()),
         lambda _, monkeypatch: monkeypatch.setattr(nn.Dropout, "forward", own),
     ],
 )

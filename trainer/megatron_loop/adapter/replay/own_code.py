@@ -45,7 +45,11 @@ class OwnCode:
         of_kind = {kind: [*filter(is_own, _methods_of(kind))] for kind in kinds}
         found = {it: [*filter(is_own, _given_to(it)), *of_kind[type(it)]] for it in modules}
         self.modules = [module for module, functions in found.items() if functions]
-        everywhere = [*filter(is_own, _around(model, kinds))]
+        # Some parts of a layer, such as the dispatcher of tokens to experts, are no modules.
+        held = {type(it) for module in modules for it in vars(module).values()}
+        parts = {it for it in held if str(it.__module__).startswith("megatron.")}
+        of_parts = (method for kind in parts for method in _methods_of(kind))
+        everywhere = [*filter(is_own, (*of_parts, *_around(model, kinds | parts)))]
         functions = [*everywhere, *(it for functions in found.values() for it in functions)]
         self.functions = [*{id(it): it for it in functions}.values()]
 

@@ -77,7 +77,9 @@ class _FirstRun:
     def __init__(self, model: Model, functions: list[object]) -> None:
         self._state = model.state(*functions, is_complete=True)
         self._gradients = [(it, it.to("cpu", copy=True)) for it in model.gradients()]
-        self._generators = Generators([*ON_HOST, *self._state.generators])
+        # A loader's thread may draw from the host's generators meanwhile, and a stock model cannot.
+        on_host = ON_HOST if model.has_own_code else ()
+        self._generators = Generators([*on_host, *self._state.generators])
         self._random = self._generators.state()
 
     @torch.no_grad()

@@ -12,13 +12,14 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, is_dataclass
 from enum import Enum
 from functools import partial
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from everstep.trainer.megatron_loop.adapter.replay.generators import Generators, RandomState
+from everstep.trainer.megatron_loop.adapter.replay.state import is_same
 
 LARGE: Final = 1 << 20
 """The bytes from which a mask or a loss function is too large to keep for each microbatch."""
@@ -41,12 +42,14 @@ class Obstacle(Enum):
 
 
 class _Kept:
-    """The tensors that a `value` refers to, which must stay as they are."""
+    """The tensors and other values that a `value` refers to, which must stay as they are."""
 
-    __slots__ = ("_versions", "has_graph", "size", "tensors")
+    __slots__ = ("_leaves", "_value", "_versions", "has_graph", "size", "tensors")
 
     def __init__(self, value: object) -> None:
-        self.tensors = _tensors_in(value)
+        self._value = value
+        self._leaves = _leaves_of(value)
+        self.tensors = [it for it in self._leaves if isinstance(it, Tensor)]
         self._versions = _versions(self.tensors)
         self.has_graph = False
         self.size = 0
@@ -57,7 +60,10 @@ class _Kept:
 
     @property
     def is_intact(self) -> bool:
-        return _versions(self.tensors) == self._versions
+        leaves = _leaves_of(self._value)
+        is_same_count = len(leaves) == len(self._leaves)
+        has_same_leaves = is_same_count and all(map(is_same, leaves, self._leaves))
+        return has_same_leaves and _versions(self.tensors) == self._versions
 
 
 @dataclass(slots=True)
@@ -285,27 +291,28 @@ def _bypasses(loss: Any, ends: set[Any]) -> bool:
     return False
 
 
-def _tensors_in(value: Any, depth: int = 6) -> list[Tensor]:
-    if isinstance(value, Tensor):
+def _leaves_of(value: Any, depth: int = 6) -> list[Any]:
+    if isinstance(value, Tensor) or not depth or (parts := _parts_of(value)) is None:
         return [value]
     found = []
-    for part in _parts_of(value) if depth else ():
-        if isinstance(part, Tensor):
+    for part in parts:
+        if part is None or isinstance(part, Tensor):
             found.append(part)
-        elif part is not None:
-            found += _tensors_in(part, depth - 1)
+        else:
+            found += _leaves_of(part, depth - 1)
     return found
 
 
-def _parts_of(value: Any) -> Iterable[Any]:
+def _parts_of(value: Any) -> Iterable[Any] | None:
     if isinstance(value, list | tuple | dict):
         parts = value.values() if isinstance(value, dict) else value
-        return parts if len(parts) <= MOST_NODES else ()
+        return parts if len(parts) <= MOST_NODES else None
     if isinstance(value, partial):
         return value.func, *value.args, *value.keywords.values()
     if isinstance(value, FunctionType):
         return *(value.__defaults__ or ()), *_cells_of(value)
-    return getattr(value, "__dict__", {}).values() if is_dataclass(value) else ()
+    is_record = is_dataclass(value) or isinstance(value, SimpleNamespace)
+    return getattr(value, "__dict__", {}).values() if is_record else None
 
 
 def _cells_of(function: FunctionType) -> Iterator[Any]:
@@ -315,7 +322,7 @@ def _cells_of(function: FunctionType) -> Iterator[Any]:
 
 
 def _outputs_in(output: object) -> list[Tensor]:
-    return [it for it in _tensors_in(output) if it.is_floating_point()]
+    return [it for it in _leaves_of(output) if isinstance(it, Tensor) and it.is_floating_point()]
 
 
 def _whole(tensor: Tensor) -> Tensor:
