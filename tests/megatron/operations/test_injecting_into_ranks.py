@@ -45,7 +45,7 @@ def test_a_campaign_finds_its_faults(tmp_path, kinds, faults, left_out, flags):
         run_job(tmp_path, *FLAGS, endless, flags, settings=FORGIVING, patches=[note_runner])
     refused, found = striking.result()
 
-    assert refused.exit_code == 2 and "To cause a hang, use stuck" in refused.output
+    assert refused.exit_code == 2 and "but it must be one of" in refused.output
     report = json.loads(found.stdout)
     assert report["passed"], found.output
     assert (report["all"]["found"], report["all"]["wrongly_blamed"]) == (faults, 0)

@@ -32,7 +32,7 @@ def test_without_megatrons_checks_the_first_nan_is_rerun_and_later_errors_are_re
     stock, tmp_path
 ):
     flags = *FLAGS, NO_RERUNS, NO_CHECK, "--train-iters 15"
-    faults = [nans(2, 1), nans(6, 1, gradients_only=True), huge_gradients(13, 1)]
+    faults = [nans(2, 1), nans(6, 1), huge_gradients(13, 1)]
     job = run_job(tmp_path, *flags, faults=faults)
 
     assert anomalies(job) == [
