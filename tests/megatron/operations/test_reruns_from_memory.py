@@ -22,6 +22,7 @@ def test_a_transient_error_is_redone_and_a_wrong_gpu_is_fenced(stock, tmp_path):
     assert anomalies(job) == [
         (2, "transient", "redo", "node0/0"),
         (4, "undecided", "redo", "node0/1"),
+        (4, "undecided", "redo", None),
         (4, "undecided", "redo", "node0/1"),
         (4, "persistent", "fence", "node0/1"),
     ], job.run.output
@@ -38,8 +39,7 @@ def test_without_other_gpus_the_job_saves_and_asks_for_them(tmp_path):
     job = run_job(tmp_path, *flags, faults=[wrong(3, persistent=True)])
 
     assert [each[:3] for each in anomalies(job)] == [
-        (3, "undecided", "redo"),
-        (3, "undecided", "redo"),
+        *[(3, "undecided", "redo")] * 3,
         (3, "undecided", "halt"),
     ]
     assert job.run.summary["outcome"] == "resume_to_disambiguate", job.run.output
@@ -74,7 +74,9 @@ def test_an_error_that_other_gpus_repeat_ends_the_job_and_blames_none(tmp_path):
     job = run_job(tmp_path, *FLAGS, SAVES, gpus=3, spares=1, patches=[spoil_the_data])
 
     assert anomalies(job) == [
-        *[(3, "undecided", "redo", "node0/1")] * 2,
+        (3, "undecided", "redo", "node0/1"),
+        (3, "undecided", "redo", None),
+        (3, "undecided", "redo", "node0/1"),
         (3, "correct", "halt", None),
     ]
     assert job.run.summary["outcome"] == "failed_on_result_validation", job.run.output
