@@ -164,6 +164,8 @@ class Proofs:
             self._transient_at = max(self._transient_at, anomaly.at)
         elif anomaly.diagnosis is Diagnosis.PERSISTENT and len(anomaly.suspects) == 1:
             self._alone_in_replay.add((anomaly.generation, str(anomaly.suspects[0].device)))
+        elif anomaly.diagnosis is Diagnosis.CORRECT and anomaly.kind is AnomalyKind.WEIGHTS:
+            return self._withdraw_flips(anomaly.step, now)
         is_flip = anomaly.kind is AnomalyKind.WEIGHTS and anomaly.diagnosis is Diagnosis.TRANSIENT
         # Only a job that goes back finds out whether the script makes that change itself.
         return self._record_flip(anomaly, now) if is_flip and anomaly.has_stopped else []
@@ -185,6 +187,22 @@ class Proofs:
             found_in=anomaly.step,
         )
         return self._add(entry, now)
+
+    def _withdraw_flips(self, step: int, now: float) -> list[Effect]:
+        """Switch the check off, since a flip that recurs after its rollback is an edit."""
+        found = self._by_gpu(ProofKind.FLIP)
+        gpus = tuple(gpu for gpu, proofs in found.items() if any(it.step == step for it in proofs))
+        if not gpus or ProofKind.FLIP in self._off:
+            return []
+        entry = CheckOffEntry(
+            generation=self._generation,
+            kind=ProofKind.FLIP,
+            gpus=gpus,
+            found_at=now,
+            reason=f"the change after iteration {step} has recurred, so the script makes it",
+        )
+        self._switch_off(entry)
+        return [entry]
 
     def record_failure(self, failure: FailureEntry) -> None:
         """Forget a GPU that was removed for an injected fault, so that healing brings it back."""

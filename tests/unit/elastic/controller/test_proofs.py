@@ -423,6 +423,21 @@ def test_flips_on_many_gpus_switch_that_check_off():
     assert not job.fenced and not job.rank(OTHER).is_on(ProofKind.FLIP)
 
 
+@any_leader
+def test_a_flip_that_recurs_is_no_proof_and_switches_that_check_off(successors):
+    job = after_flips(FAULTY, successors=successors)
+    step = job.step
+    job.recover()
+    which = job.plan.generation, job.ready[FAULTY], step, 5
+    found = AnomalyKind.WEIGHTS, Diagnosis.CORRECT, Remedy.CONTINUE, (), "bit 3 flipped"
+    job.report(FAULTY.node, Anomaly(*which, *found, job.now, job.now))
+    job.train(2)
+    assert job.plan.generation == 2
+    job.flip(FAULTY)
+    job.recover()
+    assert not job.fenced and not job.rank(FAULTY).is_on(ProofKind.FLIP)
+
+
 def test_flips_do_not_remove_a_needed_gpu():
     job = after_flips(FAULTY, FAULTY, **PIPELINE)
     job.recover()
