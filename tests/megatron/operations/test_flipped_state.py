@@ -111,11 +111,12 @@ def test_a_scripts_own_edits_cost_no_recovery(tmp_path):
 
 
 @pytest.mark.chaos
-def test_an_edit_that_equals_a_flip_costs_only_one_recovery(tmp_path):
-    script = editing(tmp_path, {3: "weight.data.view(torch.int32)[0] ^= 1"})
+def test_edits_that_equal_flips_cost_only_one_recovery(tmp_path):
+    script = editing(tmp_path, dict.fromkeys([3, 5], "weight.data.view(torch.int32)[0] ^= 1"))
     job = run_job(tmp_path, *TINY, script=script)
     assert (job.run.summary["outcome"], len(resumed(job))) == ("completed", 1), job.run.output
     assert "the script itself probably does that" in job.run.output
+    assert job.entries("check_off") and not job.entries("gpu_proven")
 
 
 def flip_in_every_step():

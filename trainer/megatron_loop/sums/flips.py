@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from functools import cache
 from typing import Final
 
 import torch
@@ -23,7 +24,7 @@ from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.sums.bit_sums import Changes, Flip
-from everstep.trainer.megatron_loop.adapter.sums.feature import OptimizerSums
+from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS, OptimizerSums
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.host_copies import POLL_SECONDS, current_stream
 from everstep.trainer.megatron_loop.base.interruption import Interruption
@@ -55,15 +56,15 @@ class Flips:
         self._votes = votes
         self._can_go_back = can_go_back
         self._sums = OptimizerSums(list)
-        self._changes = Changes()
+        self._editing_file = cache(_file_with_uncounted_writes)
+        self._changes = Changes(may_be_edited=lambda: bool(self._editing_file()))
         self._judged: Future[None] | None = None
         self._followed = assignment.plan.resume_step - 1
         """The newest step whose snapshot a check has followed."""
-        self._has_warned = False
+        self._has_warned = self._has_recurred = False
 
     def watch(self, tensors: Callable[[], list[Tensor]]) -> None:
         """Check these tensors from the beginning of training on."""
-        # The flip that switches this check off also ends the plan, so no order comes during one.
         is_off = ProofKind.FLIP in self._assignment.megatron.scrutiny.off
         if self._assignment.config.rerun.enabled and not is_off:
             self._sums = OptimizerSums(tensors)
@@ -101,7 +102,8 @@ class Flips:
             while not (self._interruption.has_come or copied.query()):
                 self._interruption.wait(seconds=POLL_SECONDS)
             self._interruption.check()
-            if flip := self._changes.flip_in(on_host, before, after, step):
+            flip = self._changes.flip_in(on_host, before, after, step)
+            if flip and not self._has_recurred:
                 self._answer(flip, step, sound_before)
 
         self._judged = self._votes.then(judge)
@@ -109,46 +111,57 @@ class Flips:
     def _answer(self, flip: Flip, step: int, sound_before: int) -> None:
         """Report a flip. If the job goes back, this returns only with the plan's end."""
         assignment = self._assignment
-        member = assignment.spec.member
         kind = str(flip.dtype).removeprefix("torch.")
+        bits = "several bits" if flip.bit is None else f"bit {flip.bit}"
         reason = (
-            f"bit {flip.bit} of a {kind} value in the optimizer's state changed on rank "
-            f"{assignment.rank} ({member.device}) after iteration {step}, without an update"
+            f"{bits} of a {kind} value in the optimizer's state changed on rank {assignment.rank} "
+            f"({assignment.spec.member.device}) after iteration {step}, without an update"
         )
-        if why := self._why_by_script(flip, step):
+        if step + 1 == assignment.megatron.abandoned:
+            why = "it has just gone back from there, so the script itself probably does that"
+            say(f"WARNING: The job trains on, although {reason}, because {why}. {SUMS.without}")
+            # The script's next edit would be a second proof against this GPU.
+            self._has_recurred = True
+            self._report(step, Diagnosis.CORRECT, Remedy.CONTINUE, reason, sound_before)
+        elif flip.is_round and (path := self._editing_file()):
             if not self._has_warned:
+                why = f"{path} may have done that through .data"
                 say(f"WARNING: The job trains on, although {reason}, because {why}.")
             self._has_warned = True
-            return
-        goes_back = self._can_go_back()
-        if not goes_back:
+        elif self._can_go_back():
+            self._report(step, Diagnosis.TRANSIENT, Remedy.ROLLBACK, reason, sound_before)
+            self._interruption.stand_by()
+        else:
             reason += "; the job trains on, because it has neither snapshots nor --save"
+            self._report(step, Diagnosis.TRANSIENT, Remedy.CONTINUE, reason, sound_before)
+
+    def _report(
+        self, step: int, diagnosis: Diagnosis, remedy: Remedy, reason: str, sound_before: int
+    ) -> None:
+        assignment = self._assignment
+        member = assignment.spec.member
         now = assignment.spec.clock.now()
         self._link.send(
             Anomaly(
                 *(assignment.plan.generation, member, step, BY_SUMS),
                 kind=AnomalyKind.WEIGHTS,
-                diagnosis=Diagnosis.TRANSIENT,
-                remedy=Remedy.ROLLBACK if goes_back else Remedy.CONTINUE,
-                suspects=(member,),
+                diagnosis=diagnosis,
+                remedy=remedy,
+                suspects=(member,) if diagnosis is Diagnosis.TRANSIENT else (),
                 reason=reason,
                 began_at=now,
                 at=now,
                 sound_before=sound_before,
-                has_stopped=goes_back,
+                has_stopped=remedy is Remedy.ROLLBACK,
             )
         )
-        if goes_back:
-            self._interruption.stand_by()
 
-    def _why_by_script(self, flip: Flip, step: int) -> str:
-        """Return why the change may be an edit that torch has not counted, or ""."""
-        if step + 1 == self._assignment.megatron.abandoned:
-            return "it has just gone back from there, so the script itself probably does that"
-        if flip.is_round and (code := code_archive.current()):
-            # A checkout of Megatron is among these files, and edits nothing between two updates.
-            own = (path for name, path in code.imported.items() if not name.startswith("megatron/"))
-            for path in code.entry, *own:
-                if _UNCOUNTED_WRITE.search(code.files.get(path, b"")):
-                    return f"{path} may have done that through .data"
+
+def _file_with_uncounted_writes() -> str:
+    """Return one of the script's files that may edit a tensor without torch's count, or ""."""
+    if (code := code_archive.current()) is None:
         return ""
+    # A checkout of Megatron is among these files, and edits nothing between two updates.
+    own = (path for name, path in code.imported.items() if not name.startswith("megatron/"))
+    paths = code.entry, *own
+    return next((it for it in paths if _UNCOUNTED_WRITE.search(code.files.get(it, b""))), "")

@@ -22,12 +22,12 @@ SHAPES = (64,), (1,), (0,), (7, 33), (CHUNK,), (2, CHUNK + 5)
 class State:
     """Small and large tensors, which are checked as a rank would."""
 
-    def __init__(self, dtype=torch.float32):
+    def __init__(self, dtype=torch.float32, *, may_be_edited=True):
         torch.manual_seed(0)
         self.tensors = [torch.randn(shape).to(dtype) for shape in SHAPES]
         self.sums = OptimizerSums(lambda: self.tensors, "cpu")
         self.sums.renew()
-        self._changes = Changes()
+        self._changes = Changes(lambda: may_be_edited)
 
     def check(self, step=0):
         summed = self.sums.again()
@@ -52,6 +52,33 @@ def test_every_bit_of_every_tensor_is_found(dtype):
             element = chance.choice([0, chance.randrange(tensor.numel()), tensor.numel() - 1])
             flip(tensor, element, bit)
             assert state.check() == Flip(dtype, bit)
+    assert state.check() is None
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_any_damage_to_one_element_is_a_flip_unless_the_script_may_have_done_it(dtype):
+    state, chance = State(dtype, may_be_edited=False), random.Random(0)
+    tensor = state.tensors[4]
+    for element in 0, *chance.sample(range(CHUNK), 30), *range(CHUNK - 30, CHUNK):
+        for bit in 0, 5, 8 * tensor.itemsize - 2, 8 * tensor.itemsize - 1:
+            flip(tensor, element, bit)
+        assert state.check() == Flip(dtype, None)
+
+
+@pytest.mark.parametrize(
+    ("number", "edit"),
+    [
+        (1, lambda it: it.data.mul_(0.9)),
+        (0, lambda it: it[5].mul_(0.9)),
+        (0, lambda it: it.data[4:6].mul_(0.9)),
+        (3, lambda it: it.data[2].zero_()),
+        (4, lambda it: it.data.mul_(2)),
+        (5, lambda it: it.data.clamp_(-3, 3)),
+    ],
+)
+def test_a_librarys_edit_of_a_scalar_or_of_several_elements_is_no_flip(number, edit):
+    state = State(may_be_edited=False)
+    edit(state.tensors[number])
     assert state.check() is None
 
 
@@ -135,13 +162,14 @@ def test_a_lack_of_memory_only_skips_a_check(monkeypatch):
     assert state.sums.again() is not None
 
 
-def test_a_state_that_keeps_moving_is_left_alone():
+def test_a_state_that_keeps_moving_is_left_alone_with_one_message(capsys):
     state = State()
     for _ in range(MOST_MOVES):
         state.tensors[0] = state.tensors[0].clone()
         assert state.sums.again() is None
         state.sums.renew()
     assert state.sums.again() is None
+    assert capsys.readouterr().out.count("moves between updates") == 1
 
 
 def test_a_job_without_a_compiler_is_warned_once(monkeypatch, capsys):

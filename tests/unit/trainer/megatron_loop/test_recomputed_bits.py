@@ -44,10 +44,11 @@ def test_one_bit_is_a_proof_once_the_kernels_have_shown_that_they_are_determinis
     assert after_equal_runs(EQUAL_RUNS).is_proof("norm", *runs_of(values, values, spoil=True))
 
 
-def test_kernels_that_vary_early_never_give_a_proof():
+def test_kernels_that_vary_early_never_give_a_proof_and_are_named_once(capsys):
     determinism, values = after_equal_runs(EQUAL_RUNS - 1), torch.randn(4, 2, 8)
     for spoil in True, *[False] * EQUAL_RUNS, True:
         assert not determinism.is_proof("norm", *runs_of(values, values, spoil=spoil))
+    assert capsys.readouterr().out.count("Stopped comparing norm") == 1
 
 
 @pytest.mark.parametrize(("role", "length"), [("norm", 5), ("attention", 4)])
@@ -93,7 +94,7 @@ def test_attention_with_padding_or_packed_sequences_is_left_alone(named, count):
     for is_recomputed in False, True:
         with torch.set_grad_enabled(is_recomputed):
             runs(nn.Module(), (values,), named, values)
-    assert len(runs.found) == count
+    assert len(runs.found) == count and runs.has_run_without_gradients
 
 
 class DotProductAttention(nn.Module):

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from everstep.elastic.protocol.proofs import Proof, ProofKind
-from everstep.elastic.run_files.debug_log import debug_log
+from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.recomputation.pieces import Piece, pieces_of
@@ -50,7 +50,10 @@ class Determinism:
             return False
         if count < EQUAL_RUNS:
             self.varying.add(role)
-            debug_log.debug("%s is not deterministic, and is no longer compared", role)
+            say(
+                f"Stopped comparing {role} with its recomputation, because their bits differ. "
+                "Its kernels are probably not deterministic, which `everstep gpu-check` tests."
+            )
         return count >= EQUAL_RUNS
 
 
@@ -88,8 +91,9 @@ class Recomputations:
         runs = Runs(_states_of_generators)
         with piece.module.register_forward_hook(runs, prepend=True, with_kwargs=True):
             result = call()
-        if len(runs.found) == 2:
+        if runs.has_run_without_gradients:
             self._recomputed.add(piece)
+        if len(runs.found) == 2:
             on_host = [
                 Run(form, chance, *(it.to("cpu", non_blocking=True) for it in checksums))
                 for form, chance, *checksums in runs.found

@@ -37,6 +37,8 @@ class Runs:
     def __init__(self, chance: Callable[[], list[bytes]] = list) -> None:
         self._chance = chance
         self.found: list[Run] = []
+        self.has_run_without_gradients = False
+        """Whether Megatron recomputes the piece, even if this step has given no checksums."""
         self._is_over = False
 
     def __call__(
@@ -46,6 +48,7 @@ class Runs:
             return
         is_recomputed = torch.is_grad_enabled()
         self._is_over = is_recomputed
+        self.has_run_without_gradients |= not is_recomputed
         if len(self.found) == is_recomputed:
             # A job that has no memory to spare trains without the check.
             with torch.no_grad(), suppress(torch.OutOfMemoryError):

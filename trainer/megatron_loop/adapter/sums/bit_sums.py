@@ -1,15 +1,16 @@
 """Sums the bits of many tensors on the GPU, and tells a flipped bit from an edit by those sums.
 
 The elements are read as integers, in chunks. Each chunk has a plain sum, and one in which each is
-weighted by the square of its position. A flipped bit moves the first by a power of two, and the
-second by a square times that. An edit of several elements hardly ever does both.
+weighted by the square of its position. A change of one element moves the second by a square times
+as much as the first, which an edit of several hardly ever does. A single bit moves the first by a
+power of two.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -18,7 +19,7 @@ import torch
 from torch import Tensor
 
 CHUNK: Final = 1 << 16
-"""The most elements in a chunk, for which the weighted change of one still fits into 64 bits."""
+"""The most elements in a chunk, for which the weighted change of one bit fits into 64 bits."""
 EDITED_STEPS: Final = 100
 """For so many steps after an edit that torch has not counted, any change of a tensor is an edit."""
 
@@ -85,24 +86,28 @@ class Sums(NamedTuple):
 
 
 class Flip(NamedTuple):
-    """A change of `bit` in one element of type `dtype`."""
+    """A change of `bit` in one element of type `dtype`, or of several bits if that is None."""
 
     dtype: torch.dtype
-    bit: int
+    bit: int | None
 
     @property
     def is_round(self) -> bool:
         """Whether simple arithmetic does the same, as in `-x`, `x * 4` or `x + 0.125`."""
-        if not self.dtype.is_floating_point:
+        if self.bit is None or not self.dtype.is_floating_point:
             return True
         exponent = -round(math.log2(torch.finfo(self.dtype).eps))
         return self.bit == 8 * self.dtype.itemsize - 1 or exponent - 3 <= self.bit <= exponent + 1
 
 
 class Changes:
-    """Judges the changes between two `Sums`, in the order of their steps."""
+    """Judges the changes between two `Sums`, in the order of their steps.
 
-    def __init__(self) -> None:
+    If the state `may_be_edited` without torch's count, only a change of a single bit is a flip.
+    """
+
+    def __init__(self, may_be_edited: Callable[[], bool] = lambda: False) -> None:
+        self._may_be_edited = may_be_edited
         self._edited_at: dict[int, int] = {}
 
     def flip_in(self, difference: Tensor, before: Sums, after: Sums, step: int) -> Flip | None:
@@ -111,18 +116,29 @@ class Changes:
             return None
         by_tensor = defaultdict(list)
         for row in np.flatnonzero(rows.any(axis=1)):
-            by_tensor[after.layout.chunks[row].number].append(rows[row].tolist())
+            chunk = after.layout.chunks[row]
+            by_tensor[chunk.number].append((chunk.length, *rows[row].tolist()))
         flips = []
         for number, (first, *others) in by_tensor.items():
             if before.versions[number] != after.versions[number]:
                 continue
             # A script that clamps an element will sooner or later move it by a power of two.
             was_edited = step - self._edited_at.get(number, -math.inf) <= EDITED_STEPS
-            if others or was_edited or not _is_one_bit(*first):
-                self._edited_at[number] = step
+            flip = None if others or was_edited else self._flip(after.layout.dtypes[number], *first)
+            if flip:
+                flips.append(flip)
             else:
-                flips.append(Flip(after.layout.dtypes[number], first[0].bit_length() - 1))
+                self._edited_at[number] = step
         return flips[0] if len(flips) == 1 else None
+
+    def _flip(self, dtype: torch.dtype, length: int, plain: int, weighted: int) -> Flip | None:
+        if not _is_one_element(length, plain, weighted):
+            return None
+        if plain.bit_count() == 1:
+            return Flip(dtype, plain.bit_length() - 1)
+        # Any edit of a scalar changes one element, also that of an installed library.
+        is_telling = length > 1 and plain.bit_length() <= 8 * dtype.itemsize
+        return Flip(dtype, None) if is_telling and not self._may_be_edited() else None
 
 
 def places_of(tensors: Sequence[Tensor]) -> tuple[list[int], list[int]]:
@@ -137,8 +153,10 @@ def _can_sum(tensor: Tensor, device: str) -> bool:
     return tensor.nbytes > 0 and end <= tensor.untyped_storage().size()
 
 
-def _is_one_bit(plain: int, weighted: int) -> bool:
-    if plain.bit_count() != 1:
-        return False
-    square, rest = divmod(weighted, plain)
-    return not rest and 0 <= square < CHUNK**2 and math.isqrt(square) ** 2 == square
+def _is_one_element(length: int, plain: int, weighted: int) -> bool:
+    # With several bits, the weighted sum may have wrapped around.
+    for unwrapped in (weighted, weighted + 2**64, weighted - 2**64) if plain else ():
+        square, rest = divmod(unwrapped, plain)
+        if not rest and 0 <= square < length**2 and math.isqrt(square) ** 2 == square:
+            return True
+    return False

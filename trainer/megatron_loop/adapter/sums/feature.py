@@ -64,6 +64,8 @@ class OptimizerSums:
         if places_of(tensors := self._tensors()) != before.layout.places:
             self._moves += 1
             debug_log.debug("no check of the optimizer's state, which has moved")
+            if self._moves == MOST_MOVES:
+                say(f"Stopped the {SUMS.name}, which moves between updates. {SUMS.without}")
             return None
         self._moves = 0
         with self._or_do_without():
