@@ -62,9 +62,11 @@ class Layout:
 
     def sum(self, tensors: Sequence[Tensor]) -> Sums:
         """Launch the sums of `tensors`, which must be at the layout's `places`."""
+        # The caller has just read their places, so the tensors are still in the CPU's cache.
+        versions = list(map(attrgetter("_version"), tensors))
         values = torch.empty(len(self.chunks), 2, dtype=torch.int64, device=self._device)
         self.launch(tensors, values)
-        return Sums(self, values, list(map(attrgetter("_version"), tensors)))
+        return Sums(self, values, versions)
 
     def launch(self, tensors: Sequence[Tensor], values: Tensor) -> None:
         """Fill a row of `values` for each chunk. Only the emulator needs the `tensors` for that."""
