@@ -54,7 +54,7 @@ class Scrutiny(NamedTuple):
     is_raised: bool = False
     """Whether they check a larger share of their products, after a recent wrong result."""
     off: tuple[ProofKind, ...] = ()
-    """The checks that so many GPUs have failed that they prove nothing."""
+    """The checks that have raised false alarms, and so prove nothing."""
     doubtful_since: int | None = None
     """The first step with a recent proof. The checkpoint before it must be kept."""
 

@@ -127,7 +127,7 @@ class GpuProvenEntry(JournalEntry, frozen=True, kw_only=True, tag="gpu_proven"):
 
 
 class CheckOffEntry(JournalEntry, frozen=True, kw_only=True, tag="check_off"):
-    """So many GPUs have failed a check that it is switched off, and its proofs blame nobody."""
+    """A check is switched off, because many GPUs fail it or a script's edit looks like a flip."""
 
     identified_by = ("kind", "found_at")
 

@@ -44,13 +44,13 @@ def _flip_bits(parent: Connection, _rank: int, _size: int, _store: str, chunks: 
     is_quiet &= check() is None
     rate = sum(it.nbytes for it in tensors) / (time.perf_counter() - began) / 1e9
     chance = random.Random(0)
-    flips = [Flip(dtype, bit) for dtype in dtypes for bit in range(8 * dtype.itemsize)]
+    flips = [(dtype, bit) for dtype in dtypes for bit in range(8 * dtype.itemsize)]
     found = 0
-    for flip in flips:
-        tensor = chance.choice([it for it in tensors if it.dtype == flip.dtype])
-        byte = chance.randrange(len(tensor)) * tensor.itemsize + flip.bit // 8
-        tensor.data.view(torch.uint8)[byte] ^= 1 << flip.bit % 8
-        found += check() == flip
+    for dtype, bit in flips:
+        tensor = chance.choice([it for it in tensors if it.dtype == dtype])
+        byte = chance.randrange(len(tensor)) * tensor.itemsize + bit // 8
+        tensor.data.view(torch.uint8)[byte] ^= 1 << bit % 8
+        found += check() == Flip(dtype, bit)
     rows = [
         promise("unchanged tensors keep their sums", is_quiet),
         promise("every flipped bit is found", found == len(flips), f"{found} of {len(flips)}"),
