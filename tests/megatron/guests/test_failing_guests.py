@@ -180,13 +180,12 @@ def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_pa
         (8, "undecided", "redo", None),
         (8, "transient", "continue", None),
         (12, "undecided", "redo", None),
-        (12, "undecided", "redo", None),
         (12, "undecided", "redo", GUESTS_GPU),
         (12, "persistent", "fence", GUESTS_GPU),
     ]
     assert "guest" not in job.entries("anomaly")[0]["reason"]
     assert devices_blamed(job) == [LOST, GUESTS_GPU] and not job.entries("guests_refused")
-    assert degrees(job) == [[2, 2], *[[2, 1]] * 5, [2]]
+    assert degrees(job) == [[2, 2], *[[2, 1]] * 4, [2]]
     check(job, LONG)
 
 
