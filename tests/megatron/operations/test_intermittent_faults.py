@@ -28,12 +28,12 @@ def check_removed(job, device):
     assert removed == [(device, "sdc")], job.run.output
 
 
-def test_without_megatrons_checks_the_first_nan_is_rerun_and_later_errors_are_replayed(
+def test_in_a_job_that_never_waits_the_first_nan_is_rerun_and_later_errors_are_replayed(
     stock, tmp_path
 ):
     flags = *FLAGS, NO_RERUNS, NO_CHECK, "--train-iters 15"
     faults = [nans(2, 1), nans(6, 1), huge_gradients(13, 1)]
-    job = run_job(tmp_path, *flags, faults=faults)
+    job = run_job(tmp_path, *flags, faults=faults, transformer_engine=True)
 
     assert anomalies(job) == [
         (2, "undecided", "redo", None),
@@ -42,7 +42,24 @@ def test_without_megatrons_checks_the_first_nan_is_rerun_and_later_errors_are_re
         (13, "transient", "redo", "node0/1"),
     ], job.run.output
     assert len(job.processes) == 2 and not job.entries("failure")
-    check_same_bits(job, stock(*flags, ranks=2))
+    check_same_bits(job, stock(*flags, ranks=2, transformer_engine=True))
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(("checks", "has_engine"), [("", True), (NO_CHECK, False)])
+def test_a_job_that_waits_to_check_or_to_clip_replays_its_first_errors(
+    stock, tmp_path, checks, has_engine
+):
+    flags = *FLAGS, NO_RERUNS, checks
+    faults = [huge_gradients(2, 0), nans(4, 1)]
+    job = run_job(tmp_path, *flags, faults=faults, transformer_engine=has_engine)
+
+    assert anomalies(job) == [
+        (2, "transient", "redo", "node0/0"),
+        (4, "transient", "redo", "node0/1"),
+    ], job.run.output
+    assert len(job.processes) == 1
+    check_same_bits(job, stock(*flags, ranks=2, transformer_engine=has_engine))
 
 
 @pytest.mark.chaos

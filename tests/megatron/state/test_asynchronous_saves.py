@@ -281,7 +281,9 @@ def test_gpu_check_saves_asynchronously_after_the_loss_of_a_gpu(tmp_path):
 def test_the_rerun_of_a_nan_keeps_an_asynchronous_save(tmp_path):
     saves = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm --save-interval 4"
     flags = *spikes.FLAGS, SAVES, saves, "--num-layers 1 --train-iters 7 --rerun-mode disabled"
-    job = run_job(tmp_path, *flags, gpus=1, faults=[wrong(5)])
+    # A job whose host never waits for the passes does not replay its first NaN.
+    flags = *flags, "--no-check-for-nan-in-loss-and-grad"
+    job = run_job(tmp_path, *flags, gpus=1, faults=[wrong(5)], transformer_engine=True)
 
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert anomalies(job)[0][:3] == (5, "undecided", "redo")

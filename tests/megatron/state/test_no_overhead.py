@@ -1,6 +1,7 @@
 """While nothing fails, the GPU runs stock Megatron's kernels, plus asynchronous copies.
 
 The checks for wrong results add kernels of their own, but no wait for the GPU and no collective.
+Only a job that has Megatron's reruns disabled, and waits for its passes anyway, gets one more vote.
 """
 
 import pytest
@@ -57,6 +58,25 @@ def test_the_checks_add_no_wait_and_no_collective(stock, tmp_path, more):
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
         for step in theirs.traces:
             assert waits_and_collectives(ours, step) == waits_and_collectives(theirs, step), step
+
+
+@pytest.mark.chaos
+def test_without_reruns_a_job_that_waits_anyway_adds_one_reduction_of_a_flag(stock, tmp_path):
+    flags = SMALL, LAYOUTS["one expert-parallel group"].flags, "--rerun-mode disabled"
+    options = {"transformer_engine": True, "traces": True}
+    job = run_job(tmp_path, *flags, patches=[pin_before_first_copy], **options)
+    reference = stock(*flags, ranks=2, **options)
+    check_same_bits(job, reference)
+    for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
+        first, *later = theirs.traces
+        assert waits_and_collectives(ours, first) == waits_and_collectives(theirs, first)
+        for step in later:
+            found, usual = waits_and_collectives(ours, step), waits_and_collectives(theirs, step)
+            assert any(
+                found == [*usual[:at], SYNCHRONIZE, it, SYNCHRONIZE, *usual[at:]]
+                for at, it in enumerate(found[1:])
+                if it.writes == ("Int[1]",)
+            ), step
 
 
 def waits_and_collectives(rank, step):

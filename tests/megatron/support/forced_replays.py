@@ -16,6 +16,9 @@ class Forcing:
     def may_wait(self, step):
         return True
 
+    def holds_everywhere(self, fact):
+        return fact
+
     def fires(self, step, rise, *, has_own_code):
         return step in (REPLAYED, REDONE, REDONE_WITH_LOSS)
 

@@ -41,6 +41,7 @@ from everstep.trainer.numerics.culprit import FirstWrong
 from everstep.trainer.numerics.levels import INTERVAL
 from everstep.trainer.numerics.loss_curve import LossCurve
 from everstep.trainer.numerics.rank_result import RankResult
+from everstep.trainer.numerics.trigger import HUGE_RISE
 
 SETTLING_STEPS = 16
 """The number of quiet steps after a spike that the loss curve gets to see one by one."""
@@ -323,7 +324,8 @@ class _Step:
             *(it / LOSS for it in run.losses.values()),
             *(it / level for it in run.norms.values()),
         )
-        has_levels = self.number > self._ranks.plan.resume_step + INTERVAL
+        known = self.number - self._ranks.plan.resume_step - 1
+        has_levels = known >= INTERVAL or (known > 0 and max(readings) >= HUGE_RISE)
         rise = max(readings) * has_levels if math.isfinite(sum(readings)) else math.inf
         return Run(readings, rise, self._has_stranger)
 

@@ -50,7 +50,7 @@ class Script(NamedTuple):
 
 SCRIPTS = {
     "the NaN check": Script(True, "always", "always", "always"),
-    "the NaN check and --rerun-mode disabled": Script(False, "always", "always", "if asked"),
+    "the NaN check and --rerun-mode disabled": Script(False, "always", "always", "always"),
     "no NaN check": Script(False, "always", "measured", "always"),
     "two calls of the model in a forward step": Script(True, "always", "measured", "in vain"),
     "a CUDA graph of the iteration": Script(False, "measured", "measured", "never"),

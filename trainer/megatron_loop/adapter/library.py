@@ -76,6 +76,10 @@ class Library:
         """Return the objects that have, and take, flags such as --train-iters."""
         return [self.arguments()]
 
+    def checks_losses(self) -> bool:
+        """Return whether the job's settings have each microbatch's loss checked for a NaN."""
+        return bool(getattr(self.arguments(), "check_for_nan_in_loss_and_grad", False))
+
     def counters(self) -> Any:
         """Return Megatron's `args` or `TrainState`, whichever counts iterations and samples."""
         from megatron.training import global_vars

@@ -22,6 +22,7 @@ from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.patches import Patch
 from everstep.trainer.megatron_loop.adapter.recomputation.feature import RECOMPUTATION
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
+from everstep.trainer.megatron_loop.adapter.replay.feature import REPLAYS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -44,6 +45,7 @@ _PACKAGES: Final = {
     "reduced_tp": REDUCED_TP,
     "sums": SUMS,
     "recomputation": RECOMPUTATION,
+    "replay": REPLAYS,
 }
 """The features whose code also runs in the hooks of others, by the name of their packages."""
 

@@ -66,6 +66,10 @@ class Replays:
             self._watched_until = step + WATCHED_STEPS
         return step < self._watched_until or self._assignment.config.rerun.has_policy
 
+    def holds_everywhere(self, fact: bool) -> bool:
+        """Return whether all ranks have `fact`."""
+        return "False" not in self._vote(str(fact))
+
     def fires(self, step: int, rise: float, *, has_own_code: bool) -> bool:
         """Return whether a result is worth a replay."""
         # A rerun from a snapshot compares the checksums of one run of the step.

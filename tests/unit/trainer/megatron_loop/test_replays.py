@@ -7,12 +7,17 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
 import pytest
+import torch
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.proofs import Scrutiny
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.adapter.replay.step import Run
+from everstep.trainer.megatron_loop.adapter.features import name_in_bans
+from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
+from everstep.trainer.megatron_loop.adapter.replay.feature import REPLAYS
+from everstep.trainer.megatron_loop.adapter.replay.step import Run, Step
+from everstep.trainer.megatron_loop.rank.error_reports import ends_worker
 from everstep.trainer.megatron_loop.reruns.replays import WATCHED_STEPS, Replays
 from everstep.trainer.numerics.loss_curve import Point, Reading, Rise
 
@@ -124,6 +129,37 @@ def test_no_rank_replays_what_one_of_them_must_not(facts):
 def test_a_rerun_from_a_snapshot_is_not_replayed():
     rank = Job(rerun=Mock(step=20)).ranks[0]
     assert [rank.fires(step, inf, has_own_code=False) for step in (19, 20)] == [True, False]
+
+
+@pytest.mark.parametrize("facts", [(True, True), (True, False), (False, False)])
+def test_ranks_with_different_installations_get_the_same_answer(facts):
+    with ThreadPoolExecutor(2) as threads:
+        assert {*threads.map(Replays.holds_everywhere, Job().ranks, facts)} == {all(facts)}
+
+
+def raised_by_replay(error):
+    with pytest.raises(Exception) as raised:
+        Step.replay(Mock(_replay=Mock(side_effect=error)))
+    return raised.value
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        torch.OutOfMemoryError("CUDA out of memory"),
+        RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED"),
+        MemoryError(),
+        ValueError(),
+    ],
+)
+def test_a_replay_that_raises_or_lacks_memory_costs_only_the_replays(error):
+    raised = raised_by_replay(error)
+    assert not ends_worker(raised) and bug_in(raised).feature == name_in_bans(REPLAYS)
+
+
+def test_a_gpu_that_fails_in_a_replay_is_examined():
+    raised = raised_by_replay(RuntimeError("CUDA error: uncorrectable ECC error encountered"))
+    assert ends_worker(raised) and bug_in(raised) is None
 
 
 def test_a_step_waits_for_the_gpu_only_after_a_sign_of_trouble_or_for_a_policy():

@@ -1,18 +1,20 @@
 """What the tape of a step replays, what it refuses, and which variables a replay gets back."""
 
+import math
 import random
+import sys
 import weakref
 from collections import Counter
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import pytest
 import torch
-from torch import nn
+from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter.replay import own_code
+from everstep.trainer.megatron_loop.adapter.replay import own_code, tape
 from everstep.trainer.megatron_loop.adapter.replay.own_code import OwnCode
 from everstep.trainer.megatron_loop.adapter.replay.state import SMALL_BYTES, State
 from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
@@ -133,6 +135,54 @@ def test_what_a_replay_would_miss_is_an_obstacle_and_trains_as_ever(step, obstac
     torch.manual_seed(0)
     assert all(map(torch.equal, run_schedule(step, Model()), gradients))
     assert recording.obstacle() is obstacle
+
+
+@contextmanager
+def fp8_autocast():
+    manager = SimpleNamespace(is_fp8_enabled=lambda: True)
+    with patch.dict(sys.modules, {tape.ENGINE: SimpleNamespace(FP8GlobalStateManager=manager)}):
+        yield
+
+
+@pytest.mark.parametrize("context", [torch.autograd.graph.save_on_cpu, torch.no_grad, fp8_autocast])
+def test_a_context_that_a_replay_would_lack_is_an_obstacle(context):
+    def step(_, model):
+        with context():
+            return usual(None, model)
+
+    assert recorded(step, is_last=False)[0].obstacle() is Obstacle.IN_CONTEXT
+
+
+def test_the_scripts_hooks_for_saved_tensors_stay_in_force():
+    pack = MagicMock(side_effect=Tensor.detach)
+
+    def step(_, model):
+        with torch.autograd.graph.saved_tensors_hooks(pack, lambda it: it):
+            return usual(None, model)
+
+    recorded(step)
+    with_tape = pack.call_count
+    run_schedule(step, Model())
+    assert pack.call_count == 2 * with_tape > 0
+
+
+def size_of(output):
+    (sizes := Sizes()).add([output])
+    return sum(sizes.sums).item()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_masked_logits_have_no_size_and_hide_no_nan_or_overflow(dtype):
+    logits = [-2.0, 3.0, -math.inf, *[torch.finfo(dtype).min] * 2]
+    assert size_of(torch.tensor(logits, dtype=dtype)) == 5
+    assert size_of(torch.tensor([*logits, math.inf], dtype=dtype)) == math.inf
+    assert math.isnan(size_of(torch.tensor([*logits, math.nan], dtype=dtype)))
+
+
+def test_a_large_output_is_measured_in_pieces(monkeypatch):
+    monkeypatch.setattr(tape, "MEASURED_AT_ONCE", 100)
+    (sizes := Sizes()).add([torch.ones(1, 40, 2)])
+    assert sizes.sums == [20] * 4
 
 
 def test_only_the_last_stage_may_change_its_output_and_then_keeps_its_loss():

@@ -20,8 +20,13 @@ def test_a_small_bucket_rises_against_its_own_median():
 
 @pytest.mark.parametrize("value", [nan, inf])
 def test_only_what_is_not_finite_rises_before_the_medians_are_known(value):
-    levels = levels_after(*[(1, 1)] * (INTERVAL - 1))
-    assert (levels.rise_of((1, 1e9)), levels.rise_of((1, value))) == (0, inf)
+    assert (Levels().rise_of((1, 1e9)), Levels().rise_of((1, value))) == (0, inf)
+
+
+@pytest.mark.parametrize("steps", [1, INTERVAL - 1])
+def test_only_a_huge_rise_counts_until_the_medians_are_warm(steps):
+    levels = levels_after(*[(1, 2)] * steps)
+    assert (levels.rise_of((1, 1999)), levels.rise_of((1, 2000))) == (0, 1000)
 
 
 def test_spikes_and_nans_leave_the_median_alone():

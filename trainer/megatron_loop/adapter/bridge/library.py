@@ -71,6 +71,9 @@ class Bridge(library.Library):
     def training_settings(self) -> list[Any]:
         return [self.state.cfg.train]
 
+    def checks_losses(self) -> bool:
+        return bool(self.state.cfg.rerun_state_machine.check_for_nan_in_loss)
+
     def counters(self) -> Any:
         return self.state.train_state
 

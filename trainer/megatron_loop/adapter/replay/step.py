@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from everstep.health.error_causes import ErrorCause
+from everstep.health.error_causes import OF_ALLOCATION, ErrorCause, device_error
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.replay.generators import ON_HOST, DrawnFrom, Generators
 from everstep.trainer.megatron_loop.adapter.replay.model import Model
@@ -30,6 +30,20 @@ from everstep.trainer.numerics.verdict import SAME_SPIKE, distance
 NOISE: Final = 4
 """How many times further from a replay than the other replay the first run's outputs may be."""
 _OBSTACLES: Final = (None, *Obstacle)
+
+
+@contextmanager
+def _as_own_bug() -> Iterator[None]:
+    """Make an error in a replay cost the job its replays, since the script ran without any."""
+    try:
+        yield
+    except Exception as error:
+        if OF_ALLOCATION.search(repr(device_error(error))):
+            # With that error as its cause or in its text, this one would count as the job's.
+            raise AssertionError("A replay needs more memory than is free") from None
+        if classify(error)[0] is not ErrorCause.SCRIPT:
+            raise
+        raise AssertionError(f"A replay has raised {error!r}") from error
 
 
 class Run(NamedTuple):
@@ -124,6 +138,7 @@ class Step:
         self.why_impossible = obstacle.value if (obstacle := _OBSTACLES[int(worst)]) else ""
         """A clause that says why no rank may call `replay`, or ""."""
 
+    @_as_own_bug()
     def replay(self) -> Run:
         """Run the passes again, and leave no trace of that."""
         run, outputs = self._replay()
@@ -133,6 +148,7 @@ class Step:
         self._outputs.append(outputs)
         return run
 
+    @_as_own_bug()
     def redo(self) -> str:
         """Replace the first run after two replays, or return a clause that says why it stays.
 
@@ -200,7 +216,7 @@ class Step:
         }
         # On fewer replicas, the audit of the step's samples must see the run that has read them.
         audited = patch.dict(vars(audit.current)) if audit.current else nullcontext()
-        with audited, self._local.unchecked() as norms, _as_own_bug():
+        with audited, self._local.unchecked() as norms:
             reports = recording.schedule(**recording.arguments | replaced)
         return Measured.read(sizes, norms), reports
 
@@ -219,14 +235,3 @@ def _largest(*values: float) -> list[float]:
     shared = torch.tensor(values, dtype=torch.float64, device="cuda")
     dist.all_reduce(shared, dist.ReduceOp.MAX)
     return shared.tolist()
-
-
-@contextmanager
-def _as_own_bug() -> Iterator[None]:
-    """Make an error in a replay cost the job its replays, since the script ran without any."""
-    try:
-        yield
-    except Exception as error:
-        if classify(error)[0] is not ErrorCause.SCRIPT:
-            raise
-        raise AssertionError(f"A replay has raised {error!r}") from error

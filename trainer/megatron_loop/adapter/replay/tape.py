@@ -7,6 +7,7 @@ the tape only notes an `Obstacle`.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, is_dataclass
@@ -25,6 +26,11 @@ LARGE: Final = 1 << 20
 """The bytes from which a mask or a loss function is too large to keep for each microbatch."""
 MOST_NODES: Final = 1000
 """The size of an autograd graph beyond which it has more than a loss function."""
+MASKED: Final = -1e38
+"""The output up to which a logit is masked, by -inf or by the lowest number of its type."""
+MEASURED_AT_ONCE: Final = 32 << 20
+"""The bytes of an output that are copied at a time, since logits may take gigabytes."""
+ENGINE: Final = "transformer_engine.pytorch.module.base"
 
 ForwardStep = Callable[..., tuple[Any, Any]]
 
@@ -37,6 +43,7 @@ class Obstacle(Enum):
     CHANGED_INPUT = "an input of the model is changed in place"
     BYPASSED = "the loss depends on the weights by another way than the model's output"
     CHANGED_OUTPUT = "forward_step changes the model's output"
+    IN_CONTEXT = "the model is called under no_grad, hooks for saved tensors or an FP8 autocast"
     NOT_ONE_CALL = "forward_step does not call the model exactly once"
     OTHER_SCHEDULE = "the step does more than run Megatron's usual schedule once"
 
@@ -92,10 +99,14 @@ class Sizes:
         self.elements = 0
 
     def add(self, outputs: list[Tensor]) -> None:
-        """Add the sum of the absolute values of each output."""
+        """Add the sum of the absolute values of each output, but for the masked ones."""
         for output in outputs:
             wide = None if output.itemsize >= 4 else torch.float32
-            self.sums.append(torch.linalg.vector_norm(output.detach(), 1, dtype=wide))
+            masked = max(MASKED, torch.finfo(output.dtype).min)
+            self.sums += (
+                torch.linalg.vector_norm(torch.threshold(it, masked, 0), 1, dtype=wide)
+                for it in _pieces_of(output.detach())
+            )
             self.elements += output.numel()
 
 
@@ -195,6 +206,8 @@ class Tape:
         return forward_step
 
     def _enter(self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if not self._obstacle and _is_in_other_context():
+            self.give_up(Obstacle.IN_CONTEXT)
         if self._obstacle:
             self._calls.append(None)
             return
@@ -262,6 +275,25 @@ class Tape:
             entry.loss = function, kept
             self._spend(kept.size)
         return result
+
+
+def _is_in_other_context() -> bool:
+    """Return whether a context that a replay lacks changes what the model computes or keeps."""
+    engine = getattr(sys.modules.get(ENGINE), "FP8GlobalStateManager", None)
+    if engine and (engine.is_fp8_enabled() or engine.is_fp8_calibration()):
+        return True
+    try:
+        # This fails under such hooks, for which torch has no public query.
+        with torch.autograd.graph.disable_saved_tensors_hooks(""):
+            return not torch.is_grad_enabled()
+    except RuntimeError:
+        return True
+
+
+def _pieces_of(tensor: Tensor) -> tuple[Tensor, ...]:
+    if (size := _bytes(tensor)) <= MEASURED_AT_ONCE:
+        return (tensor,)
+    return tensor.chunk(size // MEASURED_AT_ONCE + 1, tensor.shape.index(max(tensor.shape)))
 
 
 def _keep_gradient(gradients: dict[int, Tensor], number: int, gradient: Tensor | None) -> None:

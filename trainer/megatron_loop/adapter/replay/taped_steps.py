@@ -2,7 +2,8 @@
 
 The ranks must agree on that before the update, which takes a wait for the GPU. Megatron's rerun
 state machine has one at this very place, to learn whether any rank wants a rerun, and one flag does
-for both. With `--rerun-mode disabled` there is none, so a step is recorded only if it `may_wait`.
+for both. With `--rerun-mode disabled` there is none, but most jobs wait for the passes before the
+update all the same, to check or to clip the gradients. Any other records a step only if `may_wait`.
 """
 
 from __future__ import annotations
@@ -36,6 +37,9 @@ class Handler(Protocol):
     def may_wait(self, step: int) -> bool:
         """Return whether `step` is worth a wait for the GPU. All ranks must say the same."""
 
+    def holds_everywhere(self, fact: bool) -> bool:
+        """Return whether all ranks, which must all ask, have `fact`. This needs no GPU."""
+
     def fires(self, step: int, rise: float, *, has_own_code: bool) -> bool:
         """Return whether this rank wants a replay for the `rise` of its own result."""
 
@@ -56,6 +60,7 @@ class TapedSteps:
         self._optimizer: Any = None
         self._most_bytes = 0
         self._is_possible = self._may_overflow = False
+        self._waits_anyway: bool | None = None
         self._recording: Recording | None = None
         """The latest run of the passes, until the ranks have agreed on it."""
 
@@ -95,8 +100,8 @@ class TapedSteps:
         machine = get_rerun_state_machine()
         mode = machine.get_mode().name
         has_wait = mode == "VALIDATE_RESULTS" and machine.state.name == "INITIAL_RUN"
-        is_taped = has_wait or (mode == "DISABLED" and self._handler.may_wait(step))
-        if not is_taped or args or given.get("forward_only"):
+        is_usual = not (args or given.get("forward_only"))
+        if not (is_usual and (has_wait or (mode == "DISABLED" and self._may_wait(step, given)))):
             return schedule(*args, **given)
         recording = self._record(step, schedule, given)
         # The second run of a script's own `train_step` adds to the gradients of its first.
@@ -106,6 +111,13 @@ class TapedSteps:
         if not has_wait:
             self._judge(recording, has_request=False)
         return recording.reports
+
+    def _may_wait(self, step: int, given: dict[str, Any]) -> bool:
+        if self._waits_anyway is None:
+            is_by_flags = _flags_make_host_wait(_as_list(given["model"])[0].ddp_config)
+            # What is installed may differ between nodes.
+            self._waits_anyway = is_by_flags or self._handler.holds_everywhere(_clips_on_host())
+        return self._waits_anyway or self._handler.may_wait(step)
 
     def _record(self, step: int, schedule: Callable[..., Any], given: dict[str, Any]) -> Recording:
         chunks = _as_list(given["model"])
@@ -150,6 +162,26 @@ def _can_replay(model: list[Any]) -> bool:
     graphs = (getattr(flags, f"cuda_graph_{name}", "") for name in ("impl", "scope"))
     is_one_graph = any("full_iteration" in str(it) for it in graphs)
     return not is_one_graph and all(isinstance(it, DistributedDataParallel) for it in model)
+
+
+def _flags_make_host_wait(ddp_config: Any) -> bool:
+    """Return whether a setting makes Megatron read a result of the passes before the update."""
+    flags = library.current().arguments()
+    return any(
+        (
+            library.current().checks_losses(),
+            ddp_config.check_for_nan_in_grad,
+            ddp_config.check_for_large_grads,
+            *(getattr(flags, name, False) for name in ("fp16", "log_num_zeros_in_grad")),
+        )
+    )
+
+
+def _clips_on_host() -> bool:
+    """Return whether Megatron reads the gradient norm, as it then does even without clipping."""
+    from megatron.core.optimizer import clip_grads
+
+    return getattr(clip_grads, "multi_tensor_scale_tensor_impl", None) is None
 
 
 def _spare_bytes() -> int:
