@@ -16,7 +16,11 @@ from everstep.elastic.protocol.journal import (
     requests,
     training,
 )
-from everstep.elastic.protocol.journal.earlier_releases import RetiredEntry, is_retired
+from everstep.elastic.protocol.journal.earlier_releases import (
+    RetiredEntry,
+    in_current_form,
+    is_retired,
+)
 from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
 
 SUBJECTS: Final = (job, failures, recovery, checkpoints, training, requests)
@@ -56,6 +60,7 @@ def entry_from_json(fields: Mapping[str, Any]) -> JournalEntry:
 
     Raises msgspec.ValidationError if a field is missing or has the wrong type.
     """
+    fields = in_current_form(fields)
     event = fields.get("event")
     if is_retired(fields):
         return msgspec.convert({"at": fields.get("at"), "name": event}, RetiredEntry)

@@ -14,6 +14,8 @@ from everstep.elastic.protocol.journal.encoding import (
 from everstep.elastic.protocol.journal.entry import JournalEntry, UnknownEntry
 from everstep.elastic.protocol.journal.job import DamagedFileEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import RunningEntry
+from everstep.elastic.protocol.journal.training import GpusBlamedEntry
+from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_journal
 from everstep.elastic.run_files.tail import Tail
 
@@ -112,6 +114,18 @@ def test_the_lines_of_released_versions_are_read_with_their_values(fields):
 def test_the_start_of_the_first_release_has_the_first_format():
     start = {"at": 1.0, "event": "start", "job": "demo", "workers": 8}
     assert entry_from_json(start) == StartEntry(at=1.0, job="demo", format=1, workers=8)
+
+
+def test_a_gpu_that_release_0_9_has_blamed_alone_stays_blamed(tmp_path):
+    error = {"at": 2.0, "event": "error_counted", "seen_at": 1.0, "share": 0.5, "is_exact": True}
+    lines = [
+        error | {"anomaly": "2.4.0", "gpus": ["a/0"], "has_repeated": False, "is_huge": True},
+        error | {"anomaly": "5.6.0", "gpus": ["a/1"], "has_repeated": True, "is_huge": True},
+        error | {"anomaly": "8.9.0", "gpus": ["a/2", "b/0"], "has_repeated": True, "is_huge": True},
+    ]
+    (tmp_path / "journal.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    blame = GpusBlamedEntry(at=2.0, anomaly="5.6.0", seen_at=1.0, gpus=("a/1",), is_on_trial=False)
+    assert read_brief_journal(tmp_path)[:2] == ([blame], [])
 
 
 def test_a_file_name_that_is_not_utf8_is_written():
