@@ -80,9 +80,9 @@ class PendingRerun:
     is_explained: bool = False
     """Whether that run's cause is known, so that a normal rerun has nothing to add."""
     control: tuple[DeviceId, ...] = ()
-    """Other GPUs without which the job has the same smaller layout as without the suspects."""
+    """Other GPUs that may sit out instead, for the same smaller layout as without the suspects."""
     is_control: bool = False
-    """Whether those sit out instead, so that the suspects meet that layout's random numbers."""
+    """Whether they do, so that the suspects meet that layout's random numbers."""
     proven: tuple[DeviceId, ...] = ()
     """The GPUs that a replay of the step has proven wrong. Any that still train are needed."""
 
@@ -90,6 +90,11 @@ class PendingRerun:
     def tests_gpus(self) -> bool:
         """Whether the step was to run without some GPUs, whose workers may have ended since."""
         return bool(self.suspects) or self.has_moved
+
+    @property
+    def is_second_run(self) -> bool:
+        """Whether the step has gone wrong only once, for an unknown reason."""
+        return self.failures == 1 and not self.is_explained
 
     @property
     def sitting_out(self) -> frozenset[DeviceId]:

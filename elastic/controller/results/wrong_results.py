@@ -120,7 +120,9 @@ class WrongResults:
             last, failures=last.failures + 1, has_moved=False, is_control=False
         )
         if last.lacks_control and anomaly.is_open and not suspects:
-            return dataclasses.replace(again, is_control=True)
+            return dataclasses.replace(
+                again, control=self._control_after(plan, last), is_control=True
+            )
         if last.has_moved and (remaining := suspects.intersection(last.untested)):
             return self._without(remaining, again, plan, now)
         rerun = dataclasses.replace(rerun, failures=again.failures)
@@ -167,16 +169,23 @@ class WrongResults:
     def _control_for(
         self, part: set[DeviceId], plan: Plan, rerun: PendingRerun
     ) -> tuple[DeviceId, ...]:
-        """Return the GPUs to leave out so that the job is as small as without `part`, if it can."""
+        """Return the GPUs that may sit out instead of `part`, with its groups left as they are."""
         full = {member.device for _, member in plan.whole_placement}
         groups = groups_of(plan, self._job.shape, full)
-        count = sum(len(group) for group in groups if not part.isdisjoint(group))
+        others = [device for group in groups if part.isdisjoint(group) for device in group]
+        count = len(full) - len(others)
         # If the suspects take turns, those that `plan` lacks return for the run without `part`.
-        others = [member.device for member in rerun.suspects]
-        others += [device for group in groups if part.isdisjoint(group) for device in group]
-        if not part <= full or count > len(others):
+        room = max(len(groups[0]), len(others) + len(rerun.suspects))
+        if not part <= full or count > room:
             return ()
-        return tuple(sorted(others[:count]))
+        # Spares and the GPUs of guests come first, since any that is left might replace a suspect.
+        return *sorted(set(self._job.members.devices) - full), *others[:count]
+
+    def _control_after(self, plan: Plan, rerun: PendingRerun) -> tuple[DeviceId, ...]:
+        """Return the GPUs to leave out so that the suspects are needed for the size of `plan`."""
+        placed = {member.device for member in plan.members}
+        idle_first = sorted(rerun.control, key=lambda device: device in placed)
+        return tuple(idle_first[: len(self._job.members.devices) - len(placed)])
 
     def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
         """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""

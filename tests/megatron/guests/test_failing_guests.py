@@ -180,12 +180,13 @@ def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_pa
         (8, "undecided", "redo", None),
         (8, "transient", "continue", None),
         (12, "undecided", "redo", None),
+        (12, "undecided", "redo", None),
         (12, "undecided", "redo", GUESTS_GPU),
         (12, "persistent", "fence", GUESTS_GPU),
     ]
     assert "guest" not in job.entries("anomaly")[0]["reason"]
     assert devices_blamed(job) == [LOST, GUESTS_GPU] and not job.entries("guests_refused")
-    assert degrees(job) == [[2, 2], *[[2, 1]] * 4, [2]]
+    assert degrees(job) == [[2, 2], *[[2, 1]] * 5, [2]]
     check(job, LONG)
 
 
@@ -194,10 +195,10 @@ def test_a_step_is_repeated_on_other_gpus_without_the_guest(check, tmp_path):
     loss, faults = kill(1, "forward", replica=2), [wrong(4, persistent=True)]
     job = run(tmp_path, flags, gpus=6, nodes=1, loss=loss, faults=faults)
 
-    *reruns, last = (each[:3] for each in anomalies(job))
-    assert ({*reruns}, last) == ({(4, "undecided", "redo")}, (4, "persistent", "fence"))
-    # The guest's GPU stands in for the one suspect.
-    assert degrees(job)[:5] == [[2, 2, 2], *[[2, 2, 1]] * 3, [2, 2]]
+    found = [each[:3] for each in anomalies(job)]
+    assert found == [*[(4, "undecided", "redo")] * 5, (4, "persistent", "fence")]
+    # The guest's GPU stands in for the one suspect, which then fails in that layout too.
+    assert degrees(job) == [[2, 2, 2], *[[2, 2, 1]] * 3, *[[2, 2]] * 3]
     assert sorted(devices_blamed(job)) == ["node0/0", "node0/4"]
     check(job, flags, ranks=6)
 

@@ -1,8 +1,9 @@
 """Traces a NaN in a reduced-TP guest replica to one of its GPUs.
 
 Megatron cannot rerun a step in a guest, so the controller repeats it in a new plan, in which the
-guest records checksums. If these point to one GPU, the full replicas then run the step without it.
-Otherwise the reduced TP degree may be the cause, so no GPU is blamed and guests are given up.
+guest records checksums. If these point to one GPU, and again in a third run, the full replicas run
+the step without it. If they point to several, the reduced TP degree may be the cause, so no GPU is
+blamed and guests are given up.
 The full replicas diagnose a NaN that no check rejects, for which the guest tells them its result.
 """
 
@@ -45,6 +46,7 @@ class GuestReruns:
         self._culprits = Culprits(assignment, watch, votes)
         rerun = assignment.plan.pending_rerun
         self._repeated = rerun.step if rerun else -1
+        self._is_second_run = rerun is not None and rerun.is_second_run
         # A guest does not know when the full replicas need its norms, and they cost it little.
         self._local = LocalResults(is_measured=lambda _: True)
         self._began = 0.0
@@ -86,6 +88,9 @@ class GuestReruns:
         found = self._culprits.narrow(AnomalyKind.NAN, rejecting)
         if len(found.members) > 1:
             raise GuestUnfit(f"Megatron rejected a guest's result in a rerun; {found.evidence}")
+        if self._is_second_run and self._watch.step == self._repeated:
+            # Noise that no snapshot has may cause a NaN twice.
+            self._report(Suspects((), "the rerun was wrong too, so the step is repeated"))
         self._report(found)
 
     def _report(self, found: Suspects) -> NoReturn:

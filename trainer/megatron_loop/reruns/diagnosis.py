@@ -121,8 +121,7 @@ class _Case:
     def needs_third_run(self) -> bool:
         """Whether a recovery alone, or noise that no snapshot has, may end an error seen twice."""
         # Without snapshots, this run and the next begin at the same checkpoint anyway.
-        is_second = self.run.takes_snapshots and self.rerun.failures == 1
-        return is_second and not (self.has_tried_to_move or self.rerun.is_explained)
+        return self.run.takes_snapshots and self.rerun.is_second_run and not self.has_tried_to_move
 
     @property
     def has_tried_to_move(self) -> bool:
@@ -170,6 +169,12 @@ _IF_NORMAL: Final = (
         "fewer replicas may draw other random numbers, so the suspects try these too",
     ),
     _Row(
+        lambda case: case.rerun.has_moved and case.rerun.is_control,
+        Diagnosis.UNDECIDED,
+        Remedy.CONTINUE,
+        "fewer replicas may draw other random numbers, and the suspects got no rank to try these",
+    ),
+    _Row(
         lambda case: case.rerun.has_moved and case.is_layout_likelier,
         Diagnosis.UNDECIDED,
         Remedy.CONTINUE,
@@ -179,14 +184,14 @@ _IF_NORMAL: Final = (
         lambda case: case.rerun.has_moved and not case.rerun.untested,
         Diagnosis.PERSISTENT,
         Remedy.FENCE,
-        "the result was wrong twice on the same GPUs, and correct on other GPUs",
+        "the result was wrong repeatedly on the same GPUs, and correct on other GPUs",
         _Case.absent,
     ),
     _Row(
         lambda case: case.rerun.has_moved,
         Diagnosis.PERSISTENT,
         Remedy.CONTINUE,
-        "the result was wrong twice on the same GPUs, and correct without some of them",
+        "the result was wrong repeatedly on the same GPUs, and correct without some of them",
         _Case.absent,
     ),
     _Row(

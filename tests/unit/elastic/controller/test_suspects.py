@@ -3,6 +3,7 @@
 import pytest
 from megatron_stage import MegatronStage, shape_of
 
+from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -102,6 +103,34 @@ def test_part_of_the_suspects_is_banned_until_a_later_test_blames_others(success
     assert not job.bans
     requeued = Job(job.shape, spares=2, earlier=job)
     assert requeued.bans == [("node0/2, node0/3", False)]
+
+
+@pytest.mark.parametrize("successors", [False, True])
+@pytest.mark.parametrize(
+    ("replicas", "per_node", "across_nodes"),
+    [(2, 4, True), (2, 8, False), (4, 4, False), (4, 4, True), (4, 8, False)],
+)
+@pytest.mark.parametrize(("lost", "count"), [(0, 1), (0, 4), (1, 1), (1, 2), (2, 1), (2, 2)])
+def test_suspects_get_ranks_in_the_layout_that_was_normal_without_them(
+    lost, count, replicas, per_node, across_nodes, successors
+):
+    guests = GuestRules(degrees=(1, 2, 3, 4), always=True)
+    shape = shape_of(4, replicas=replicas, batch=48, across_nodes=across_nodes, guests=guests)
+    job = Job(shape, per_node=per_node, successors=successors)
+    job.commit(4)
+    for device in job.devices[::-1][:lost]:
+        job.kill(device)
+        job.answer()
+        job.run()
+    assert bool(job.plan.guests) == bool(lost)
+    suspects = tuple(job.ranks[:count])
+    job.moves(20, suspects)
+    without = job.plan
+    assert without.pending_rerun.lacks_control
+
+    job.finds(20, Diagnosis.UNDECIDED, Remedy.REDO)
+    assert job.plan.members.issuperset(suspects)
+    assert (len(job.ranks), job.plan.batch_split) == (len(without.members), without.batch_split)
 
 
 def test_gpu_that_stands_in_is_not_banned_for_one_proof():

@@ -137,6 +137,12 @@ def test_a_replica_is_suspect_only_if_it_alone_may_explain_the_nan(broken, expec
             "redo",
             id="other random numbers",
         ),
+        pytest.param(
+            1.0,
+            replace(MOVED, has_same_layout=False, control=(B[0].device,), is_control=True),
+            "continue",
+            id="suspects idle in their own run",
+        ),
     ],
 )
 def test_gpus_are_removed_only_if_others_get_a_normal_result_alike(norm, rerun, expected):
