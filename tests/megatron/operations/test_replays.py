@@ -12,9 +12,9 @@ from tests.megatron.support.bridge_jobs import STOCK, run_recipe
 from tests.megatron.support.flags import MTP, RECOMPUTED, TP2, VIRTUAL
 from tests.megatron.support.forced_replays import force_replays, replays_of
 from tests.megatron.support.installation import PLAIN
-from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 from tests.megatron.support.layouts import EXPERTS
-from tests.megatron.support.reruns import wrong
+from tests.megatron.support.reruns import anomalies, wrong
 
 LIVELY = PROGRAMS / "pretrain_lively.py"
 SHORT = "--train-iters 7 --eval-iters 0"
@@ -106,3 +106,36 @@ def test_a_redo_leaves_no_nan_in_fp8_scales_expert_biases_or_logged_losses(stock
     assert [it["diagnosis"] for it in job.entries("anomaly")] == ["transient"] * 2
     assert len(job.processes) == 1
     assert logged_lines(job.run.directory / "logs") == logged_lines(reference.folder)
+
+
+@pytest.mark.chaos
+def test_masked_logits_cause_no_replay_and_hide_no_error(stock, tmp_path):
+    options = {"script": PROGRAMS / "pretrain_masked.py"}
+    fault = kill(4, "forward", kind="spike", args={"factor": 1e6, "gradients_only": True})
+    job = run_job(tmp_path, *TINY, gpus=1, faults=[fault], **options)
+    check_same_bits(job, stock(*TINY, ranks=1, **options))
+    assert anomalies(job) == [(4, "transient", "redo", "node0/0")], job.run.output
+    # Six steps, two replays and a redo have two microbatches each.
+    assert len((tmp_path / "calls").read_text()) == 2 * (6 + 3)
+
+
+def exhaust_memory_in_replays():
+    """A patch: no replay has the GPU memory for its passes."""
+    import torch
+
+    from everstep.trainer.megatron_loop.adapter.replay.tape import Tape
+
+    def forward_step(*_):
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB.")
+
+    Tape.player = lambda *_, **__: forward_step
+
+
+@pytest.mark.chaos
+def test_a_job_whose_replays_lack_memory_trains_on_without_them(stock, tmp_path):
+    flags = *TINY, "--rerun-mode disabled"
+    patches = [force_replays, exhaust_memory_in_replays]
+    job = run_job(tmp_path, *flags, gpus=1, patches=patches, options="--max-restarts 0")
+    check_same_bits(job, stock(*flags, ranks=1))
+    assert [it["feature"] for it in job.entries("bans")[-1]["bans"]] == ["replays inside a step"]
+    assert not job.entries("failure")
