@@ -265,7 +265,10 @@ def shrink_checksum_buffers():
 
 
 @pytest.mark.chaos
-def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(stock, tmp_path):
+@pytest.mark.parametrize("has_checks", [False, True])
+def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(
+    stock, tmp_path, has_checks
+):
     count = 50
     flags = SMALL, TUNED, f"--train-iters {4 * count + 5} --eval-iters 0 --num-layers 1"
     flags += ("--global-batch-size 2 --micro-batch-size 1",)
@@ -275,7 +278,7 @@ def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(s
         *flags,
         "--tensorboard-dir curves --num-workers 1",
         faults=faults,
-        settings=[NO_FLAPPING, NO_CHECKS],
+        settings=[NO_FLAPPING] if has_checks else [NO_FLAPPING, NO_CHECKS],
         patches=[note_processes, shrink_checksum_buffers],
         transformer_engine=True,
     )
@@ -284,9 +287,9 @@ def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(s
     notes = max(notes_of(job), key=len)
     assert notes[-1]["generation"] == count + 1
     assert len({buffer for note in notes for buffer in note["buffers"]}) == 3
-    assert max(line["peak_memory_bytes"] for line in job.run.steps) < 1.02 * max(
-        rank.peak_bytes for rank in reference.ranks
-    )
+    # The checks' working memory is a third of this tiny model's.
+    most = 1.02 * max(rank.peak_bytes for rank in reference.ranks) + has_checks * (96 << 10)
+    assert max(line["peak_memory_bytes"] for line in job.run.steps) < most
     alike = [note for note in notes if note["steps"] == 3]
     for name, slack in ("gpu", 0), ("host", 16 << 20), ("descriptors", 0), ("threads", 0):
         held = [note[name] for note in alike]
