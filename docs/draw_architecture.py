@@ -38,11 +38,16 @@ text { font-family: system-ui, -apple-system, "Segoe UI", Roboto, sans-serif; fo
 .hatch { stroke: #b3261e; stroke-width: 1.5; opacity: 0.5; }
 .empty { fill: url(#hatch); stroke: #b3261e; stroke-dasharray: 4 3; }
 .arrow { fill: none; opacity: 0.75; } .head { fill: #59636e; }
+.pure { fill: #dafbe1; stroke: #4ac26b; } .partly { fill: #ffffff; stroke: #4ac26b; }
+.shell { fill: #ffffff; stroke: #afb8c1; } .link { fill: none; stroke: #59636e; opacity: 0.8; }
+.wide { fill: none; stroke: #59636e; stroke-width: 3; }
 @media (prefers-color-scheme: dark) {
 .ink { fill: #e6edf3; } .dim { fill: #9198a1; }
 .canvas { fill: #0d1117; } .card { fill: #161b22; stroke: #3d444d; }
 .level { stroke: #9198a1; } .hatch { stroke: #ff8a80; } .empty { stroke: #ff8a80; }
 .head { fill: #9198a1; }
+.pure { fill: #12361f; stroke: #2ea043; } .partly { fill: #0d1117; stroke: #2ea043; }
+.shell { fill: #0d1117; stroke: #656c76; } .link { stroke: #9198a1; } .wide { stroke: #9198a1; }
 }
 """
 
@@ -174,16 +179,6 @@ PANELS = {
 }
 HEIGHT = PANELS[DETAIL].y + PANELS[DETAIL].height + MARGIN
 
-STYLE = """<style>
-.pure { fill: #dafbe1; stroke: #4ac26b; } .partly { fill: #ffffff; stroke: #4ac26b; }
-.shell { fill: #ffffff; stroke: #afb8c1; } .link { fill: none; stroke: #59636e; opacity: 0.8; }
-.wide { fill: none; stroke: #59636e; stroke-width: 3; }
-@media (prefers-color-scheme: dark) {
-.pure { fill: #12361f; stroke: #2ea043; } .partly { fill: #0d1117; stroke: #2ea043; }
-.shell { fill: #0d1117; stroke: #656c76; } .link { stroke: #9198a1; } .wide { stroke: #9198a1; }
-}
-</style>"""
-
 Imports = Mapping[str, set[str]]
 """The packages that each package imports."""
 
@@ -213,7 +208,6 @@ def drawing() -> str:
 
 
 def _body(files: Mapping[str, Sequence[str]], imports: Imports) -> Iterator[str]:
-    yield STYLE
     yield text(MARGIN, 34, "The packages of everstep", "title ink")
     yield text(MARGIN, 58, "An arrow is an import. Arrows implied by others are omitted.", "dim")
     yield from _legend()
