@@ -6,11 +6,11 @@ import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.results import bit_differences
-from tests.megatron.state.test_fp8 import DELAYED, GATHER, MXFP8
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.bridge_jobs import STOCK, run_recipe
 from tests.megatron.support.flags import MTP, RECOMPUTED, TP2, VIRTUAL
 from tests.megatron.support.forced_replays import force_replays, replays_of
+from tests.megatron.support.fp8 import DELAYED, GATHER, MXFP8
 from tests.megatron.support.installation import PLAIN
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 from tests.megatron.support.layouts import EXPERTS

@@ -2,18 +2,11 @@
 
 import pytest
 
-from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support import PROGRAMS
+from tests.megatron.support.fp8 import BLOCKWISE, CURRENT, DELAYED, GATHER, MXFP8
 from tests.megatron.support.jobs import check_in_place, check_same_bits, kill, run_job
 
-FP8 = f"""{SMALL} {TUNED} --global-batch-size 4 --micro-batch-size 1 --num-layers 1 --train-iters 5
---eval-interval 2 --fp8-format hybrid"""
-DELAYED = f"{FP8} --fp8-recipe delayed --fp8-amax-history-len 16 --fp8-amax-compute-algo max"
-CURRENT = f"{FP8} --fp8-recipe tensorwise"
-BLOCKWISE = f"{FP8} --fp8-recipe blockwise --ffn-hidden-size 256"
-MXFP8 = f"{FP8} --fp8-recipe mxfp8 --seq-length 32 --max-position-embeddings 32"
 NVFP4 = "--fp4-format e2m1 --fp4-param-gather"
-GATHER = "--fp8-param-gather"
 PRECISION_AWARE = "--use-precision-aware-optimizer"
 JOBS = {
     "delayed": DELAYED,
