@@ -52,7 +52,7 @@ def test_a_nan_in_a_guest_is_traced_to_one_of_its_gpus(tmp_path):
     )
 
     check_removed_alone(job, faults)
-    assert guests.degrees(job)[:4] == [[3, 3], [3, 2], [3, 2], [3]]
+    assert guests.degrees(job)[:5] == [[3, 3], [3, 2], [3, 2], [3, 2], [3]]
 
 
 @pytest.mark.chaos
