@@ -82,7 +82,9 @@ def losses(job):
 @pytest.mark.parametrize("pool", ["subprocess", chaos("fork", "fork")])
 def test_surviving_rank_keeps_its_kernels_and_can_still_compile(stock, run_compiled, pool):
     fault = kill(3, "backward", replica=1, heal_at_step=0)
-    job, passes = run_compiled(*TINY, RELU, gpus=2, fault=fault, TORCHINDUCTOR_WORKER_START=pool)
+    # If compiling takes long, the job would otherwise train on without the replica meanwhile.
+    options = {"settings": ["parallel.min_replicas=2"], "TORCHINDUCTOR_WORKER_START": pool}
+    job, passes = run_compiled(*TINY, RELU, gpus=2, fault=fault, **options)
     assert built_kernels(job) == 1
     assert [processes(passes, gpu) for gpu in (0, 1)] == [1, 2]
     cold = new_graphs(passes, 0)[0]
