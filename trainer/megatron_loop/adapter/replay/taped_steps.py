@@ -70,7 +70,7 @@ class TapedSteps:
         if self._first_step is None:
             # The first step still builds caches, CUDA graphs and the optimizer's state.
             self._first_step = step
-            self._is_possible = _can_replay(given["model"])
+            self._is_possible = _can_replay(_as_list(given["model"]))
             self._may_overflow = bool(getattr(library.current().arguments(), "fp16", False))
         elif self._is_possible and (schedule := given.get("forward_backward_func")):
             self._optimizer = given["optimizer"]
