@@ -78,6 +78,8 @@ def test_single_node_replaces_a_lost_one_and_its_cancellation_costs_only_that_no
 
     slurm(EVERSTEP, "stop", job.run_dir, "--save")
     assert ends(slurm, job, main) == ("FAILED", "18:0", "0"), job.logs()
+    # Slurm lists a cancelled job as COMPLETING until its last process has ended.
+    until(lambda: not singles(slurm, main, "COMPLETING"), job.logs)
     assert singles(slurm, main, "all") == singles(slurm, main, "CANCELLED") == [first, second]
     assert not job.entries("restart")
     assert not any(each["steps"] for each in job.entries("taken_back"))
