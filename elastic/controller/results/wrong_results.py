@@ -175,8 +175,8 @@ class WrongResults:
         others = [device for group in groups if part.isdisjoint(group) for device in group]
         count = len(full) - len(others)
         # If the suspects take turns, those that `plan` lacks return for the run without `part`.
-        room = max(len(groups[0]), len(others) + len(rerun.suspects))
-        if not part <= full or count > room:
+        most = max(len(groups[0]), len(others) + len(rerun.suspects))
+        if not part <= full or count > most:
             return ()
         # Spares and the GPUs of guests come first, since any that is left might replace a suspect.
         return *sorted(set(self._job.members.devices) - full), *others[:count]
