@@ -96,6 +96,7 @@ async def stored_status(
     hosts = {f"node{node.node}": node.host for node in snapshot.nodes if node.host}
     return JobStatus(
         job=job,
+        name=job,
         condition=condition,
         since=None,
         reason=reason,

@@ -152,16 +152,29 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
         return Urgency.NOW, " ".join((remedy, *others, f"Then {_LAUNCH}."))
     if was_stopped_by_user(status):
         return Urgency.NONE, f"A user has stopped the job. To continue, {_LAUNCH}."
-    is_overdue = status.since is not None and now - status.since > REQUEUE_SECONDS
+    chores = list(_lost_hardware(status))
+    if status.failed_saves:
+        chores.append(_REPAIR_STORAGE)
+    # The store does not say when a job has ended.
+    ended_at = status.last_commit_at if status.since is None else status.since
+    is_overdue = ended_at is not None and now - ended_at > REQUEUE_SECONDS
+    if ended_at is not None and not (is_overdue or chores) and _has_saved_all(status):
+        # Dashboards keep showing the last advice of a job that has ended.
+        return Urgency.NONE, (
+            "The job has saved its state, and waits for its next launch. "
+            f"If that takes over an hour, ask {_SCHEDULER} why."
+        )
     restart = (
         "The job is unfinished, and has not been started again. "
         f"Ask {_SCHEDULER} why. If it is not queued, {_LAUNCH}."
     )
-    chores = list(_lost_hardware(status))
-    if status.failed_saves:
-        chores.append(_REPAIR_STORAGE)
-    chores.append(restart)
-    return Urgency.NOW if is_overdue else Urgency.SOON, " ".join(chores)
+    return Urgency.NOW if is_overdue else Urgency.SOON, " ".join((*chores, restart))
+
+
+def _has_saved_all(status: JobStatus) -> bool:
+    """Return whether an ended job has lost no step, like one that is preempted while it starts."""
+    saved = (step for step in (status.checkpoint, status.snapshot_on_disk) if step is not None)
+    return status.condition is Condition.SAVED or max(saved, default=-1) >= status.step
 
 
 def _last_stop(status: JobStatus) -> Incident | None:

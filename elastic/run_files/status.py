@@ -75,6 +75,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """
 
     job: str
+    name: str
+    """The name under which the run is shown: its folder's, unless the user has named the job."""
     condition: Condition
     since: float | None
     """The Unix time at which the job's current condition began."""
@@ -219,6 +221,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     ready = sum(map(len, stats.ready.values()))
     return JobStatus(
         job=stats.job,
+        name=stats.job,
         condition=condition,
         since=since,
         reason=reason,

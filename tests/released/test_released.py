@@ -77,7 +77,7 @@ def test_status_and_report_read_a_stored_run(stored, tmp_path):
     assert len(status["incidents"]) == len(summary["failures"])
     reported = everstep("report", run, "--output", tmp_path / "report.html")
     assert reported.exit_code == 0, reported.output
-    assert status["job"] in (tmp_path / "report.html").read_text()
+    assert status["name"] in (tmp_path / "report.html").read_text()
 
 
 def test_the_frozen_runs_cover_checkpoint_formats_2_to_5():

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -33,10 +30,7 @@ from everstep.trainer.cli.options import (
     TORCHRUN,
     ExistingRun,
     Loop,
-    Overrides,
-    RunOrJobFile,
     find_run,
-    load_running_job,
     refuse,
     refusing,
 )
@@ -48,6 +42,7 @@ from everstep.trainer.cli.run import run
 from everstep.trainer.cli.scale import scale
 from everstep.trainer.cli.selftest import demo, gpu_check
 from everstep.trainer.cli.simulate import simulate
+from everstep.trainer.cli.status import reading, status
 from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
 from everstep.trainer.cli.update import update
 from everstep.trainer.cli.upgrade import upgrade
@@ -56,9 +51,6 @@ from everstep.trainer.cli.weights import export, sample
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.model.reader import start_early
 from everstep.trainer.views.console import console
-
-if TYPE_CHECKING:
-    from everstep.elastic.run_files.status import JobStatus
 
 app = typer.Typer(
     name="everstep",
@@ -69,8 +61,6 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
 )
-MUCH_BYTES = 100_000_000
-"""The size of a run's files from which reading takes seconds, so the command prints a notice."""
 
 
 def _print_version(asked: bool) -> None:
@@ -144,88 +134,6 @@ def compare(
 
 
 @app.command()
-def status(
-    job: RunOrJobFile,
-    overrides: Overrides = None,
-    watch: Annotated[
-        bool,
-        typer.Option(
-            "--watch",
-            help="Update the status every two seconds until the job ends, also while the job is "
-            "silent. In a pipe, print one line per change.",
-        ),
-    ] = False,
-    verbose: Annotated[
-        bool,
-        typer.Option(
-            "--verbose",
-            "-v",
-            help="Add the older incidents, all training metrics, the snapshots, the level of "
-            "protection and the checks of recoveries.",
-        ),
-    ] = False,
-    as_json: Annotated[
-        bool,
-        typer.Option(
-            "--json",
-            help="Print one JSON object, with null for unknown values. Besides the keys in "
-            "docs/monitoring.md, it has `job`, `generation` (the number of the latest "
-            "plan), `pods` (why Kubernetes pods have no agent), "
-            "`slowest_devices` (step times relative to peers), `snapshot_copies`, "
-            "`snapshot_interval`, `snapshot_interval_cause`, `snapshot_buffers`, "
-            "`snapshot_overhead`, `why_no_snapshots`, `reset_state` (what a resume has lost of the "
-            "script's own files), `script_error`, `guests` and `why_no_guests` "
-            "(whether replicas that lost a GPU continue), `replicas`, `wanted_replicas` and "
-            "`wanted_reason` (after scaling), and `leader` and `standbys` (from etcd).",
-        ),
-    ] = False,
-) -> None:
-    """Show whether a job trains, whether anyone must act, and its incidents and progress.
-
-    Given a run directory, the command reads the job's history from its files. Given a job file, it
-    asks etcd, which also knows the leading and the standby controllers.
-
-    Rates are averaged over up to 50 iterations since the last recovery, and exclude validation
-    time. The gradient norm is measured before clipping, and the remaining time assumes no further
-    failures. After `everstep scale`, the status shows the requested size, and a job that has all
-    GPUs of its current size is healthy.
-
-    The exit code is 0 if the job is training, completed or saved, and 1 if it is starting,
-    recovering or missing GPUs. It is 2 if the command was refused, 3 if the job halted, failed or
-    was interrupted, and 4 if the job is silent but has not ended.
-    """
-    from everstep.trainer.views.status import (
-        EXIT_CODES,
-        StatusReader,
-        json_of,
-        read_store,
-        render,
-        watched,
-    )
-
-    with refusing(ValueError, RuntimeError):
-        known = 0
-        if job.is_file():
-            config = load_running_job(job, overrides or [])
-            read: Callable[[], JobStatus] = partial(read_store, config)
-        else:
-            reader = StatusReader(job)
-            read = reader.read
-            known = reader.stats.cached_bytes
-        with _reading(job, known):
-            found = read()
-        if as_json:
-            typer.echo(json_of(found))
-        elif not watch:
-            console().print(render(found, verbose=verbose))
-        else:
-            with suppress(KeyboardInterrupt):
-                for newer in watched(found, read, verbose=verbose):
-                    found = newer
-    raise typer.Exit(EXIT_CODES[found.condition])
-
-
-@app.command()
 def report(
     run_dir: ExistingRun,
     output: Annotated[Path, typer.Option(help="The HTML file to write.")] = Path("report.html"),
@@ -247,7 +155,7 @@ def report(
     try:
         # Reading may take long, so check first that the file can be written.
         check_output(output, REPORT)
-        with _reading(run_dir):
+        with reading(run_dir):
             content = page(run_dir, compare)
         output.write_text(content, encoding="utf-8")
     except (ValueError, OSError) as error:
@@ -258,6 +166,7 @@ def report(
 
 
 for command in (
+    status,
     plan,
     demo,
     gpu_check,
@@ -345,22 +254,6 @@ def main() -> None:
 
         interrupt_on_signals()
     app(words)
-
-
-@contextmanager
-def _reading(run_dir: Path, known_bytes: int = 0) -> Iterator[None]:
-    """Speed up a `with` block that reads a run's files, and tell the user if they are large."""
-    import gc
-
-    size = sum(path.stat().st_size for path in run_dir.glob("*.jsonl")) - known_bytes
-    if size > MUCH_BYTES:
-        typer.echo(f"Reading {size / 1e6:.0f} MB in {run_dir}.", err=True)
-    # Reading creates millions of short-lived objects, and no reference cycles.
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.enable()
 
 
 if __name__ == "__main__":

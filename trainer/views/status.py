@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.elastic.run_files.attention import attention_for
+from everstep.elastic.run_files.attention import Urgency, attention_for
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.cluster_warnings import read_warnings
 from everstep.elastic.run_files.earlier_run import read_config
@@ -33,27 +33,15 @@ from everstep.trainer.views.console import console
 from everstep.trainer.views.progress_text import (
     line_of,
 )
+from everstep.trainer.views.run_name import folder_name, run_name
 from everstep.trainer.views.status_rows import newest_step, status_rows
 
 if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
 
 WATCH_SECONDS = 2.0
-EXIT_CODES = {
-    Condition.STEPPING: 0,
-    Condition.COMPLETED: 0,
-    Condition.SAVED: 0,
-    Condition.STARTING: 1,
-    Condition.RECOVERING: 1,
-    Condition.DEGRADED: 1,
-    Condition.WAITING_FOR_DATA: 1,
-    Condition.HALTED: 3,
-    Condition.FAILED: 3,
-    Condition.INTERRUPTED: 3,
-    Condition.RESUME_TO_DISAMBIGUATE: 3,
-    Condition.FAILED_ON_RESULT_VALIDATION: 3,
-    Condition.SILENT: 4,
-}
+EXIT_CODES = {Urgency.NONE: 0, Urgency.SOON: 1, Urgency.NOW: 3}
+SILENT_EXIT_CODE = 4
 
 
 class StatusReader:
@@ -73,7 +61,8 @@ class StatusReader:
         stats = self.stats.read(HostClocks("").wall())
         if not stats.last_at and (why := why_not_started(self._run_dir)):
             unborn = JobStats(job=self._run_dir.name, reason="The job has never started.")
-            return replace(job_status(unborn, 0.0), since=None, not_started=why)
+            name = folder_name(self._run_dir)
+            return replace(job_status(unborn, 0.0), name=name, since=None, not_started=why)
         if not stats.last_at:
             raise ValueError(f"The journal in {self._run_dir} has no entry that can be read.")
         return status_now(stats, self._run_dir)
@@ -140,10 +129,18 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     is_down = status.condition in (*ENDED, Condition.SILENT, Condition.STARTING)
     why = why_not_started(run_dir) if is_down else ""
     status = replace(status, fewest_replicas=groups * together, not_started=why or None)
+    status = replace(status, name=run_name(status.job, run_dir, config))
     status = replace(status, warnings=read_warnings(run_dir, HostClocks("").wall()))
     status = replace(status, flag_changes=tuple(stats.flags.changes(config)))
     secrets = secrets_of_config(config) | secrets_of_config(stats.updated)
     return without_secrets(status, secrets)
+
+
+def exit_code(status: JobStatus, now: float) -> int:
+    """Return the exit code of `everstep status`, which is higher the more urgent the job is."""
+    if status.condition is Condition.SILENT:
+        return SILENT_EXIT_CODE
+    return EXIT_CODES[attention_for(status, now).urgency]
 
 
 def json_of(status: JobStatus) -> str:
@@ -171,7 +168,7 @@ def watched(
             if not stats and step >= 0:
                 stats = step_name(step)
             why = "" if status.condition is Condition.STEPPING else status.reason
-            line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", stats, why)))
+            line = "  ".join(filter(None, (f"[{status.name}] {status.condition}", stats, why)))
             if output.is_interactive:
                 live.update(render(status, verbose=verbose), refresh=True)
             elif line != shown:
@@ -186,7 +183,8 @@ def watched(
 def render(status: JobStatus, *, verbose: bool = False) -> Table:
     """Return the status as a table."""
     state = "not started" if status.not_started else status.condition
-    table = Table(show_header=False, box=None, title=f"{status.job}: {state}", title_justify="left")
+    title = Text(f"{status.name}: {state}", style="table.title")
+    table = Table(show_header=False, box=None, title=title, title_justify="left")
     table.add_column(no_wrap=True)
     # A host name or a path that is cut off would be useless.
     table.add_column(overflow="fold")

@@ -95,7 +95,7 @@ def test_a_refused_upgrade_says_why_and_replaced_pods_still_join(job):
         upgrade(job, job={"health": {"lease_seconds": 77}})
     with pytest.raises(CommandFailed, match="change the model"):
         upgrade(job, args=job.values["args"] + " --hidden-size 256", image={"tag": "2"})
-    assert "change the model" in job.exec("everstep", "status", "/data/everstep/run1", "--json")
+    assert "change the model" in str(job.printed_status())
     job.cluster.kubectl("delete", "pod", "run1-agent-1", TIMEOUT)
     job.wait_for_steps(1, 1)
     assert "joins with the running job's settings" in job.kubelet.logs("run1-agent-1")

@@ -58,7 +58,8 @@ def status(*arguments: str) -> dict[str, Any]:
     command = [EVERSTEP, "status", *arguments, "--json"]
     shown = subprocess.run(command, capture_output=True, text=True)
     found: dict[str, Any] = json.loads(shown.stdout)
-    assert (shown.returncode, found["condition"]) == (0, "stepping"), shown.stdout
+    # On a busy machine, the job may have slowed down, which needs attention soon.
+    assert shown.returncode in (0, 1) and found["condition"] == "stepping", shown.stdout
     return found
 
 

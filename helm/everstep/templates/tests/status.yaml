@@ -18,7 +18,14 @@ spec:
   containers:
     - name: status
       image: {{ include "everstep.image" . }}
-      command: [everstep, status, /etc/everstep/job.yaml]
+      {{- /* The exit code alone would also pass a job that is still starting. */}}
+      command:
+        - bash
+        - -c
+        - |
+          everstep status /etc/everstep/job.yaml
+          [ $? -le 1 ] && everstep status /etc/everstep/job.yaml --json |
+            grep -E '"condition":"(stepping|completed|saved)"' > /dev/null
       env:
         {{- include "everstep.environment" . | nindent 8 }}
       terminationMessagePolicy: FallbackToLogsOnError

@@ -583,7 +583,13 @@ spec:
   containers:
     - name: status
       image: registry.example.com/megatron:1
-      command: [everstep, status, /etc/everstep/job.yaml]
+      command:
+        - bash
+        - -c
+        - |
+          everstep status /etc/everstep/job.yaml
+          [ $? -le 1 ] && everstep status /etc/everstep/job.yaml --json |
+            grep -E '"condition":"(stepping|completed|saved)"' > /dev/null
       env:
         - {name: HOME, value: /tmp}
         - {name: EVERSTEP_JOIN, value: "1"}

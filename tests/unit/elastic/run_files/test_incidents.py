@@ -256,7 +256,7 @@ def test_failing_saves_are_urgent_until_one_succeeds():
 @pytest.mark.parametrize(
     ("reason", "after", "action"),
     [
-        ("the launcher received SIGTERM", 60, "Needed soon"),
+        ("the launcher received SIGTERM", 60, "None needed"),
         ("the launcher received SIGTERM", 7200, "Needed now"),
         ("the launcher received SIGINT", 7200, "None needed"),
         ("everstep stop was called", 7200, "None needed"),

@@ -7,6 +7,7 @@ import random
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from journals import complete, entry_of, typed
 from typer.testing import CliRunner
@@ -17,7 +18,7 @@ from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.trainer.cli.main import app
 from everstep.trainer.views.report import report
-from everstep.trainer.views.status import StatusReader, watched
+from everstep.trainer.views.status import StatusReader, exit_code, watched
 from tests.run_settings import write_settings
 
 Entries = list[dict[str, Any]]
@@ -150,13 +151,13 @@ def write(run_dir: Path, journal: Entries, lines: Entries) -> None:
 @pytest.mark.parametrize(
     ("outcome", "code"),
     [
-        ("completed", 0),
+        ("completed", 1),  # The failed GPU has not come back.
         ("halted", 3),
         ("resume_to_disambiguate", 3),
         ("failed_on_result_validation", 3),
     ],
 )
-def test_the_command_prints_and_ends_by_the_condition(
+def test_the_command_prints_and_ends_by_the_urgency(
     tmp_path: Path, outcome: str, code: int
 ) -> None:
     write(tmp_path, [*LOST, plan(107.5, 2), finish(outcome)], steps(104.0, 105.0, 106.0))
@@ -333,3 +334,55 @@ def test_gpu_is_listed_as_lost_until_it_has_a_new_worker() -> None:
     assert lost_after("node1/2#9", absent=["node1/3"]) == [
         ("node1/3", "the node started without it")
     ]
+
+
+SAVED_AT_LAST_STEP = {"event": "checkpoint", "at": 107.0, "step": 2, "bytes": 1}
+FAILED_SAVE = {
+    "event": "checkpoint_given_up", "at": 106.5, "step": 2, "reason": "disk full", "failures": 1,
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("journal", "after", "code"),
+    [
+        (BEGUN, 5, 0),
+        (LOST, 5, 0),
+        ([*LOST, plan(107.5, 2, 0.875), running(107.8, 2)], 5, 1),
+        ([*BEGUN, FAILED_SAVE], 5, 3),
+        (BEGUN, 500, 4),
+        ([*BEGUN, finish("saved")], 60, 0),
+        ([*BEGUN, finish("saved")], 7200, 3),
+        ([*LOST, finish("saved")], 60, 1),
+        ([*BEGUN, finish("interrupted")], 60, 1),
+        ([*BEGUN, SAVED_AT_LAST_STEP, finish("interrupted")], 60, 0),
+        ([*BEGUN, finish("interrupted") | {"stopped_by": "command"}], 7200, 0),
+    ],
+)
+def test_the_exit_code_says_how_soon_somebody_must_act(journal, after, code):
+    now = 108.0 + after
+    assert exit_code(status_of(journal, steps(104.0, 105.0, 106.0), now), now) == code
+
+
+def test_a_saved_job_becomes_overdue_also_in_the_store_which_has_no_time_of_its_end():
+    saved = status_of([*BEGUN, finish("saved")], steps(104.0), 108.0)
+    stored = msgspec.structs.replace(saved, since=None)
+    assert [exit_code(stored, now) for now in (200.0, 7200.0)] == [0, 3]
+
+
+@pytest.mark.parametrize(
+    ("job", "folder", "name"),
+    [
+        ("pretrain-gpt", "runs/llama[8b]", "llama[8b]"),
+        ("pretrain-gpt", "llama/run", "llama"),
+        ("pretrain-gpt", "llama/checkpoints/run", "llama/checkpoints"),
+        ("chosen", "runs/llama", "chosen"),
+    ],
+)
+def test_a_run_without_a_name_is_shown_under_its_folder(tmp_path, job, folder, name):
+    (run_dir := tmp_path / folder).mkdir(parents=True)
+    write(run_dir, [START | {"job": job}, *BEGUN[1:], finish("completed")], steps(104.0))
+    write_settings(run_dir / "config.yaml", "script: {path: /code/pretrain_gpt.py}")
+    assert CliRunner().invoke(app, ["status", str(run_dir)]).output.startswith(f"{name}: completed")
+    found = json.loads(CliRunner().invoke(app, ["status", str(run_dir), "--json"]).output)
+    assert (found["job"], found["name"]) == (job, name)
+    assert f"<title>{name}: completed" in report(run_dir)

@@ -1,0 +1,37 @@
+"""The name under which a run is shown. Its keys in the store and its metrics use the job's name."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from everstep.trainer.config.script import Script, job_name
+
+_ANY_RUNS_FOLDER = re.compile(r"(checkpoint|ckpt|output|result|save)s?|saved|out", re.IGNORECASE)
+
+
+def run_name(job: str, run_dir: Path, config: Mapping[str, Any]) -> str:
+    """Return the job's name if the user has chosen it, and otherwise the name of the run's folder.
+
+    `config` has the run's stored settings.
+    """
+    script = config.get("script") or {}
+    default = job_name(Script(script.get("path") or "", (), 1, script.get("module")))
+    return folder_name(run_dir) if job in ("", "everstep", default) else job
+
+
+def folder_name(run_dir: Path) -> str:
+    """Return `llama` for llama and llama/run, and `llama/ckpt` for llama/ckpt/run."""
+    folder = named_folder(run_dir)
+    is_vague = _ANY_RUNS_FOLDER.fullmatch(folder.name)
+    return str(Path(folder.parent.name, folder.name)) if is_vague else folder.name or str(folder)
+
+
+def named_folder(run_dir: Path) -> Path:
+    """Return the folder that the user has named, which is --save for the default run directory."""
+    # A link keeps its own name, which is the one that the user knows.
+    folder = Path(os.path.abspath(run_dir))  # noqa: PTH100
+    return folder.parent if folder.name == "run" else folder
