@@ -15,7 +15,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.protection import lost_to_bugs
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.bans import Source
-from everstep.elastic.run_files.incident import Incident, on_host, time_of_day
+from everstep.elastic.run_files.incident import KILLED, Incident, on_host, time_of_day
 from everstep.elastic.run_files.incident_history import OF_PROCESSES
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import JobStatus
@@ -106,7 +106,7 @@ def _while_training(status: JobStatus) -> tuple[Urgency, str]:
     if chores:
         return Urgency.SOON, " ".join((*chores, "Leave the job running."))
     last = _last_stop(status)
-    if last is None:
+    if last is None or last.kind == KILLED:
         return Urgency.NONE, ""
     advice = "The job has recovered by itself."
     if last.device and last.kind in tuple(FaultKind) and not last.fault:
@@ -184,7 +184,7 @@ def _last_stop(status: JobStatus) -> Incident | None:
 def _remedy(status: JobStatus) -> str:
     """Say how to remove what keeps the job from training."""
     last = _last_stop(status)
-    if last is None or not last.is_open:
+    if last is None or not last.is_open or last.kind == KILLED:
         if status.failed_saves:
             return _REPAIR_STORAGE
         return "Remove the cause that the job's reason names."

@@ -39,6 +39,7 @@ from everstep.elastic.run_files.lines import (
 from everstep.elastic.run_files.ownership import is_ours
 from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, STEPS
 from everstep.elastic.run_files.secret_files import revealed
+from everstep.elastic.run_files.trained import TrainedFile
 from everstep.ntp.layout.ranges import Range, merged
 
 _MEMBER = re.compile(r"node(\d+)/\d+#(\d+)")
@@ -67,10 +68,15 @@ class EarlierRun:
     """Whether the run has saved a checkpoint or a snapshot since it last was at its beginning."""
     may_have_trained: bool = True
     """False only if the journal shows that no launch has committed a step."""
+    trained_steps: int = 0
+    """The number of finished steps, including those since the last snapshot."""
+    trained_at: float = 0.0
+    """The time at which the last of them ended, or 0."""
 
 
 class _Line(msgspec.Struct):
     step: int
+    at: float | None = None
 
 
 def read_earlier(run_dir: Path) -> EarlierRun | None:
@@ -83,6 +89,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     lives: dict[int, int] = {}
     left_out: list[Range] = []
     first_step = None
+    generation = 0
     has_saved = False
     is_rolled_back = False
     journal = read_brief_journal(run_dir)
@@ -94,8 +101,9 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
                 code = entry.code or {}
             case RestartEntry():
                 code = entry.code or {}
-            case PlanEntry() if first_step is None:
-                first_step = entry.resume_step
+            case PlanEntry():
+                first_step = entry.resume_step if first_step is None else first_step
+                generation = entry.generation
             case TakenBackEntry() if entry.step <= (first_step or 0):
                 has_saved = False
             case FaultInjectedEntry():
@@ -112,12 +120,15 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
                 _count_lives(lives, [member])
             case _:
                 pass
-    steps = islice(read_backward(run_dir / STEPS, _Line), RECENT_LINES)
+    lines = islice(read_backward(run_dir / STEPS, _Line), RECENT_LINES)
+    committed = max(((line.step + 1, line.at or 0.0) for line in lines), default=(0, 0.0))
+    notices = (it for it in TrainedFile(run_dir).read() if it.generation == generation)
+    trained_steps, trained_at = max([committed, *((it.step + 1, it.at) for it in notices)])
     outcome = journal.finish.outcome if journal.finish else read_summary(run_dir).get("outcome")
     return EarlierRun(
         job=begun.job or None,
         config=_read_config(run_dir),
-        committed_steps=max((line.step for line in steps), default=-1) + 1,
+        committed_steps=committed[0],
         completed=outcome == "completed" and not is_rolled_back,
         fired=frozenset(fired),
         lives=lives,
@@ -125,6 +136,8 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
         code=code,
         has_saved=has_saved,
         may_have_trained=bool(journal.damage) or any(map(_suggests_training, journal.entries)),
+        trained_steps=trained_steps,
+        trained_at=trained_at,
     )
 
 

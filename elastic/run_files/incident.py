@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -13,6 +13,8 @@ from everstep.health.formatting import counted, duration, step_name, with_period
 
 SAVE: Final = "save"
 """The kind of an incident in which a checkpoint could not be saved."""
+KILLED: Final = "killed"
+"""The kind of an incident in which all of the job's processes ended at once."""
 NAMED_OTHERS: Final = 3
 
 
@@ -23,12 +25,12 @@ class Incident(msgspec.Struct, kw_only=True):
     """
 
     at: float
-    """The Unix time at which it was detected, or at which an injected fault fired."""
+    """The Unix time of its detection, of an injected fault, or of a killed job's last record."""
     kind: str
-    """The `kind` of a `failure` or an `attempt_failed` event in the journal, or `save`."""
+    """The `kind` of a `failure` or an `attempt_failed` event, or `save` or `killed`."""
     cause: str
     step: int | None = None
-    """The step in progress, counted from 0."""
+    """The step in progress, counted from 0. Of a killed job, it is the last finished one."""
     device: str | None = None
     """The GPU or node on which it began, such as node3/0 or node3."""
     host: str | None = None
@@ -45,6 +47,8 @@ class Incident(msgspec.Struct, kw_only=True):
     """What the job did, as words that follow "the job"."""
     seconds: float | None = None
     """The time from `at` until the ranks trained again, once they have committed a step."""
+    is_cut_short: bool = False
+    """Whether that time ends with a kill of the job instead, whose own incident has the rest."""
     has_seen_step: bool = True
     """False if that time ends at the start of a command without hooks, which may start over."""
     repeated_steps: int = 0
@@ -67,8 +71,8 @@ class Incident(msgspec.Struct, kw_only=True):
     @property
     def headline(self) -> str:
         """When and where it happened, and its cause."""
-        # A lost node cannot say how far it got, and the controller hears of steps late.
-        or_later = " or later" if self.kind == FaultKind.NODE_LOST else ""
+        # What is lost cannot say how far it got, and the controller hears of steps late.
+        or_later = " or later" if self.kind in (FaultKind.NODE_LOST, KILLED) else ""
         facts = (
             time_of_day(self.at),
             self.fault and f"injected fault {self.fault}",
@@ -77,6 +81,10 @@ class Incident(msgspec.Struct, kw_only=True):
             self.step is not None and step_name(self.step) + or_later,
         )
         return with_period(f"{', '.join(fact for fact in facts if fact)}: {self.cause}")
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields, and the whole text as `line`."""
+        return {**msgspec.to_builtins(self), "log": list(self.log), "line": str(self)}
 
     def __str__(self) -> str:
         sentences = [self.headline]
@@ -89,8 +97,12 @@ class Incident(msgspec.Struct, kw_only=True):
             sentences.append(f"It happened {self.times} times in a row.")
         if self.response:
             sentences.append(f"The job {self.response}.")
-        if self.seconds is not None:
-            steps = counted(self.repeated_steps, "iteration")
+        steps = counted(self.repeated_steps, "iteration")
+        if self.seconds is not None and self.is_cut_short:
+            lost = f", and {steps} had to be repeated" if self.repeated_steps else ""
+            later = duration(self.seconds)
+            sentences.append(f"Training had not resumed when it was killed {later} later{lost}.")
+        elif self.seconds is not None:
             repeated = f", and repeated {steps}" if self.repeated_steps else ""
             wait = " plus the time to detect the hang" if self.kind == FaultKind.HANG else ""
             what = "Training resumed" if self.has_seen_step else "The command started again"

@@ -2,7 +2,8 @@
 
 One fault leaves many entries: a probe reports an XID, the rank dies, and its peers raise errors.
 Whatever stops the same plan is therefore one incident, which its most telling entry names. If the
-next plan fails in the same way, the incident continues.
+next plan fails in the same way, the incident continues. The workers that try a GPU which an
+incident has taken belong to it too, until the GPU has returned.
 """
 
 from __future__ import annotations
@@ -41,11 +42,13 @@ from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
     ResumedEntry,
     RunningEntry,
+    TakenBackEntry,
     WaitingForDevicesEntry,
 )
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.incident import SAVE, Incident
+from everstep.elastic.run_files.incident import KILLED, SAVE, Incident
+from everstep.elastic.run_files.kills import Launch
 from everstep.health.error_causes import OF_PEER_MEMORY
 from everstep.health.events import FaultKind, Severity
 from everstep.health.formatting import gist, step_name
@@ -64,6 +67,8 @@ Sign = (
 KEPT: Final = 64
 TOGETHER_SECONDS: Final = 10.0
 """The time within which like warnings, as of all GPUs behind a switch, are one incident."""
+RETURN_SECONDS: Final = 60.0
+"""The time for which an idle worker must last before its GPU counts as returned."""
 OF_PROCESSES: Final = (FaultKind.PROCESS_EXIT, FaultKind.HEARTBEAT_LOST, FaultKind.HANG)
 """The kinds of failure that do not prove a fault of the hardware."""
 _RESPONSES: Final[dict[str, str]] = {
@@ -105,6 +110,17 @@ class _Case:
     first_sign: str
     failure_ids: set[str] = field(default_factory=set)
     is_of_this_start: bool = True
+    gpus: set[str] = field(default_factory=set)
+    """The GPUs whose workers it has ended."""
+
+
+@dataclass(slots=True)
+class _Outage:
+    """A GPU whose worker `member` has failed, and the time at which another was ready, if any."""
+
+    member: str
+    host: str | None
+    ready_at: float | None = None
 
 
 @dataclass(slots=True)
@@ -115,6 +131,8 @@ class IncidentHistory:
     keeps_all: bool = False
     hosts: dict[str, str] = field(default_factory=dict)
     """The host of each node."""
+    launch: Launch = field(default_factory=Launch)
+    _outages: dict[str, _Outage] = field(default_factory=dict)
     _cases: deque[_Case] = field(default_factory=lambda: deque(maxlen=KEPT))
     _older: list[Incident] = field(default_factory=list)
     _uuids: dict[str, dict[str, str]] = field(default_factory=dict)
@@ -129,14 +147,22 @@ class IncidentHistory:
 
     def add(self, entry: JournalEntry) -> list[Incident]:
         """Add a journal entry, and return the incidents that it shows to be over."""
+        concluded = self._add(entry)
+        self.launch.add(entry)
+        return concluded
+
+    def _add(self, entry: JournalEntry) -> list[Incident]:
         match entry:
             case StartEntry() | RestartEntry():
+                cut_short = self._add_kill(entry) if isinstance(entry, RestartEntry) else []
                 self.sees_steps = has_hooks(entry)
                 for case in self._cases:
                     case.is_of_this_start = False
-            case WorkersReadyEntry(host=str(host)):
-                self.hosts[f"node{entry.node}"] = host
-                self._uuids.setdefault(host, {}).update(entry.gpus or {})
+                return cut_short
+            case WorkersReadyEntry():
+                self._add_workers(entry)
+            case TakenBackEntry() if kill := self._open_kill():
+                self.launch.count_loss(kill, entry)
             case TookOverEntry() if not self._generation:
                 # A new leader's output begins in the middle of the journal.
                 self._generation = entry.generation
@@ -172,6 +198,16 @@ class IncidentHistory:
         if not self.sees_steps:
             found.step = None
         return found
+
+    def _add_workers(self, entry: WorkersReadyEntry) -> None:
+        if entry.host:
+            self.hosts[f"node{entry.node}"] = entry.host
+            self._uuids.setdefault(entry.host, {}).update(entry.gpus or {})
+        for member in entry.ready if self._outages else ():
+            outage = self._outages.get(member.partition("#")[0])
+            # A late record of the agent may still list the worker that failed.
+            if outage and outage.ready_at is None and outage.member != member:
+                outage.ready_at = entry.at
 
     def _host_of(self, device: str) -> str | None:
         return self.hosts.get(device.partition("/")[0])
@@ -233,7 +269,11 @@ class IncidentHistory:
         cases = [case for case in reversed(self._cases) if case.is_of_this_start]
         if found.kind == SAVE and any(_has_stopped(case, generation) for case in cases):
             return  # The failure that interrupted the save is the incident.
-        if same := [case for case in cases if _is_same(case, new)]:
+        taker = self._taker_of(sign, found) if isinstance(sign, FailureEntry) else None
+        if taker and not found.stopped_training:
+            case = taker
+            _add_aftermath(case, new)
+        elif same := [case for case in cases if _is_same(case, new)]:
             case = same.pop()
             for other in (*same, new):
                 _merge(case, other)
@@ -242,14 +282,60 @@ class IncidentHistory:
         elif earlier := next((case for case in cases if _repeats(case, new, sign)), None):
             case = earlier
             self._continue(case, new)
+        elif taker and taker.is_of_this_start and _has_not_advanced(taker.incident, found):
+            case = taker
+            self._continue(case, new)
         else:
             case = new
-            if self.keeps_all and len(self._cases) == KEPT:
-                self._older.append(self._cases[0].incident)
-            self._cases.append(case)
+            self._append(case)
+        if isinstance(sign, FailureEntry) and sign.member and sign.device:
+            gpu = sign.member.partition("#")[0]
+            case.gpus.add(gpu)
+            self._outages[gpu] = _Outage(sign.member, found.host)
         if isinstance(sign, AttemptFailedEntry | HangEntry):
             others = (device for device in sign.devices if device != case.incident.device)
             case.incident.others |= {device: self._host_of(device) for device in others}
+
+    def _append(self, case: _Case) -> None:
+        if self.keeps_all and len(self._cases) == KEPT:
+            self._older.append(self._cases[0].incident)
+        self._cases.append(case)
+
+    def _taker_of(self, failure: FailureEntry, found: Incident) -> _Case | None:
+        """Return the case that has taken the GPU of a failure, unless the GPU has returned."""
+        gpu = _device_of(failure.member) or failure.device
+        outage = self._outages.get(gpu or "")
+        # Another host may have the node's number by now.
+        if outage is None or failure.device is None or outage.host != found.host:
+            return None
+        case = next((case for case in reversed(self._cases) if gpu in case.gpus), None)
+        if case is None or outage.ready_at is None:
+            return case
+        is_on_trial = case.incident.is_open or failure.at < outage.ready_at + RETURN_SECONDS
+        return case if failure.member and is_on_trial else None
+
+    def _add_kill(self, restart: RestartEntry) -> list[Incident]:
+        """Note it if the last launch was killed, and return the incidents that this cut short."""
+        earlier = self._open_kill()
+        found = self.launch.kill_before(restart, is_again=earlier is not None)
+        if found is None:
+            return []
+        if not self.sees_steps:
+            found.step = None
+        cases = [it for it in self._cases if it.incident.is_open and it.incident is not earlier]
+        for incident in (cut_short := [case.incident for case in cases]):
+            incident.seconds = round(max(0.0, found.at - incident.at), 4)
+            incident.is_cut_short = True
+        case = _Case(found, self._generation, _Weight.PROCESS, found.cause)
+        if earlier is None:
+            self._append(case)
+        else:
+            self._continue(next(it for it in self._cases if it.incident is earlier), case)
+        return cut_short
+
+    def _open_kill(self) -> Incident | None:
+        incidents = (case.incident for case in reversed(self._cases))
+        return next((it for it in incidents if it.kind == KILLED and it.is_open), None)
 
     def _continue(self, case: _Case, new: _Case) -> None:
         """Count another occurrence of an incident, which makes it the newest."""
@@ -395,11 +481,24 @@ def _repeats(case: _Case, new: _Case, sign: Sign) -> bool:
     return both_stop and is_alike and is_in_same_place and is_stuck
 
 
+def _has_not_advanced(old: Incident, found: Incident) -> bool:
+    return old.is_open and (found.step or 0) <= (old.step or 0)
+
+
+def _add_aftermath(case: _Case, new: _Case) -> None:
+    """Add a failure of a GPU that is already out. It matters only if it shows why."""
+    case.failure_ids |= new.failure_ids
+    is_of_cause = case.incident.is_open or new.incident.device == case.incident.device
+    if is_of_cause and new.weight >= _Weight.HARDWARE and new.weight > case.weight:
+        _merge(case, new)
+
+
 def _merge(case: _Case, new: _Case) -> None:
     """Add what another entry says about the same occurrence."""
     old = case.incident
     found = new.incident
     case.failure_ids |= new.failure_ids
+    case.gpus |= new.gpus
     old.failed_at = found.failed_at or old.failed_at
     if found.stopped_training and not old.stopped_training:
         old.stopped_training = True

@@ -600,6 +600,7 @@ class JobStats:
         if self.plan is not None and self.line["generation"] == self.plan.generation:
             self.best_throughput = max(self.best_throughput, self.plan.throughput)
         self.time_breakdown.add_steps(lines)
+        self.history.launch.add_step(at)
         self.recent.add(lines)
         self.step_seconds.extend(lines[0]["step"], [line.get("seconds") or 0.0 for line in lines])
         self.spikes.add_step(self.line)

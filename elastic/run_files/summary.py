@@ -18,6 +18,8 @@ run.
   report names the failure, unless a later one shows something worse or the cause. ``line``
   describes it in one line, and ``log`` has the worker's log lines. ``after`` names the first
   failure if several happened together.
+- ``incidents`` has the latest incidents, as in `everstep status --json`. One may span several
+  failures, as of the workers that try a dead GPU, or have none, as when the job was killed whole.
 - ``recover_seconds`` runs from the injection of a fault, or else its detection, to the first step
   committed after the recovery. ``detect_seconds`` is known only for injected faults.
 - ``steadiness`` is the time that the committed steps would have taken at the run's median step
@@ -100,6 +102,7 @@ def summarize(run_dir: Path, job: str, outcome: str) -> dict[str, Any]:
         "anomalies": [_anomaly(entry) for entry in _of(AnomalyEntry, entries)],
         "generations": len(plans),
         "failures": summarize_failures(entries, sees_steps=not starts or has_hooks(starts[-1])),
+        "incidents": [incident.as_json() for incident in stats.history.incidents],
         "hangs": [
             {"step": hang.step, "cause": hang.cause, "devices": hang.devices, "reason": hang.reason}
             for hang in _of(HangEntry, entries)

@@ -64,11 +64,11 @@ def _read_journal(run_dir: Path) -> tuple[_Failure | None, FinishEntry | None]:
             finish = entry
         elif isinstance(entry, RestartEntry):
             finish = None
-        elif isinstance(entry, Sign):
+        if isinstance(entry, Sign | RestartEntry):
             stops = [incident for incident in history.incidents if incident.stopped_training]
             if stops and (failure is None or failure.incident is not stops[-1]):
                 failure = _Failure(stops[-1], [])
-            if failure is not None and failure.incident.is_open:
+            if failure is not None and failure.incident.is_open and isinstance(entry, Sign):
                 failure.signs.append((generation, entry))
     return failure, finish
 

@@ -146,8 +146,7 @@ def exit_code(status: JobStatus, now: float) -> int:
 def json_of(status: JobStatus) -> str:
     """Return the status as `everstep status --json` prints it."""
     fields = msgspec.to_builtins(status)
-    for incident, stored in zip(status.incidents, fields["incidents"], strict=True):
-        stored["line"] = str(incident)
+    fields["incidents"] = [incident.as_json() for incident in status.incidents]
     attention = attention_for(status, HostClocks("").wall())
     return msgspec.json.encode({**fields, "attention": attention}).decode()
 

@@ -48,6 +48,10 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     protection follows from these reasons."""
     committed_steps: int | UnsetType = UNSET
     """The number of steps that the run had committed before this start."""
+    trained_steps: int | UnsetType = UNSET
+    """The number of steps that it is known to have finished, committed or not."""
+    trained_at: float | UnsetType = UNSET
+    """The time at which it finished the last of them, whose line this start may remove."""
     checkpoint: str | UnsetType | None = UNSET
     """The directory name of the checkpoint that the job resumes from, or null if there is none."""
     changed: Mapping[str, Any] | UnsetType = UNSET

@@ -42,6 +42,9 @@ def check_resumes(job, stock):
     # Megatron may have saved steps that the killed job had not yet written to its files.
     (restart,), plan = job.entries("restart"), job.entries("plan")[-1]
     assert restart["committed_steps"] >= written
+    if written:
+        (kill,) = (it for it in run.summary["incidents"] if it["kind"] == "killed")
+        assert kill["seconds"] and kill["repeated_steps"] >= run.summary["lost_steps"]
     job.check_losses(stock, unrecorded=range(restart["committed_steps"], plan["resume_step"]))
 
 

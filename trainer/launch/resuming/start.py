@@ -139,6 +139,8 @@ class StartingPoint:
         name = f"iter_{self.iteration:07}" if self.checkpoint else None
         entry = RestartEntry(
             committed_steps=self.earlier.committed_steps,
+            trained_steps=self.earlier.trained_steps,
+            trained_at=self.earlier.trained_at or UNSET,
             checkpoint=self.snapshot_on_disk.folder if self.snapshot_on_disk else name,
             changed=dict(differing(self.earlier.config, now)),
             code=UNSET if code is None else code.digests,

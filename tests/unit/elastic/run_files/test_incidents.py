@@ -280,3 +280,162 @@ def test_a_job_that_was_refused_before_its_journal_has_a_status(tmp_path):
     assert "not started" in title and "--misspelled" in rows
     status = json.loads(CliRunner().invoke(app, ["status", str(tmp_path), "--json"]).output)
     assert (status["attention"]["is_training"], status["attention"]["urgency"]) == (False, "now")
+
+
+def incidents_of(*entries):
+    stats = JobStats()
+    for entry in entries:
+        stats.add(entry)
+    return stats.history.incidents
+
+
+def restart(at, trained=30, trained_at=300.0, **fields):
+    known = {"committed_steps": trained, "trained_steps": trained, "trained_at": trained_at}
+    return event("restart", at, loop="megatron", workers=2, obstacles={}, **known | fields)
+
+
+def relaunched(at, generation, step=20, lost=10):
+    first, *rest = recovered(at, generation, "RESTORE", 2, step)
+    back = event("taken_back", at, generation=generation, step=step, steps=lost)
+    return [replace(first, redone=False), back, *rest]
+
+
+SAVED = [*BEGUN, event("checkpoint", 90, step=19)]
+
+
+def test_a_killed_job_is_one_incident_with_its_lost_iterations_and_its_pause():
+    entries = *SAVED, restart(400), *relaunched(401, 2)
+    rows = shown(*entries)
+    assert rows["incident"] == (
+        "1970-01-01 00:05:00 UTC, iteration 30 or later: all of the job's processes were killed, "
+        "as by SIGKILL or a power cut. The job was started again. Training resumed after 110 s, "
+        "and repeated 10 iterations."
+    )
+    assert rows["action"] == "None needed." and "earlier" not in rows
+
+
+def test_a_kill_also_loses_the_iterations_since_the_last_snapshot():
+    (kill,) = incidents_of(*SAVED, restart(400, 37, committed_steps=30), *relaunched(401, 2))
+    assert (kill.step, kill.repeated_steps) == (36, 17)
+
+
+def test_a_kill_in_the_journal_of_an_earlier_release_dates_from_its_last_step():
+    old = event("restart", 400, loop="megatron", obstacles={})
+    line = {"step": 19, "generation": 1, "at": 95.0, "loss": 1.0}
+    (kill,) = incidents_of(*SAVED, line, old, *relaunched(401, 2))
+    assert (kill.at, kill.step, kill.repeated_steps, kill.seconds) == (95.0, 29, 10, 315.0)
+
+
+@pytest.mark.parametrize(
+    ("end", "fields"),
+    [
+        ([event("finish", 310, outcome="saved", reason="received SIGTERM")], {}),
+        ([event("finish", 310, outcome="interrupted", stopped_by="command")], {}),
+        ([event("finish", 310, outcome="saved")], {"reason": "A node received SIGTERM."}),
+        ([event("user_request", 299, command="stop"), event("checkpoint", 305, step=29)], {}),
+        ([], {"checkpoint": "snapshot-000000029-g1"}),
+    ],
+)
+def test_a_requeue_or_a_stop_is_no_incident(end, fields):
+    assert not incidents_of(*SAVED, *end, restart(400, **fields), *relaunched(401, 2))
+
+
+def test_a_change_of_leader_or_a_launch_that_never_had_a_plan_is_no_incident():
+    assert not incidents_of(*SAVED, event("took_over", 100, generation=1), *recovered(102, 2))
+    assert not incidents_of(START, restart(400, 0, 0.0), *relaunched(401, 1, 0, 0))
+
+
+@pytest.mark.parametrize(
+    ("end", "fields"),
+    [
+        ([event("user_request", 299, command="stop")], {}),
+        ([], {"checkpoint": "snapshot-000000019-g1"}),
+        ([], {"checkpoint": "snapshot-000000029-g1", "reason": "Its etcd is not responding."}),
+    ],
+)
+def test_an_end_that_cuts_a_save_short_or_follows_a_lost_etcd_is_an_incident(end, fields):
+    (kill,) = incidents_of(*SAVED, *end, restart(400, **fields))
+    assert kill.kind == "killed" and fields.get("reason", "SIGKILL") in str(kill)
+
+
+@pytest.mark.parametrize("has_plan", [False, True])
+def test_two_kills_in_a_row_count_their_loss_once(has_plan):
+    second = [*relaunched(401, 2)[:2], restart(500, 20, 89.0)] if has_plan else [restart(500)]
+    entries = *SAVED, restart(400), *second, *relaunched(501, 3, lost=0 if has_plan else 10)
+    (kill,) = incidents_of(*entries)
+    assert (kill.times, kill.step, kill.repeated_steps, kill.seconds) == (2, 29, 10, 210.0)
+
+
+def test_a_kill_after_the_job_has_trained_again_is_another_incident():
+    again = restart(700, 24, 600.0), *relaunched(701, 3, lost=4)
+    found = incidents_of(*SAVED, restart(400), *relaunched(401, 2), *again)
+    assert [(it.repeated_steps, it.seconds) for it in found] == [(10, 110.0), (4, 110.0)]
+
+
+def test_a_kill_ends_the_pause_of_an_open_incident():
+    waits = XID, event("waiting_for_devices", 101, seconds=600.0), event("bans", 160)
+    lost, kill = incidents_of(*SAVED, *waits, restart(400, 30, 99.0), *relaunched(401, 2))
+    assert str(lost).endswith("GPUs. Training had not resumed when it was killed 60 s later.")
+    assert (lost.repeated_steps, kill.repeated_steps, kill.seconds) == (0, 10, 250.0)
+
+
+def test_a_kill_is_not_blamed_for_a_start_from_an_older_checkpoint():
+    (kill,) = incidents_of(*SAVED, restart(400), *relaunched(401, 2, step=5, lost=25))
+    assert kill.repeated_steps == 10
+
+
+def test_a_failure_in_the_launch_after_a_kill_is_not_the_kill():
+    failed = failure(405, "node1/0", generation=2)
+    entries = *SAVED, restart(400), *relaunched(401, 2)[:2], failed, *recovered(406, 3)
+    assert [it.kind for it in incidents_of(*entries)] == ["killed", "process_exit"]
+
+
+def replacement(at, device, number, kind="process_exit", **fields):
+    member = f"{device}#{number}"
+    usual = {"id": member, "member": member, "placed": False, "generation": 2}
+    return failure(at, device, kind, "CUDA error", **usual | fields)
+
+
+DROPPED = [*BEGUN, failure(100, "node1/0"), *recovered(102, 2, "DROP_REPLICA", 1)]
+
+
+def test_the_workers_that_try_a_dead_gpu_belong_to_its_incident():
+    early = replacement(100.1, "node1/0", 2, generation=1)
+    requeue = event("finish", 4000, outcome="saved"), restart(4100)
+    later = replacement(3700, "node1/0", 3), *requeue, replacement(4101, "node1/0", 1001)
+    (only,) = incidents_of(*DROPPED[:-4], early, *DROPPED[-4:], *later)
+    assert [only] == incidents_of(*DROPPED)
+
+
+def test_a_late_error_of_the_hardware_names_the_cause_of_a_dead_gpu():
+    xid = failure(130, "node1/0", "xid", "XID 79", id="xid", member=None, placed=False)
+    (only,) = incidents_of(*DROPPED, xid)
+    assert (only.at, only.kind, only.response) == (100, "xid", "continued with fewer replicas")
+
+
+def test_a_replacement_that_fails_in_the_next_plan_continues_the_incident():
+    ready = replace(READY[1], at=101.0, ready=["node1/0#2"])
+    second = *plan(102, 2)[:1], replacement(104, "node1/0", 2, placed=True)
+    (only,) = incidents_of(*DROPPED[:-4], ready, *second, *recovered(105, 3, "DROP_REPLICA", 1))
+    assert (only.times, only.seconds) == (2, 14.0)
+
+
+@pytest.mark.parametrize(("host", "count"), [("dgx1", 1), ("another", 2)])
+def test_the_failing_replacements_of_a_lost_node_are_new_only_on_another_host(host, count):
+    lost = [failure(100, f"node1/{n}", "node_lost", "no lease", placed=n > 0) for n in range(8)]
+    again = [
+        replacement(200 * life + n, f"node1/{n}", 1000 + life, host=host)
+        for life in (1, 2)
+        for n in range(8)
+    ]
+    found = incidents_of(*BEGUN, *lost, *recovered(102, 2, "DROP_REPLICA", 1), *again)
+    assert len(found) == count and (found[0].device, found[0].others) == ("node1", {})
+
+
+@pytest.mark.parametrize(
+    ("at", "placed", "count"), [(210, False, 1), (500, False, 2), (230, True, 2)]
+)
+def test_a_gpu_that_has_returned_and_fails_again_is_another_incident(at, placed, count):
+    back = [replace(READY[1], at=200.0, ready=["node1/0#2"]), *recovered(201, 3) * placed]
+    again = replacement(at, "node1/0", 2, placed=placed, generation=2 + placed, at_step=50)
+    assert len(incidents_of(*DROPPED, *back, again)) == count

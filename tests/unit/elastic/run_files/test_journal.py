@@ -60,6 +60,7 @@ SUMMARY_FIELDS = [
     "anomalies",
     "generations",
     "failures",
+    "incidents",
     "hangs",
     "final_loss",
     "goodput",

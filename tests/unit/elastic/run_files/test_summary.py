@@ -84,6 +84,7 @@ def test_an_empty_run_has_a_summary_that_claims_nothing() -> None:
         "loop": "megatron",
         "first_step": None,
         "script_errors": [],
+        "incidents": [],
     }
 
 

@@ -109,6 +109,7 @@ def test_an_incident_is_logged_once_it_is_over_and_not_again_by_later_ranks(run)
     run.recover()
     run.recover()
     run.poll(run.follower())
+    run.entry("finish", outcome="saved")
     run.entry("restart", loop="megatron", obstacles={})
     run.poll(run.follower())
     lines = [str(incident) for incident in run.status.incidents]

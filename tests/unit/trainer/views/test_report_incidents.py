@@ -8,6 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.metrics.incident_metrics import incident_families
+from everstep.elastic.protocol.journal.encoding import encode_entry
+from everstep.elastic.protocol.journal.notices import TrainedNotice
+from everstep.elastic.run_files.cached_stats import read_stats
+from everstep.elastic.run_files.earlier_run import read_earlier
+from everstep.elastic.run_files.run_dir import TRAINED
+from everstep.trainer.views.last_error import last_error
 from everstep.trainer.views.report import report
 from everstep.trainer.views.status import StatusReader
 from tests.unit.elastic.run_files.scripted_run import Run
@@ -149,3 +156,40 @@ def test_the_curve_marks_the_first_iteration_of_an_update(tmp_path: Path) -> Non
     page = report(job.write(tmp_path))
     assert shaded(page) == ["21: flags"]
     assert "--lr: 3e-4 -> 1e-4" in section(page, "Changes of flags and code")
+
+
+def killed_job() -> Job:
+    """Killed after iteration 30, at the time 1040, and started from iteration 20 a minute later."""
+    job = Job().train_to(20).entry("checkpoint", step=19, tier="shared").steps(10, 1.0)
+    job.at += 60.0
+    job.entry("restart", loop="megatron", trained_steps=30, trained_at=job.at - 60.0)
+    return job.restore(20).train_to(40)
+
+
+def test_a_kill_has_one_line_in_the_report_the_summary_the_metrics_and_the_last_error(tmp_path):
+    job = killed_job()
+    job.write(tmp_path)
+    (kill,) = job.summary()["incidents"]
+    assert kill["line"].endswith("Training resumed after 61 s, and repeated 10 iterations.")
+    page = report(tmp_path)
+    assert kill["line"] in section(page, "Incidents") and shaded(page) == ["21-30: repeated"]
+    assert kill["line"] in next(last_error(tmp_path))
+    (timestamps, *_) = incident_families(read_stats(tmp_path, job.at), job.at)
+    assert [sample.labels["line"] for sample in timestamps.samples] == [kill["line"]]
+
+
+def test_the_iterations_that_a_kill_has_lost_are_not_time_between_launches():
+    spent = killed_job().summary()["ledger"]
+    assert (spent["redo"], spent["halted"]) == pytest.approx((10.0, 60.0), abs=0.01)
+
+
+def test_a_start_knows_how_far_the_killed_job_had_trained_beyond_its_last_commit(tmp_path):
+    job = Job().train_to(20)
+    job.write(tmp_path)
+    for generation, known in (0, (20, job.at)), (1, (25, 2000.0)):
+        notice = TrainedNotice(
+            at=2000.0, generation=generation, step=24, loss=1.0, grad_norm=1.0, learning_rate=1.0
+        )
+        (tmp_path / TRAINED).write_bytes(encode_entry(notice))
+        earlier = read_earlier(tmp_path)
+        assert (earlier.trained_steps, earlier.trained_at) == known
