@@ -6,6 +6,7 @@ The live view, the log, status and the report all show these values. The module 
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import inf
 from statistics import fmean
 from typing import Self
 
@@ -31,7 +32,7 @@ class Progress(msgspec.Struct, frozen=True):
     grad_norm: float | None
     learning_rate: float | None
     valid_loss: float | None
-    """The latest validation loss, which was measured at `valid_step`."""
+    """The latest validation loss, which was measured after `valid_step`, or at -1 before any."""
     valid_step: int | None
     tokens_per_second: float | None
     seconds_left: float | None
@@ -62,29 +63,32 @@ class RecentSteps:
     """The last `WINDOW` lines of steps.jsonl, and the last `WINDOW` that include validation."""
 
     _lines: deque[StepLine] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    _validated: list[StepLine] = field(default_factory=list)
+    _validated: list[tuple[int, StepLine]] = field(default_factory=list)
+    """The step that each validation has followed, and the next step's line, which records it."""
 
     def add(self, lines: Sequence[StepLine]) -> None:
         """Add consecutive lines of steps.jsonl. After a rollback, they may repeat earlier steps."""
         first = lines[0]
-        while self._validated and self._validated[-1]["step"] >= first["step"]:
+        while self._validated and self._validated[-1][1]["step"] >= first["step"]:
             self._validated.pop()
         if first.get("valid_loss") is not None or first.get("valid_seconds"):
-            self._validated = [*self._validated[1 - WINDOW :], first]
+            # Megatron does not validate after an iteration that it skips.
+            before = min(first["step"] - 1, self._lines[-1]["step"] if self._lines else inf)
+            self._validated = [*self._validated[1 - WINDOW :], (int(before), first)]
         self._lines.extend(lines)
 
     def progress(self, steps: int | None) -> Progress | None:
         """Return the progress toward `steps`, or None before the first step. Thread-safe."""
         lines = list(self._lines)
-        validated = self._validated[-2:] or [{}]
+        validated: Sequence[tuple[int | None, StepLine]] = self._validated[-2:] or [(None, {})]
         if not lines:
             return None
         last = lines[-1]
-        valid = validated[-1]
+        valid_step, valid = validated[-1]
         # The first step of a generation includes the recovery, and runs with cold caches.
         lines = [line for line in lines if line.get("generation") == last.get("generation")][1:]
         seconds = fmean([training_seconds(line) for line in lines] or [0])
-        between = valid.get("step", 0) - validated[0].get("step", 0)
+        between = valid.get("step", 0) - validated[0][1].get("step", 0)
         per_step = seconds + (valid.get("valid_seconds", 0.0) / between if between else 0.0)
         is_timed = seconds > 0
         return Progress(
@@ -94,7 +98,7 @@ class RecentSteps:
             grad_norm=last.get("grad_norm"),
             learning_rate=last.get("learning_rate"),
             valid_loss=valid.get("valid_loss"),
-            valid_step=valid.get("step"),
+            valid_step=valid_step,
             **speed_of(lines)._asdict(),
             peak_memory_bytes=last.get("peak_memory_bytes"),
             seconds_left=max(0, steps - 1 - last["step"]) * per_step

@@ -218,7 +218,7 @@ def test_status_and_report_have_the_same_figures(
     write_settings(tmp_path / "config.yaml", "train: {steps: 80}")
     printed = CliRunner().invoke(app, ["status", "-v", str(tmp_path)], env={"COLUMNS": "80"}).output
     # 60 steps of a second are left, and 6 validations of 5.
-    stats = ("20/80", "4,096", "90 s", "3.00e-04", "2.2500 (iteration 11)")
+    stats = ("20/80", "4,096", "90 s", "3.00e-04", "2.2500 (iteration 10)")
     for text in (printed, report(tmp_path)):
         assert [each for each in stats if each not in text] == []
 
@@ -230,7 +230,14 @@ def test_steps_that_are_taken_again_take_their_figures_with_them() -> None:
     for step, seconds in (1, 600.0), (2, 2.0):
         recent.add([{"step": step, "generation": 2, "seconds": seconds, "loss": 2.0}])
     found = recent.progress(10)
-    assert found is not None and (found.valid_step, found.seconds_left) == (0, 14.0)
+    assert found is not None and (found.valid_step, found.seconds_left) == (-1, 14.0)
+
+
+def test_a_validation_keeps_its_iteration_if_the_next_ones_are_skipped() -> None:
+    recent = RecentSteps()
+    for step, valid_loss in (39, None), (45, 2.0):
+        recent.add([{"step": step, "seconds": 1.0, "loss": 2.0, "valid_loss": valid_loss}])
+    assert recent.progress(50).valid_step == 39
 
 
 def test_watching_prints_what_changes_and_ends_with_the_job(

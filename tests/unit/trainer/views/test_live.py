@@ -122,11 +122,13 @@ def test_eighty_columns_have_speed_time_left_validation_and_failure() -> None:
     )
     line = {"loss": 2.0, "seconds": 0.5, "tokens": 1000}
     for step in range(10):
-        panel.listen(entry_of("step", {"step": step, "valid_loss": None if step else 2.5, **line}))
+        panel.listen(
+            entry_of("step", {"step": step, "valid_loss": 2.5 if step == 4 else None, **line})
+        )
         panel.listen(entry_of("running", {"generation": 1}))
     text = "\n".join(shown(panel, 80)).replace("\N{NO-BREAK SPACE}", " ")
     assert "iteration 10/60   loss 2.0000   tokens/s 2,000   time left 25 s" in text
-    assert "validation loss 2.5000 (iteration 1)" in text
+    assert "validation loss 2.5000 (iteration 4)" in text
     assert "last incident  1970-01-01 00:00:00 UTC, iteration 4: x failed: hot" in text
 
 
