@@ -81,6 +81,7 @@ from everstep.elastic.protocol.journal.training import (
     UserCodeSlowEntry,
 )
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
+from everstep.elastic.run_files.first_layout import LayoutHistory
 from everstep.elastic.run_files.flag_record import FlagRecord
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.progress import RecentSteps
@@ -234,6 +235,7 @@ class JobStats:
     update_problem: str | None = None
     """Why the latest update was refused or reverted, if it was."""
     flags: FlagRecord = field(default_factory=FlagRecord)
+    layouts: LayoutHistory = field(default_factory=LayoutHistory)
     replicas: int | None = None
     """The job's current number of replicas, or None if that is both its initial and its largest
     size."""
@@ -325,6 +327,7 @@ class JobStats:
         self.proofs.add(entry)
         self.history.add(entry)
         self.flags.add(entry)
+        self.layouts.add(entry)
         self._follow_injected(entry)
         if not isinstance(entry, _AT_ITS_STEP):
             self.clock_skew = max(self.clock_skew, self._journal_at - at)

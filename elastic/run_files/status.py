@@ -26,6 +26,7 @@ from everstep.elastic.protocol.journal.training import (
     ProofEntry,
     RollbackEntry,
 )
+from everstep.elastic.run_files.first_layout import FirstLayout
 from everstep.elastic.run_files.flag_record import FlagChange
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
@@ -196,6 +197,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """What the controllers have found wrong with the cluster, such as the places of etcd's pods."""
     flag_changes: tuple[FlagChange, ...] = ()
     """The changes of the script's flags, and of its code by updates, oldest first."""
+    first_layout: FirstLayout | None = None
+    """Up to where the run can be expected to equal torchrun's bit for bit."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -288,6 +291,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         last_rollback=stats.spikes.latest_rollback,
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
         incidents=latest_incidents(stats.history.incidents, SHOWN_FAILURES),
+        first_layout=stats.layouts.up_to(line["step"]) if line is not None else None,
         hosts=dict(stats.history.hosts),
         absent_nodes=tuple(node for node in stats.history.hosts if node not in present),
         missing_workers=0 if stats.members else max(0, stats.workers - ready),

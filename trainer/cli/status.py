@@ -52,7 +52,9 @@ def status(
             "`snapshot_overhead`, `why_no_snapshots`, `reset_state` (what a resume has lost of the "
             "script's own files), `script_error`, `guests` and `why_no_guests` "
             "(whether replicas that lost a GPU continue), `replicas`, `wanted_replicas` and "
-            "`wanted_reason` (after scaling), and `leader` and `standbys` (from etcd).",
+            "`wanted_reason` (after scaling), `first_layout` (`until_iteration` and `is_kept`: up "
+            "to where to expect torchrun's losses bit for bit), "
+            "and `leader` and `standbys` (from etcd).",
         ),
     ] = False,
 ) -> None:

@@ -7,6 +7,7 @@ from itertools import groupby
 from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.journal.requests import ScaledEntry
 from everstep.elastic.protocol.own_files import OwnFiles
+from everstep.elastic.run_files.first_layout import FirstLayout
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.speed import Speed
 from everstep.health.formatting import counted, duration, step_name
@@ -80,6 +81,16 @@ def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[PlannedGuest]
     whole = len(degrees) - sum(len(guest.replicas) for guest in guests)
     text = f"{counted(whole, 'replica')} of TP{max(map(max, degrees))} x PP{max(map(len, degrees))}"
     return f"{text}, and {counted(len(guests), 'guest')}" if guests else text
+
+
+def first_layout_of(first: FirstLayout) -> str:
+    """Say up to which iteration a run can be expected to equal torchrun's bit for bit."""
+    if first.until_iteration is None:
+        return "lacked GPUs, so all losses can differ from torchrun's by rounding"
+    kept = f"kept up to iteration {first.until_iteration}"
+    if first.is_kept:
+        return f"{kept}, so expect torchrun's losses bit for bit"
+    return f"{kept}, after which the losses can differ from torchrun's by rounding"
 
 
 def size_asked(wanted: int, reason: str) -> str:

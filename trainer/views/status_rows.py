@@ -24,6 +24,7 @@ from everstep.health.formatting import (
     step_name,
 )
 from everstep.trainer.views.progress_text import (
+    first_layout_of,
     guest_of,
     no_guests,
     progress_rows,
@@ -54,6 +55,7 @@ def status_rows(status: JobStatus, now: float, *, verbose: bool = False) -> Rows
     yield from _flag_rows(status, verbose=verbose)
     yield from _checkpoint_rows(status)
     yield from _layout_rows(status)
+    yield from _first_layout_rows(status, verbose=verbose)
     if verbose:
         yield "", ""
         yield from _metric_rows(status, now)
@@ -189,6 +191,11 @@ def _layout_rows(status: JobStatus) -> Rows:
     if status.spares and status.degrees and status.condition not in ENDED:
         warm = f" ({len(status.warm_spares)} warm)" if status.warm_spares else ""
         yield "spare", ", ".join(few(status.spares)) + warm
+
+
+def _first_layout_rows(status: JobStatus, *, verbose: bool) -> Rows:
+    if status.first_layout and (verbose or not status.first_layout.is_kept):
+        yield "first layout", first_layout_of(status.first_layout)
 
 
 def _cluster_rows(status: JobStatus) -> Rows:
