@@ -397,7 +397,8 @@ def _of_failure(failure: FailureEntry) -> Incident:
         host=failure.host or None,
         uuid=failure.gpu or None,
         log_file=_log_of(failure.member),
-        log=tuple(failure.log or ()),
+        # Python's markers under a line of code mean nothing without their indentation.
+        log=tuple(line for line in failure.log or () if line.strip("~^ ")),
         stopped_training=stops,
         response="" if stops else "was not interrupted",
         failed_at=failure.at,

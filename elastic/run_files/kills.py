@@ -84,7 +84,7 @@ class Launch:
         if restart.reason:
             cause = f"all of the job's processes had to end: {gist(restart.reason)}"
         return Incident(
-            at=min(max(self._alive_at, restart.trained_at or 0.0), restart.at),
+            at=restart.end_of_previous(self._alive_at),
             kind=KILLED,
             cause=cause,
             step=trained - 1 if trained else None,

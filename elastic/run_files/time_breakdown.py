@@ -290,7 +290,7 @@ class TimeBreakdown:
                 self.late_steps = LATE_STEPS * entry.steps
             case RestartEntry() if self._has_begun:
                 # The lines of a killed launch's last steps are gone, but their time was no gap.
-                self._last_at = max(self._last_at, min(entry.trained_at or 0.0, entry.at))
+                self._last_at = max(self._last_at, entry.end_of_previous(self._last_at))
                 self._start_again(entry.at)
             case FinishEntry() if self._has_begun:
                 # After its last step, a job waits for the final checkpoint.

@@ -15,7 +15,7 @@ from html import escape
 from itertools import pairwise
 from typing import NamedTuple
 
-from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.health.formatting import duration
 from everstep.trainer.views.svg import rect, text
 
 WIDTH = 960.0
@@ -36,7 +36,8 @@ LEGEND = {
     "other": "the run of --compare",
     "active": "on a GPU",
     "empty": "not running",
-    "steady": "on the same GPU throughout",
+    "steady": "on the same GPU throughout a launch",
+    "gap": "between launches",
 }
 """The meaning of each CSS class that needs one. A chart explains those that it uses."""
 
@@ -62,6 +63,31 @@ class Mark(NamedTuple):
     place: float
     number: int
     title: str
+
+
+@dataclass(slots=True)
+class LaunchSlots:
+    """The workers that each TP slot has had in one launch, each with the time of its start."""
+
+    workers: dict[str, list[tuple[float, str | None]]] = field(default_factory=dict)
+    ended_at: float = 0.0
+
+    @property
+    def began_at(self) -> float:
+        """The time of the launch's first plan."""
+        return next(iter(self.workers.values()))[0][0]
+
+    def assign(self, slot: str, member: str | None, at: float) -> None:
+        """Give a slot another worker, or None."""
+        spans = self.workers.setdefault(slot, [])
+        if not spans or spans[-1][1] != member:
+            spans.append((at, member))
+
+    def lose(self, member: str, at: float) -> None:
+        """Leave the slot of a worker vacant, until a plan fills it."""
+        for slot, spans in self.workers.items():
+            if spans[-1][1] == member:
+                self.assign(slot, None, at)
 
 
 @dataclass(slots=True)
@@ -183,42 +209,47 @@ def step_chart(
     return _svg(f"{name} by iteration", height, body)
 
 
-def slot_chart(plans: Sequence[PlanEntry], marks: Sequence[Mark], ended_at: float) -> str:
+def slot_chart(launches: Sequence[LaunchSlots], marks: Sequence[Mark]) -> str:
     """Return an SVG timeline that shows which worker process served as each rank.
 
-    The ranks whose worker never changed share one row.
+    The ranks that every launch has had, each with a single worker, share one row.
     """
-    if not plans:
+    launches = [launch for launch in launches if launch.workers]
+    if not launches:
         return ""
-    rows: dict[str, list[tuple[float, str | None]]] = {}
-    for plan in plans:
-        for slot, member in plan.slots.items():
-            rows.setdefault(slot.replace("slot", "TP rank"), []).append((plan.at, member))
-    changed = [slot for slot, spans in rows.items() if len(spans) > 1]
+    slots = {slot for launch in launches for slot in launch.workers}
+    changed = (slot for slot in slots if any(len(it.workers.get(slot, ())) != 1 for it in launches))
     shown = sorted(changed, key=_by_number)[:MAX_SLOTS]
-    steady = len(rows) - len(shown)
-    began = plans[0].at
-    length = max(ended_at - began, 1e-3)
+    steady = len(slots) - len(shown)
+    began = launches[0].began_at
+    length = max(launches[-1].ended_at - began, 1e-3)
 
     def x(at: float) -> float:
         return 180 + (WIDTH - 180 - RIGHT) * max(0.0, at - began) / length
 
+    def bar(since: float, until: float, y: float, height: float, kind: str, title: str) -> str:
+        area = rect(x(since), y, max(0.8, x(until) - x(since) - 0.8), height, f'class="{kind}"')
+        return f"<g><title>{escape(title)}</title>{area}</g>"
+
     body: list[str] = []
-    for number, slot in enumerate(shown):
-        y = TOP + number * ROW
-        body.append(text(172, y + 12, slot, "dim small end"))
-        for (at, member), (until, _) in pairwise([*rows[slot], (ended_at, None)]):
-            kind = "active" if member is not None else "empty"
-            who = member or LEGEND["empty"]
-            attributes = f'class="{kind}" rx="1.5"'
-            bar = rect(x(at), y, max(0.8, x(until) - x(at) - 0.8), ROW - 3, attributes)
-            body.append(f"<g><title>{slot}: {who}</title>{bar}</g>")
-    y = TOP + len(shown) * ROW
+    y = TOP
+    for slot in shown:
+        name = slot.replace("slot", "TP rank")
+        body.append(text(172, y + 12, name, "dim small end"))
+        for launch in launches:
+            spans = pairwise([*launch.workers.get(slot, ()), (launch.ended_at, None)])
+            for (at, member), (until, _) in spans:
+                kind = "active" if member is not None else "empty"
+                body.append(bar(at, until, y, ROW - 3, kind, f"{name}: {member or LEGEND[kind]}"))
+        y += ROW
     if steady:
         words = f"{steady} {'more' if shown else 'TP ranks'}, unchanged"
         body.append(text(172, y + 12, words, "dim small end"))
-        body.append(rect(x(began), y, WIDTH - RIGHT - x(began), ROW - 3, 'class="steady" rx="1.5"'))
+        body += [bar(it.began_at, it.ended_at, y, ROW - 3, "steady", words) for it in launches]
         y += ROW
+    for before, after in pairwise(launches):
+        title = f"{duration(max(0.0, after.began_at - before.ended_at))} {LEGEND['gap']}"
+        body.append(bar(before.ended_at, after.began_at, TOP, y - TOP - 3, "gap", title))
     size, unit = (3600, "h") if length > 3 * 3600 else (60, "min") if length > 600 else (1, "s")
     for tick in _ticks(0, length / size):
         body.append(text(x(began + tick * size), y + 14, f"{tick:g} {unit}", "dim small middle"))

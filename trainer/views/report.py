@@ -17,6 +17,7 @@ import yaml
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
@@ -47,8 +48,9 @@ from everstep.health.formatting import (
     with_period,
 )
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop, upgraded
-from everstep.trainer.views.charts import Band, Mark, Series, slot_chart, step_chart
+from everstep.trainer.views.charts import Band, LaunchSlots, Mark, Series, slot_chart, step_chart
 from everstep.trainer.views.progress_text import (
+    first_layout_of,
     guest_of,
     no_guests,
     progress_rows,
@@ -105,7 +107,7 @@ svg rect, svg circle { fill: currentColor; } svg .incident { fill: var(--bad); f
 .wrong, .empty { color: var(--bad); } .active, .steady { color: var(--good); }
 .spike { color: var(--fair); } .steady, .spike { opacity: 0.45; }
 .repeated { color: var(--blue); opacity: 0.2; } .abandoned { color: var(--pink); opacity: 0.25; }
-.skipped { color: var(--dim); opacity: 0.35; } .changed { color: var(--good); opacity: 0.6; }
+.skipped, .gap { color: var(--dim); opacity: 0.35; } .changed { color: var(--good); opacity: 0.6; }
 .legend { display: flex; flex-wrap: wrap; gap: 0 20px; list-style: none; padding: 0;
   color: var(--dim); font-size: 13px; }
 .key { display: inline-block; width: 14px; height: 12px; margin-right: 6px;
@@ -144,6 +146,7 @@ class _Run:
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
     """Totals over the steps, by GPU count and peak FLOP/s. A run may have millions of steps."""
     plans: list[PlanEntry] = field(default_factory=list)
+    launches: list[LaunchSlots] = field(default_factory=lambda: [LaunchSlots()])
     findings: dict[int, list[str]] = field(default_factory=lambda: defaultdict(list))
     """What the recovery to each plan kept and what its checks found, by generation."""
     repeats: Repeats = field(default_factory=Repeats)
@@ -157,11 +160,16 @@ class _Run:
     """These include the secrets of all commands that the run has had, which errors may quote."""
 
     def add_entry(self, entry: JournalEntry) -> None:
-        """Keep what the report needs of a journal entry."""
+        """Keep what the report needs of a journal entry, which the statistics do not have yet."""
         self.repeats.add(entry)
+        launch = self.launches[-1]
         match entry:
             case PlanEntry():
                 self.plans.append(entry)
+                for slot, member in entry.slots.items():
+                    launch.assign(slot, member, entry.at)
+            case FailureEntry(member=str(member), placed=True):
+                launch.lose(member, entry.at)
             case RanksKeptEntry():
                 found = self.findings[entry.generation]
                 found.append(f"The recovery kept {what_was_kept(entry)} ({stage_times(entry)}).")
@@ -169,8 +177,10 @@ class _Run:
                     found.append(f"It kept no more because {'; '.join(entry.reasons)}.")
             case RecoveryCheckedEntry():
                 self.findings[entry.generation].append(with_period(f"Check: {entry}"))
-            case RestartEntry() if entry.changed:
-                self.secrets |= secrets_of_config(entry.changed)
+            case RestartEntry():
+                launch.ended_at = entry.end_of_previous(self.stats.last_at)
+                self.launches.append(LaunchSlots())
+                self.secrets |= secrets_of_config(entry.changed or {})
             case UpdateRequestedEntry():
                 self.secrets |= secrets_of_command(entry.arguments)
             case RollbackEntry() | AnomalyEntry():
@@ -220,8 +230,10 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     rates = step_chart(
         "tokens per second", run.rates, beneath.rates, on_curve, bands, from_zero=True
     )
-    ranks = slot_chart(run.plans, in_time, stats.last_at)
+    ranks = slot_chart(run.launches, in_time)
     compared = "" if other is None else f"The gray curve is {other}."
+    first = status.first_layout
+    layout = f"First layout: {first_layout_of(first)}." if first else ""
     slowest = [
         (device, ratio, stats.slow[device].reason if device in stats.slow else "")
         for device, ratio in status.slowest_devices.items()
@@ -231,7 +243,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _head(status, run),
         _notes(run),
         _section("Incidents", _incidents(run)),
-        _section("Loss", _wide(losses), compared),
+        _section("Loss", _wide(losses), f"{layout} {compared}".strip()),
         _section("Changes of flags and code", _table(("from iteration", "change"), (0,), changes)),
         _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies)),
         _section("Throughput", _wide(rates), f"{_mean_speed(run)} {compared}"),
@@ -268,13 +280,14 @@ def _read(run_dir: Path) -> _Run:
     reader = open_run(run_dir)
     run.secrets |= secrets_of_config(read_config(run_dir))
     for batch in reader.batches():
-        # The report has no statistics of the last hour, so none are kept.
-        run.stats.add_batch(batch, now=float("inf"))
         if isinstance(batch, list):
             for line in batch:
                 run.add_step(line)
         else:
             run.add_entry(batch)
+        # The report has no statistics of the last hour, so none are kept.
+        run.stats.add_batch(batch, now=float("inf"))
+    run.launches[-1].ended_at = run.stats.last_at
     run.torn = reader.torn
     return run
 
@@ -293,7 +306,7 @@ def _notes(run: _Run) -> str:
 
 def _head(status: JobStatus, run: _Run) -> str:
     incidents = run.stats.history.incidents
-    took = [incident.seconds for incident in incidents if incident.seconds is not None]
+    took = [it.seconds for it in incidents if it.seconds is not None and not it.is_cut_short]
     stats = {
         **progress_rows(status.progress),
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",

@@ -70,6 +70,10 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     is_moe: bool | UnsetType = UNSET
     """True if the model is a mixture of experts."""
 
+    def end_of_previous(self, last_at: float) -> float:
+        """Return when the launch before has ended, whose last line that is left has `last_at`."""
+        return min(max(last_at, self.trained_at or 0.0), self.at)
+
 
 class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_ready"):
     """The set of ready workers on a node, or of its degraded GPUs, changed."""

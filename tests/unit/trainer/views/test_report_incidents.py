@@ -193,3 +193,34 @@ def test_a_start_knows_how_far_the_killed_job_had_trained_beyond_its_last_commit
         (tmp_path / TRAINED).write_bytes(encode_entry(notice))
         earlier = read_earlier(tmp_path)
         assert (earlier.trained_steps, earlier.trained_at) == known
+
+
+def bars(page: str) -> list[tuple[str, int, int]]:
+    """The title of each bar of the ranks, and its ends in percent of the axis."""
+    found = re.findall(r'<title>([^<]*)</title><rect x="(.*?)".*?width="(.*?)"', page)
+    ends = [(title, float(x) - 180, float(x) + float(width) - 179.2) for title, x, width in found]
+    return [(title, round(left / 7.64), round(right / 7.64)) for title, left, right in ends]
+
+
+@pytest.mark.parametrize("ending", [[], ["finish"]])
+def test_no_rank_is_on_a_gpu_between_two_launches_or_in_one_that_lacks_it(tmp_path, ending):
+    job = Job().train_to(20)
+    for event in ending:
+        job.entry(event, outcome="saved")
+    job.at += 50.0
+    job.entry("restart", loop="megatron")
+    job.plan(resume_step=20, slots={"replica 0 slot 0": "node0/0#1001"}).train_to(39)
+    assert bars(section(report(job.write(tmp_path)), "Ranks")) == [
+        ("replica 1 TP rank 0: node0/1#1", 0, 30),
+        ("1 more, unchanged", 0, 30),
+        ("1 more, unchanged", 80, 100),
+        ("50 s between launches", 30, 80),
+    ]
+
+
+def test_a_rank_is_not_running_while_the_job_waits_for_its_replacement(tmp_path):
+    job = Job().train_to(20).fail()
+    job.at += 50.0
+    job.plan(resume_step=20, slots={"replica 1 slot 0": "node0/2#1"}).train_to(39)
+    shown = bars(section(report(job.write(tmp_path)), "Ranks"))
+    assert ("replica 1 TP rank 0: not running", 30, 80) in shown
