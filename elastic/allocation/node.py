@@ -247,7 +247,7 @@ class _Node:
                 while not work.controller or (await read_job(store, self._job))[0].is_held:
                     await asyncio.sleep(LOOK_SECONDS / 4)
         except TimeoutError:
-            await self._last_writes.await_journal(store, self._job)
+            await self._last_writes.await_journal(store, run)
         except NoJob:
             pass
         # The first node prints the job's output, so it gets to report the end first.

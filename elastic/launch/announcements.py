@@ -40,6 +40,7 @@ WARNINGS: dict[type[JournalEntry], str] = {
     failures.RetryEntry: "KeepsFailing",
     failures.PodTroubleEntry: "PodNotRunning",
     ScriptErrorEntry: "ScriptError",
+    job.NotifyFailedEntry: "NotifyFailed",
     job.LateStartEntry: "MissingGPUs",
     recovery.WaitingForDevicesEntry: "WaitingForGPUs",
     recovery.TakenBackEntry: "RolledBack",

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.linux.spool import are_logs_blocked
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import leader_key
@@ -27,20 +28,28 @@ class LastWrites:
     is_in_a_hurry: Callable[[], bool]
     notify: Callable[[str], None]
 
-    async def await_journal(self, store: Store, job: str) -> None:
+    async def await_journal(self, store: Store, run: RunSpec) -> None:
         """Wait for the leader of a job that is over, which resigns once it has written all."""
-        await self._wait_while(lambda: store.get(leader_key(job)), "journal")
+        seconds = self.seconds
+        what = "its storage to take the end of its journal"
+        if run.notify is not None:
+            seconds = max(seconds, run.notify.timeout_seconds)
+            what = f"notify.command, or for {what}"
+        await self._wait_while(lambda: store.get(leader_key(run.job)), what, seconds)
 
     async def await_logs(self) -> None:
         """Wait while the storage blocks a write to one of this process's logs."""
-        await self._wait_while(lambda: in_thread(are_logs_blocked), "logs")
+        what = "its storage to take the end of its logs"
+        await self._wait_while(lambda: in_thread(are_logs_blocked), what, self.seconds)
 
-    async def _wait_while(self, is_blocked: Callable[[], Awaitable[object]], what: str) -> None:
+    async def _wait_while(
+        self, is_blocked: Callable[[], Awaitable[object]], what: str, seconds: float
+    ) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.seconds
+        deadline = loop.time() + seconds
         says = (
-            f"The job is over, and waits up to {duration(self.seconds)} for its storage to take "
-            f"the end of its {what}. A signal ends this wait."
+            f"The job is over, and waits up to {duration(seconds)} for {what}. "
+            "A signal ends this wait."
         )
         saying = loop.call_later(QUIET_SECONDS, self.notify, says)
         try:

@@ -52,6 +52,8 @@ class RunResult:
     reason: str
     summary: dict[str, Any]
     relaunch: Relaunch | None = None
+    is_told: bool = False
+    """Whether a leader is known to have run notify.command for this end."""
 
 
 def run_local(run: RunSpec, listener: Listener) -> RunResult:
@@ -99,7 +101,8 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
         injecting.cancel()
         scaling.cancel()
     relaunch = None if handler.has_received else finish.relaunch
-    return RunResult(finish.outcome, finish.reason, read_summary(run.run_dir), relaunch)
+    summary = read_summary(run.run_dir)
+    return RunResult(finish.outcome, finish.reason, summary, relaunch, is_told=True)
 
 
 async def _inject(run: RunSpec, store: Store, clock: JobClock) -> None:

@@ -43,6 +43,7 @@ from everstep.elastic.launch.run_spec import RunSpec, record_restart
 from everstep.elastic.launch.signals import StopHandler, on_stop_signals
 from everstep.elastic.launch.stored_job import claimed
 from everstep.elastic.leader.last_resort import LastResort
+from everstep.elastic.leader.notifier import has_told_end
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import Stop, StopRequested
@@ -126,7 +127,7 @@ async def _run(
         handler = StopHandler(end.request, listener, saves=run.may_save, action=run.at_stop)
         on_stop_signals(handler)
         last_writes = LastWrites(run.last_write_seconds, lambda: handler.has_received, notify)
-        await_journal = partial(last_writes.await_journal, store, run.job)
+        await_journal = partial(last_writes.await_journal, store, run)
         variables = {**os.environ, **environment, PARENT: str(os.getpid())}
         processes: dict[str, ProcessKeeper] = {}
         for spec in make_specs(endpoints, network):
@@ -157,6 +158,7 @@ async def _run(
                 await last_writes.await_logs()
                 relaunch = end.over.result().relaunch if end.over.done() else None
                 metrics.job_is_over = relaunch is None
+                is_told = run.notify is not None and await has_told_end(store, run.job)
         finally:
             await cancel(*background)
             await end.close()
@@ -164,7 +166,7 @@ async def _run(
     if end.cut_off.done():
         return end.cut_off.result()
     result = _read_end(run.run_dir, began_at, None if end.over.cancelled() else end.over.result())
-    return result if handler.has_received else replace(result, relaunch=relaunch)
+    return replace(result, relaunch=None if handler.has_received else relaunch, is_told=is_told)
 
 
 async def _keep_etcd(

@@ -35,6 +35,7 @@ from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.bad_node_log import BadNodeLog
 from everstep.elastic.leader.candidate import Candidate
+from everstep.elastic.leader.notifier import Notifier, NotifySpec
 from everstep.elastic.leader.save_location import SaveLocation
 from everstep.elastic.linux.addresses import snapshot_hosts
 from everstep.elastic.planning.protection import Obstacles
@@ -102,6 +103,7 @@ class RunSpec:
     command_digest: str = ""
     """The journal has this and `is_moe`, to tell which steps should be equally fast."""
     is_moe: bool = False
+    notify: NotifySpec | None = None
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -239,9 +241,11 @@ def make_candidate(
         return Controller(shape, devices, run.health, now, recorded, checkpoint, run.rerun)
 
     errors = ErrorLog(run.logs)
+    notifier = Notifier(run.notify, store, run.job, clock.now)
 
     def open_files(plans: Mapping[int, Plan]) -> Recorder:
         def listen(entry: JournalEntry | StepLine) -> None:
+            notifier.listen(entry)
             with errors.contained("Showing the job's progress"):
                 listener(entry)
             if bad_nodes and isinstance(entry, FailureEntry | StragglerEntry):
@@ -286,4 +290,5 @@ def make_candidate(
         logs=run.logs,
         open_journal=lambda: open_files({}),
         last_write_seconds=run.last_write_seconds,
+        notifier=notifier,
     )

@@ -33,6 +33,7 @@ from everstep.elastic.leader.agent_connections import AwaitRefusal, until_connec
 from everstep.elastic.leader.background_writes import BackgroundWrites
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.last_resort import LastResort
+from everstep.elastic.leader.notifier import Notifier, log_failure
 from everstep.elastic.leader.roll_call import RollCall
 from everstep.elastic.leader.save_location import SaveLocation
 from everstep.elastic.leader.term import Term, is_foreign
@@ -40,7 +41,7 @@ from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import ControllerErrorEntry
 from everstep.elastic.protocol.keys import decode, error_key, position_key
-from everstep.elastic.protocol.messages import StopRequested
+from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import lines_backward
@@ -73,7 +74,8 @@ class Candidate:
     called from the event loop at any time.
 
     Tracebacks go to `logs`. `open_journal` opens the run's files without a controller, to record
-    an error at once. Otherwise the next leader records it.
+    an error at once. Otherwise the next leader records it. The recorders must pass all that they
+    record to the `notifier`.
     """
 
     def __init__(
@@ -93,6 +95,7 @@ class Candidate:
         logs: Path | None = None,
         open_journal: Callable[[], Recorder] | None = None,
         last_write_seconds: float = 0.0,
+        notifier: Notifier | None = None,
     ) -> None:
         self.last_write_seconds = last_write_seconds
         """How long the job's end waits for a blocked write. It may be lowered at any time."""
@@ -118,6 +121,7 @@ class Candidate:
         self._term: Term | None = None
         self._late_opening: asyncio.Future[Recorder] | None = None
         self._logs = logs
+        self._notifier = notifier or Notifier(None, store, job, clock.now)
 
     def stop(self, request: StopRequested) -> None:
         """End the job now if this controller is the leader, or else as soon as it is elected."""
@@ -191,10 +195,16 @@ class Candidate:
         if stop is None:
             return None
         finish = Finish.of(stop)
-        if await self._record_alone(finish, leadership):
+        is_recorded = await self._record_alone(finish, leadership)
+        async with self._notifier.leading(guard, log_failure):
+            await self._notifier.tell_end(finish, self._is_in_a_hurry)
+        if is_recorded:
             return finish
         ended = f"{stop.outcome}: {stop.reason}"
         return Finish("failed", f"{ended}; but the run's files could not be written: {line}")
+
+    def _is_in_a_hurry(self) -> bool:
+        return not self.last_write_seconds
 
     async def _record_alone(
         self, news: ControllerErrorEntry | Finish, leadership: Leadership | None
@@ -263,21 +273,39 @@ class Candidate:
             faults=self._faults,
             debug_log=DebugLog.open(self._logs, "controller"),
         )
-        lacks_only_summary = False
         try:
-            if recorded.stop is None:
-                finish = await self._run(term, recorded)
-            else:
-                finish = Finish.of(recorded.stop)
-                if await in_thread(lambda: recorder.is_concluded):
-                    return finish
-                lacks_only_summary = recorder.has_recorded(finish)
-                await term.conclude(finish)
-            if self._save is not None:
-                await self._save.finish(recorder.journaled)
-            problem = await writes.conclude(leadership.claim_files, lambda: self.last_write_seconds)
+            async with self._notifier.leading(
+                leadership.guard, lambda entry: recorder.add_entry(self._clock.now(), entry)
+            ):
+                stop = recorded.stop
+                finish = Finish.of(stop) if stop else await self._run(term, recorded)
+                completing = self._complete_files(finish, term, recorder, writes, leadership, stop)
+                finish = await self._notifier.after_files(finish, completing, self._is_in_a_hurry)
+                if recorder.waiting and self._notifier.has_failed:
+                    await writes.write(await leadership.claim_files())
+                return finish
         finally:
             recorder.abandon()
+
+    async def _complete_files(
+        self,
+        finish: Finish,
+        term: Term,
+        recorder: Recorder,
+        writes: BackgroundWrites,
+        leadership: Leadership,
+        earlier_stop: Stop | None,
+    ) -> Finish:
+        """Write the last files of a job, which an earlier leader may have ended. Return its end."""
+        lacks_only_summary = False
+        if earlier_stop is not None:
+            if await in_thread(lambda: recorder.is_concluded):
+                return finish
+            lacks_only_summary = recorder.has_recorded(finish)
+            await term.conclude(finish)
+        if self._save is not None:
+            await self._save.finish(recorder.journaled)
+        problem = await writes.conclude(leadership.claim_files, lambda: self.last_write_seconds)
         if problem is None or lacks_only_summary:
             return finish
         return Finish(

@@ -168,6 +168,11 @@ def error_key(job: str) -> str:
     return f"{job_prefix(job)}error"
 
 
+def notified_key(job: str) -> str:
+    """Return the key of what `notify.command` has been told (`elastic.run_files.notified`)."""
+    return f"{job_prefix(job)}notified"
+
+
 def settings_key(job: str) -> str:
     """Return the key of the settings that all processes of the job must be started with."""
     return f"{job_prefix(job)}settings"

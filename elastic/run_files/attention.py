@@ -95,6 +95,8 @@ def _while_training(status: JobStatus) -> tuple[Urgency, str]:
             f"The job runs without {', '.join(lost)}, probably because of a bug of everstep's. "
             "Please report that, with the journal and the logs."
         )
+    if status.notify_problem:
+        chores.append("Repair what notify.command needs, because its messages do not arrive.")
     if status.spike_since is not None:
         chores.append("Watch the loss spike, and use `everstep rollback` if it does not end.")
     if status.failed_saves:

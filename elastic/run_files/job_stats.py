@@ -261,6 +261,11 @@ class JobStats:
         return self.flags.updated
 
     @property
+    def checkpoints(self) -> Sequence[CheckpointEntry]:
+        """The latest checkpoints that are not known to be corrupt, oldest first."""
+        return self._checkpoints
+
+    @property
     def sees_steps(self) -> bool:
         """Whether everstep follows the job's steps, instead of only restarting its command."""
         return not (self.obstacles and self.obstacles.hooks)

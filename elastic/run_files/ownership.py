@@ -141,7 +141,7 @@ RUN: Final[Files] = {
     r"prometheus/.+\.json": _has(rb'^\[\{"targets": \["[^"]*"\], "labels": \{"everstep":'),
     r"logs/node\d+-\d+\.\d+\.(log|times|error\.json)": _by_name,
     r"logs/(workers-of-node\d+\.jsonl|fork_server\d*\.log|not_started\.txt)": _by_name,
-    r"logs/(cluster_warnings\.txt|first_iteration\.json)": _by_name,
+    r"logs/(cluster_warnings\.txt|(first_iteration|notified)\.json)": _by_name,
     r"logs/(warm_up\.recipe|kernels-(first|middle|last)\.zip)(\.partial)?": _by_name,
     r"logs/everstep-debug-(node\d+|controller)\.log(\.1)?": _by_name,
     r"logs/inputs-[0-9a-f]{16}\.json": _by_name,

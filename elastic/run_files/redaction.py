@@ -51,6 +51,8 @@ USER_IN_URL = re.compile(r"(?<=://)[^/\s]+(?=@)")
 PATH_OF_URL = re.compile(r"^https?://[^/]+(/\S+)")
 IN_QUERY = re.compile(r"""(?<=[?&])([\w.-]+)=[^\s&"'<>),]+""")
 BEARER = re.compile(r"(?<=Bearer )[\w.~+/=-]{16,}")
+URL_AFTER_SCHEME = re.compile(r"(?<=://)\S+")
+MAY_BE_TOKEN = re.compile(r"[^/$].{15,}")
 PLAIN_WORDS = re.compile("[A-Za-z ]+")
 OF_LIBRARIES = re.compile(
     "(CUDA|CUBLAS|CUDNN|NCCL|OFI_NCCL|FI|UCX|GLOO|NVSHMEM|NVTE|TRITON|OMP|MKL|TOKENIZERS"
@@ -101,6 +103,8 @@ def secrets_of_config(config: Mapping[str, Any]) -> set[str]:
 
 
 def _of_setting(name: str, value: object) -> set[str]:
+    if command := notify_command_in(name, value):
+        return {command}
     if isinstance(value, Mapping):
         return secrets_of_config(value)
     if isinstance(value, list | tuple):
@@ -111,6 +115,18 @@ def _of_setting(name: str, value: object) -> set[str]:
     # everstep's own settings of these names only say where a secret is.
     is_secret = names_secret(name) and name.rpartition(".")[2] not in ("key", "password_env")
     return {value} if is_secret else secrets_of_command([value])
+
+
+def notify_command_in(name: object, section: object) -> str | None:
+    """Return notify.command if this section has it. No rule can tell which part is the secret."""
+    command = section.get("command") if name == "notify" and isinstance(section, Mapping) else None
+    return command if isinstance(command, str) else None
+
+
+def without_quotes_of(command: str, output: str) -> str:
+    """Return a command's output without any URL, or any argument that may be a token."""
+    arguments = [it for it in re.split(r"""[\s"'=;|&()]+""", command) if MAY_BE_TOKEN.fullmatch(it)]
+    return without_secrets(URL_AFTER_SCHEME.sub(REDACTED, output), arguments)
 
 
 def names_secret(name: str) -> bool:

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from everstep.elastic.protocol.journal.encoding import EVENTS, encode_entry, entry_from_json
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.run_files.lines import RECENT_LINES, read_backward
@@ -143,6 +144,12 @@ class RunReader:
         if line is not None:
             line.at = self._time_of(line)
         return line
+
+    def has_read_entry(self, entry: JournalEntry) -> bool:
+        """Return whether an entry, as it was given to the journal, is among the last ones read."""
+        if entry.event not in EVENTS:
+            return False
+        return self._has_seen(entry_from_json(msgspec.json.decode(encode_entry(entry))))
 
     def _has_seen(self, entry: JournalEntry) -> bool:
         return _hash_of(entry) in self._seen

@@ -3,6 +3,7 @@
 The settings and the journal get a placeholder, and each secret a file that only its user can read.
 Whoever reads those for a start puts the secrets back. A teammate who resumes the run has the secret
 in the command or the environment, and the placeholder's digest shows whether it is the same.
+All of notify.command counts as one secret.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from everstep.elastic.run_files.redaction import (
     BEARER,
     SHORTEST_SECRET,
     USER_IN_URL,
+    notify_command_in,
     secrets_of_command,
     secrets_of_environment,
 )
@@ -51,6 +53,8 @@ def secrets_in(data: object) -> set[str]:
         return words
 
     _with_commands(data, note)
+    if isinstance(data, Mapping) and (command := notify_command_in("notify", data.get("notify"))):
+        found.add(command)
     return {it for it in found if len(it) >= SHORTEST_SECRET and not PLACEHOLDER.search(it)}
 
 
@@ -97,7 +101,10 @@ def _with_commands(data: Any, change: Callable[[list[str]], list[str]]) -> Any:
     if isinstance(data, Struct):
         return structs.replace(data, **_with_commands(structs.asdict(data), change))
     if isinstance(data, Mapping):
-        return {key: _with_commands(value, change) for key, value in data.items()}
+        changed = {key: _with_commands(value, change) for key, value in data.items()}
+        if command := notify_command_in("notify", data.get("notify")):
+            changed["notify"]["command"] = change([command])[0]
+        return changed
     if type(data) not in (list, tuple):
         return data
     if all(isinstance(item, str) for item in data):

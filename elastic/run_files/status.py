@@ -193,6 +193,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The step times, if the job is much slower than before on as many GPUs, or ended that way."""
     injected_suspects: tuple[str, ...] = ()
     """The slow, degraded or quarantined GPUs in which an injected fault has fired."""
+    notify_problem: str | None = None
+    """How notify.command has failed within the last day, unless it has worked since."""
     warnings: tuple[str, ...] = ()
     """What the controllers have found wrong with the cluster, such as the places of etcd's pods."""
     flag_changes: tuple[FlagChange, ...] = ()

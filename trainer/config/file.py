@@ -44,6 +44,8 @@ from everstep.trainer.config.earlier_releases import (
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
 
+_MORE_THAN_QUOTED = re.compile(r"""\s*("(\\.|[^"\\])*"|'[^']*'(?!'))\s*\S""")
+
 
 class ConfigError(ValueError):
     """A configuration is invalid. The message has one line per problem."""
@@ -183,6 +185,8 @@ def _apply(tree: dict[str, Any], override: str) -> None:
         # Strings are not parsed as YAML, because a path may contain * [ { # and :.
         is_text = types_at(keys) - {"null"} == {"string"}
         is_plain = is_text and not re.match(r"""\s*(["']|!!|(?i:~|null|none|)\s*$)""", text)
+        # A shell takes the quotes off by itself, as in "$HOME/my hook" --loud.
+        is_plain |= name == "notify.command" and bool(_MORE_THAN_QUOTED.match(text))
         value = text.strip() if is_plain else parse_yaml(text, as_typed=True)
     except YamlTooLarge as error:
         raise ConfigError(f"--set {name}: {error}") from None

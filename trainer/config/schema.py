@@ -32,6 +32,7 @@ TOPICS: Final = {
     "NaNs and loss spikes": ("rerun", "spike"),
     "Failures, hangs and stragglers": ("health",),
     "etcd": ("store",),
+    "Notifications": ("notify",),
     "Prometheus": ("metrics",),
     "Kubernetes": ("kubernetes",),
     "Slurm": ("slurm",),

@@ -18,6 +18,7 @@ from everstep.elastic.config.faults import FaultsConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.config.metrics import MetricsConfig
+from everstep.elastic.config.notify import NotifyConfig
 from everstep.elastic.config.numerics import RerunConfig, SpikeConfig
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.config.store import StoreConfig
@@ -62,6 +63,8 @@ class RunSettings(Settings):
     """The detection of GPU failures, hangs and stragglers."""
     store: StoreConfig = Field(default_factory=StoreConfig)
     """The key-value store (memory or etcd) through which the job's processes coordinate."""
+    notify: NotifyConfig = Field(default_factory=NotifyConfig)
+    """The command that is told of incidents, checkpoints and the job's end."""
     metrics: MetricsConfig = Field(default_factory=MetricsConfig)
     """The HTTP endpoints for Prometheus."""
     kubernetes: KubernetesConfig = Field(default_factory=KubernetesConfig)

@@ -27,7 +27,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, ScriptConfig, job_name
 from everstep.trainer.config.train import TrainConfig
 
-OF_THIS_HOST: Final = ("store", "metrics", "kubernetes")
+OF_THIS_HOST: Final = ("store", "notify", "metrics", "kubernetes")
 """The sections that may differ between the processes of a job."""
 
 

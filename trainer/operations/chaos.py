@@ -51,7 +51,8 @@ def started(
     the job does not start.
     """
     check_free(run_dir)
-    settings = (*FORGIVING, *overrides)
+    # Failures on purpose must not wake anybody.
+    settings = (*FORGIVING, *overrides, "notify.command=null")
     command = ["-m", "everstep", "run", str(config), f"--run-dir={run_dir}"]
     adopt_orphans()
     before = psutil.Process().children()

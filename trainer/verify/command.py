@@ -71,7 +71,8 @@ class Command:
     def under_everstep(self, scratch: Path, *options: str) -> list[str]:
         """Return the command line for `everstep megatron`, with further `options`."""
         program = sys.executable, "-m", "everstep", "megatron"
-        settings = [f"--set={override}" for override in self.overrides]
+        # The failures of a trial must not wake anybody.
+        settings = [f"--set={it}" for it in self.overrides if not it.startswith("notify")]
         return [*program, *settings, *options, *self._nodes(), *self._ranks(scratch)]
 
     def _nodes(self) -> list[str]:

@@ -53,6 +53,7 @@ from everstep.elastic.protocol.journal.job import (
     DamagedFileEntry,
     FilesWrittenLateEntry,
     LateStartEntry,
+    NotifyFailedEntry,
     RestartEntry,
     ResumeArgumentsEntry,
     ResumeInDoubtEntry,
@@ -156,6 +157,7 @@ SENTENCES: dict[type[JournalEntry], str] = {
         "The run's files cannot be written. Training continues, and {lines} lines are buffered "
         "in memory. The error is: {problem}"
     ),
+    NotifyFailedEntry: "WARNING: notify.command failed for {about}: {problem}",
     DamagedFileEntry: "Damaged content in the run's files is ignored: {problem}",
     SnapshotDamagedEntry: (
         "node{node} has a damaged copy of rank {rank}'s snapshot of {step}. The copy is not used"

@@ -23,6 +23,7 @@ from everstep.elastic.run_files.cluster_warnings import read_warnings
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.not_started import why_not_started
+from everstep.elastic.run_files.notified import notify_problem
 from everstep.elastic.run_files.redaction import secrets_of_config, without_secrets
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
@@ -130,6 +131,7 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     why = why_not_started(run_dir) if is_down else ""
     status = replace(status, fewest_replicas=groups * together, not_started=why or None)
     status = replace(status, name=run_name(status.job, run_dir, config))
+    status = replace(status, notify_problem=notify_problem(run_dir, HostClocks("").wall()))
     status = replace(status, warnings=read_warnings(run_dir, HostClocks("").wall()))
     status = replace(status, flag_changes=tuple(stats.flags.changes(config)))
     secrets = secrets_of_config(config) | secrets_of_config(stats.updated)

@@ -107,6 +107,8 @@ def _trouble_rows(status: JobStatus, now: float) -> Rows:
     yield from (("lost GPU", text) for text in _lost_gpus(status, now))
     for trouble in status.pods:
         yield "pod", trouble
+    if status.notify_problem:
+        yield "warning", status.notify_problem
     for warning in status.warnings:
         yield "warning", warning
     for gpu in status.quarantined:

@@ -253,6 +253,18 @@ class DamagedFileEntry(JournalEntry, frozen=True, kw_only=True, tag="damaged_fil
     """A message that names the file, the line number and the damage."""
 
 
+class NotifyFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="notify_failed"):
+    """`notify.command` has failed for one message. This entry may follow `finish`."""
+
+    about: str
+    """What the message was about."""
+    problem: str
+    """The exit code or the timeout, with the last line of the command's output."""
+
+    def __str__(self) -> str:
+        return f"notify.command failed for {self.about}: {self.problem}"
+
+
 class WallClockSetEntry(JournalEntry, frozen=True, kw_only=True, tag="wall_clock_set"):
     """The wall clock on the active controller's host was changed during the job.
 

@@ -14,6 +14,7 @@ from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.leader.agent_connections import AwaitRefusal, until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
+from everstep.elastic.leader.notifier import Notifier, NotifySpec
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import OpenFile, open_file
 from everstep.elastic.store.memory import MemoryStore
@@ -33,12 +34,16 @@ class Standby:
         lease_seconds: float = 2.0,
         agent_refuses: AwaitRefusal = until_connection_refused,
         open_file: OpenFile = open_file,
+        notify: NotifySpec | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.leads = asyncio.Event()
         self._seen: asyncio.Queue[str] = asyncio.Queue()
 
-        def listen(entry: object) -> None:
+        notifier = Notifier(notify, store, "job", loop.time)
+
+        def listen(entry: Any) -> None:
+            notifier.listen(entry)
             self._seen.put_nowait(event_of(entry))
 
         def make(recorded: JobSnapshot, now: float) -> Controller:
@@ -55,11 +60,12 @@ class Standby:
             lease_seconds,
             make,
             opened,
-            job_clock(),
+            job_clock(loop.time) if notify else job_clock(),
             agent_refuses=agent_refuses,
             faults=(1, 2, 3),
             logs=run_dir / "logs",
             open_journal=lambda: Recorder(run_dir, "job", {}, listen, open_file=open_file),
+            notifier=notifier,
         )
 
     async def until(self, event: str) -> None:

@@ -45,6 +45,7 @@ from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import interrupt_on_signals, outlive_terminal, stop_signals
 from everstep.elastic.launch.start_watch import StartWatch
+from everstep.elastic.leader.notifier import tell_of_failure
 from everstep.elastic.linux.file_systems import outage_in, raising_only_outages
 from everstep.elastic.linux.spool import flush_logs, open_spool
 from everstep.elastic.linux.system_calls import as_child
@@ -187,6 +188,7 @@ class _Participant:
         self._was_signaled = threading.Event()
         self._is_standing_in = threading.Event()
         self._meetings: list[Meeting] = []
+        self._began_at = HostClocks("").wall()
         self._has_trained = False
         self._has_journal = False
         """Whether a controller of this allocation has written to the journal."""
@@ -244,6 +246,8 @@ class _Participant:
         if self._slurm and (ends_job or (has_controller and self._is_over())):
             self._slurm.close_singles()
         end, requeue = self._with_requeue(end) if ends_job else (end, Requeue())
+        if ends_job and not end.again:
+            self._tell_of_failure(end)
         flush_logs()  # The outcome is the last line, even if stdout is another pipe.
         # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
         if tells or allocation.node or not allocation.is_slurm:
@@ -255,6 +259,13 @@ class _Participant:
         if ends_job and allocation.is_slurm and (allocation.node or allocation.is_single):
             end_if_script_is_lost(os.environ, again=end.again, changes=requeue.changes)
         return code
+
+    def _tell_of_failure(self, end: End) -> None:
+        """Run notify.command for a job that may have ended without a leader."""
+        jobs = [meeting.job for meeting in self._meetings if meeting.job is not None]
+        if jobs and end.exit_code in (ExitCode.FAILED, ExitCode.REFUSED, NODES_LOST):
+            reason = end.says.removeprefix("failed: ")
+            tell_of_failure(jobs[-1].run.notify, reason, self._began_at)
 
     def _stands_in(self) -> bool:
         """Return whether this single node must end the main job, since nothing in that one can.

@@ -137,12 +137,13 @@ class StartingPoint:
         if self.earlier is None:
             return None
         name = f"iter_{self.iteration:07}" if self.checkpoint else None
+        of_training = {name: section for name, section in now.items() if name != "notify"}
         entry = RestartEntry(
             committed_steps=self.earlier.committed_steps,
             trained_steps=self.earlier.trained_steps,
             trained_at=self.earlier.trained_at or UNSET,
             checkpoint=self.snapshot_on_disk.folder if self.snapshot_on_disk else name,
-            changed=dict(differing(self.earlier.config, now)),
+            changed=dict(differing(self.earlier.config, of_training)),
             code=UNSET if code is None else code.digests,
             changed_code=UNSET if code is None else list(self.changed_code),
             update=self.update.as_journaled() if self.update else UNSET,

@@ -23,6 +23,7 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import interrupt_on_signals, outlive_terminal
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.leader.notifier import tell_of_failure
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
@@ -38,6 +39,7 @@ from everstep.elastic.run_files.run_dir import (
     write_missing,
 )
 from everstep.elastic.store.job_address import runs_at, trust
+from everstep.elastic.store.job_clock import HostClocks
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.trainer.config.facts import relaunched, with_earlier_correction
@@ -177,6 +179,7 @@ def _run(run: RunSpec, config: RunConfig, found: StartingPoint, *, had_logs: boo
     ):
         if sentence := found.describe(run_dir):
             listener(LauncherNotice(says=sentence))
+        began_at = HostClocks("").wall()
         try:
             if config.store.kind == "memory":
                 result = run_local(run, listener)
@@ -186,7 +189,9 @@ def _run(run: RunSpec, config: RunConfig, found: StartingPoint, *, had_logs: boo
             release(run_dir, had_logs=had_logs)
             raise RunRefused(str(error)) from None
         except Exception as error:
-            return RunResult("failed", log_error(error, run.logs), {})
+            result = RunResult("failed", log_error(error, run.logs), {})
+        if result.outcome == "failed" and not result.is_told:
+            tell_of_failure(run.notify, result.reason, began_at)
         if result.relaunch is not None:
             interrupt_on_signals()
         elif result.outcome in ("saved", "interrupted"):

@@ -104,7 +104,8 @@ def _preflight(
     is_whole = role.existing is not None
     start = Start(config, faults, run_dir, role.nodes, role.host, is_whole)
     problems = missing(start)
-    for word in filter(PLACEHOLDER.search, (*config.script.wrapper, *config.script.arguments)):
+    words = *config.script.wrapper, *config.script.arguments, config.notify.command or ""
+    for word in filter(PLACEHOLDER.search, words):
         problems.append(
             f"The command has {word}, as a run's config.yaml does in place of a secret. Write the "
             "secret there."

@@ -11,6 +11,7 @@ from everstep.elastic.agent.spawn import EarlyServer
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.leader.notifier import NotifySpec
 from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_variables
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.run import RunConfig
@@ -61,6 +62,26 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: 
         absent_gpus=absent_gpus(config.cluster, count_accelerators()) if role.nodes else 0,
         command_digest=command_digest(config),
         is_moe=bool(config.megatron.expert_sizes),
+        notify=_notify_spec(config, run_dir, checkpoint.location),
+    )
+
+
+def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec | None:
+    if config.notify.command is None:
+        return None
+    # Other jobs do not wait for these imports.
+    from everstep.trainer.views.run_name import run_name
+    from everstep.trainer.views.status_text import status_text
+
+    return NotifySpec(
+        command=config.notify.command,
+        timeout_seconds=config.notify.timeout_seconds,
+        name=run_name(config.job, run_dir, config.model_dump()),
+        run_dir=run_dir.absolute(),
+        save=save,
+        steps=None if config.megatron.why_no_hooks else config.train.steps,
+        secrets=_secrets(config),
+        render=status_text,
     )
 
 

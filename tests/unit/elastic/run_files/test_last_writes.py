@@ -58,5 +58,5 @@ def test_launcher_waits_for_the_leader_to_resign(monkeypatch, seconds, signal_at
     monkeypatch.setattr(last_writes, "LOOK_SECONDS", 0.0)
     get = AsyncMock(side_effect=[b"leader"] * 3 + [None])
     waits = last_writes.LastWrites(seconds, lambda: get.call_count >= signal_at, print)
-    asyncio.run(waits.await_journal(Mock(get=get), "job"))
+    asyncio.run(waits.await_journal(Mock(get=get), Mock(job="job", notify=None)))
     assert get.call_count == looks

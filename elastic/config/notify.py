@@ -1,0 +1,47 @@
+"""The `notify` section: the command that tells people and programs what happens to the job."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic import Field, ValidationInfo, field_validator
+
+from everstep.elastic.config.base import LONGEST_TEXT, Seconds, Settings
+
+
+class NotifyConfig(Settings):
+    """The user's command for the job's events, and its time limit."""
+
+    command: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=LONGEST_TEXT,
+        pattern=r"^[^\x00]*$",
+        json_schema_extra={"patternErrorMessage": "a shell command"},
+    )
+    """Shell command that the leading controller runs in the background when the urgency changes, an
+    incident closes, a checkpoint is complete or the job ends. It gets the text of the status on
+    standard input.
+
+    EVERSTEP_EVENT is `urgency`, `incident`, `checkpoint` or `end`. EVERSTEP_URGENCY is `none`,
+    `soon` or `now`, and always `none` for `checkpoint`. EVERSTEP_ROUTINE is 1 for `checkpoint`, and
+    for a requeue or a stop that brings no bad news, and is otherwise empty. EVERSTEP_SUMMARY is one
+    line for a subject. EVERSTEP_RUN and EVERSTEP_RUN_DIR name the run. EVERSTEP_CHECKPOINT and
+    EVERSTEP_ITERATION are empty except in one message for each checkpoint, which for the last one
+    may be `end`. A job without hooks reports no checkpoints.
+
+    What happens within 10 s makes one message, and a job that is recovering gets two minutes to
+    settle. After four messages in an hour, only a higher urgency and the end are told at once, and
+    the rest every half hour. A command that exits with an error is reported in the job's output,
+    journal and status, and is not repeated. One that is cut off with its controller runs again.
+    The run directory keeps the command in a file that only you can read."""
+    timeout_seconds: Seconds = 300.0
+    """Seconds after which notify.command is killed with its process group. A job that has ended
+    waits this long for the command, or 12 s after a signal or near its time limit. Submit longer
+    work as a job of its own."""
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _reject_unintended(cls, value: Any, info: ValidationInfo) -> Any:
+        """Let the command have several lines."""
+        return value if info.field_name == "command" else super()._reject_unintended(value, info)

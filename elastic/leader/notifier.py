@@ -1,0 +1,394 @@
+"""Runs `notify.command` for the messages that `elastic.leader.news` decides on.
+
+A message is in the store before its command starts, and is removed once that has ended. Commands
+die with their leader's term. So a successor loses none, and repeats only one that was cut off.
+
+Commands run in threads. Those for checkpoints run one after the other, and hold back no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.elastic.controller.base.events import Finish
+from everstep.elastic.leader.live_status import LiveStatus, read_history
+from everstep.elastic.leader.news import News, Sight, for_launch
+from everstep.elastic.leader.notify_command import run_command, without_place_in_job
+from everstep.elastic.linux.threads import in_thread
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.job import FinishEntry, NotifyFailedEntry
+from everstep.elastic.protocol.keys import notified_key
+from everstep.elastic.run_files.attention import Attention
+from everstep.elastic.run_files.cached_stats import CachedStats
+from everstep.elastic.run_files.job_stats import ENDED
+from everstep.elastic.run_files.notified import (
+    Event,
+    Message,
+    Notified,
+    read_notified,
+    write_notified,
+)
+from everstep.elastic.run_files.own_errors import ErrorLog, one_line
+from everstep.elastic.run_files.redaction import redacted, without_quotes_of
+from everstep.elastic.run_files.status import JobStatus
+from everstep.elastic.run_files.time_breakdown import StepLine
+from everstep.elastic.store.job_clock import HostClocks
+from everstep.elastic.store.memory import MemoryStore
+from everstep.elastic.store.port import Guard, GuardFailed, LeaseLost, Store
+from everstep.health.formatting import counted, gist
+
+LOOK_SECONDS = 1.0
+HISTORY_SECONDS = 60.0
+"""The time for which messages wait for the run's history."""
+FILE_SECONDS = 3.0
+"""The time for which a job that has ended waits for each read or write of its files."""
+HURRY_SECONDS = 12.0
+"""The wait for the last commands after a signal. Launchers give a controller 20 s then."""
+GRACE_SECONDS = 2.0
+"""The time that it may take to start a command, and to kill it."""
+
+Report = Callable[[NotifyFailedEntry], None]
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class NotifySpec:
+    """The user's command, and what its messages say about the run."""
+
+    command: str = field(repr=False)
+    timeout_seconds: float
+    name: str
+    run_dir: Path
+    save: str
+    steps: int | None
+    secrets: frozenset[str] = field(repr=False)
+    render: Callable[[JobStatus, Attention, float], str]
+    """Returns the text of a status at a time."""
+
+
+class Notifier:
+    """One controller's part in the notifications, which is none without a `spec`."""
+
+    def __init__(
+        self, spec: NotifySpec | None, store: Store, job: str, now: Callable[[], float]
+    ) -> None:
+        self._spec = spec
+        self._store = store
+        self._key = notified_key(job)
+        self._now = now
+        self._heard = deque[JournalEntry | StepLine]()
+        self._term: _Messenger | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a failure has been reported in this term."""
+        return self._term is not None and self._term.has_failed
+
+    def listen(self, entry: JournalEntry | StepLine) -> None:
+        """Take an entry or a step from the recorder, in any thread."""
+        if self._spec is not None:
+            self._heard.append(entry)
+
+    @asynccontextmanager
+    async def leading(self, guard: Guard | None, report: Report) -> AsyncIterator[None]:
+        """Send messages during the block, and `report` the commands that fail."""
+        if self._spec is None:
+            yield
+            return
+        self._term = _Messenger(
+            self._spec, self._store, self._key, guard, self._now, self._heard, report
+        )
+        try:
+            yield
+        finally:
+            term = self._term
+            self._term = None
+            await term.close()
+            self._heard.clear()
+
+    async def after_files(
+        self, finish: Finish, writing: Awaitable[Finish], is_in_a_hurry: Callable[[], bool]
+    ) -> Finish:
+        """Tell of the end that `writing` the last files returns, or of `finish` if that is slow."""
+        if self._term is None:
+            return await writing
+        written = asyncio.ensure_future(writing)
+        try:
+            await asyncio.wait([written], timeout=FILE_SECONDS)
+            await self.tell_end(written.result() if written.done() else finish, is_in_a_hurry)
+            return await written
+        finally:
+            written.cancel()
+            await asyncio.gather(written, return_exceptions=True)
+
+    async def tell_end(self, finish: Finish, is_in_a_hurry: Callable[[], bool]) -> None:
+        """Send the last messages, for a limited time. Raises GuardFailed or LeaseLost."""
+        if self._term is None:
+            return
+        self._term.end(finish, is_in_a_hurry)
+        try:
+            await self._term.running
+        except (GuardFailed, LeaseLost):
+            raise
+        except Exception as error:
+            # The job's outcome must not depend on its messages.
+            log_failure(NotifyFailedEntry(about="the job's end", problem=one_line(error)))
+
+
+async def has_told_end(store: Store, job: str) -> bool:
+    """Return whether a leader has sent the message of the job's end."""
+    with suppress(TimeoutError):
+        value = await asyncio.wait_for(store.get(notified_key(job)), FILE_SECONDS)
+        return bool(value and msgspec.json.decode(value, type=Notified).ended_at is not None)
+    return False
+
+
+def tell_of_failure(spec: NotifySpec | None, reason: str, began_at: float) -> None:
+    """Tell that a launch from the Unix time `began_at` has failed, unless a leader has done so.
+
+    This is for a launcher whose job has lost its controllers or its store.
+    """
+    if spec is not None:
+        asyncio.run(_tell_alone(spec, Finish("failed", reason), began_at))
+
+
+async def _tell_alone(spec: NotifySpec, finish: Finish, began_at: float) -> None:
+    reading = in_thread(read_notified, spec.run_dir)
+    await asyncio.wait([reading], timeout=FILE_SECONDS)
+    if reading.done() and (record := reading.result()) and (record.ended_at or 0.0) >= began_at:
+        return
+    notifier = Notifier(spec, MemoryStore(), "", HostClocks("").wall)
+    async with notifier.leading(None, log_failure):
+        await notifier.tell_end(finish, lambda: False)
+
+
+def log_failure(entry: NotifyFailedEntry) -> None:
+    """Report a command's failure where there is no journal."""
+    _log.warning("%s", entry)
+
+
+class _Messenger:
+    """The notifications of one term, which are `running` until the job's end is told."""
+
+    def __init__(
+        self,
+        spec: NotifySpec,
+        store: Store,
+        key: str,
+        guard: Guard | None,
+        now: Callable[[], float],
+        heard: deque[JournalEntry | StepLine],
+        report: Report,
+    ) -> None:
+        self._spec = spec
+        self._store = store
+        self._key = key
+        self._guard = guard
+        self._now = now
+        self._heard = heard
+        self._report = report
+        self._errors = ErrorLog(spec.run_dir / "logs")
+        self._live = LiveStatus(spec.name, spec.steps, spec.secrets, now())
+        self._history: asyncio.Future[CachedStats] | None = None
+        self._stored: Notified | None = None
+        self._copied: Notified | None = None
+        self._copying: asyncio.Future[None] | None = None
+        self._commands: dict[Message, tuple[asyncio.Future[str], float]] = {}
+        """The result of each command that runs, and the time after which it is given up."""
+        self._is_cut_off = threading.Event()
+        self._wakes = asyncio.Event()
+        self._finish: Finish | None = None
+        self._ended_at = 0.0
+        self._is_in_a_hurry: Callable[[], bool] = lambda: False
+        self.has_failed = False
+        self.running = asyncio.create_task(self._run())
+
+    def end(self, finish: Finish, is_in_a_hurry: Callable[[], bool]) -> None:
+        self._finish = finish
+        self._ended_at = self._now()
+        self._is_in_a_hurry = is_in_a_hurry
+        self._wakes.set()
+
+    async def close(self) -> None:
+        self._is_cut_off.set()
+        self.running.cancel()
+        await asyncio.gather(self.running, return_exceptions=True)
+
+    async def _run(self) -> None:
+        news = None
+        while not (self._finish and self._is_out_of_time()):
+            # An error in here must cost neither the job nor the later messages.
+            try:
+                news = news or await self._begin()
+                if await self._turn(news):
+                    break
+            except (GuardFailed, LeaseLost):
+                raise
+            except Exception as error:
+                if line := self._errors.add(error):
+                    self._report(NotifyFailedEntry(about="the job", problem=line))
+                if self._finish:
+                    return
+            await self._pause()
+        if news is not None and not news.record.is_closed:
+            await self._conclude(news)
+
+    async def _begin(self) -> News:
+        """Continue the record of the previous leader, or else that of the previous launch."""
+        if value := await self._store.get(self._key):
+            self._stored = msgspec.json.decode(value, type=Notified)
+            if self._stored.is_closed:
+                return News(self._stored)
+        run_dir = self._spec.run_dir
+        began_at = self._now()
+        self._history = history = in_thread(read_history, run_dir, began_at)
+        earlier = in_thread(read_notified, run_dir)
+        history.add_done_callback(lambda _: self._wakes.set())
+        earlier.add_done_callback(lambda _: self._wakes.set())
+        while not (history.done() and earlier.done()):
+            if self._now() - began_at > (FILE_SECONDS if self._finish else HISTORY_SECONDS):
+                break
+            await self._pause()
+        if self._stored is not None:
+            return News(self._stored)
+        return News(for_launch(earlier.result() if earlier.done() else None, self._look()))
+
+    async def _turn(self, news: News) -> bool:
+        """Decide, record and start what is due. Return whether the last command has ended."""
+        if news.record.is_closed:
+            return True
+        self._collect(news)
+        finish = self._finish
+        sight = self._look()
+        if finish is not None and finish.relaunch is None:
+            if sight.status.condition != finish.outcome:
+                self._live.add(_entry_of(finish, self._now()))
+                sight = self._look()
+            news.end(sight, self._now())
+        elif finish is not None or sight.status.condition in ENDED:
+            news.add_checkpoints(sight, self._now())
+        else:
+            news.look(sight, self._now())
+        await self._save(news.record)
+        self._start_due(news.record, sight, has_ended=finish is not None)
+        return finish is not None and not news.record.outbox
+
+    def _look(self) -> Sight:
+        while self._heard:
+            self._live.add(self._heard.popleft())
+        if (history := self._history) is not None and history.done():
+            self._history = None
+            with self._errors.contained("Reading the run's history for notify.command"):
+                self._live.add_history(history.result())
+        return self._live.sight(self._now())
+
+    def _start_due(self, record: Notified, sight: Sight, *, has_ended: bool) -> None:
+        for message in record.outbox:
+            is_busy = any(it.event is Event.CHECKPOINT for it in self._commands)
+            is_early = message.at > self._now() and not has_ended
+            if message.event is Event.CHECKPOINT and (is_busy or is_early):
+                continue
+            if message not in self._commands:
+                result = in_thread(self._deliver, message, sight, self._now())
+                result.add_done_callback(lambda _: self._wakes.set())
+                deadline = self._now() + self._spec.timeout_seconds + GRACE_SECONDS
+                self._commands[message] = result, deadline
+
+    def _deliver(self, message: Message, sight: Sight, now: float) -> str:
+        """Run the command, and return how it has failed. This runs in a thread."""
+        spec = self._spec
+        iteration = message.iteration
+        environment = without_place_in_job(os.environ) | {
+            "EVERSTEP_EVENT": message.event.value,
+            "EVERSTEP_URGENCY": message.urgency.value,
+            "EVERSTEP_ROUTINE": "1" if message.is_routine else "",
+            "EVERSTEP_SUMMARY": self._live.public(message.summary),
+            "EVERSTEP_RUN": spec.name,
+            "EVERSTEP_RUN_DIR": str(spec.run_dir),
+            "EVERSTEP_CHECKPOINT": str(folder_of(spec.save, iteration)) if iteration else "",
+            "EVERSTEP_ITERATION": str(iteration or ""),
+        }
+        text = self._live.public(spec.render(sight.status, sight.attention, now))
+        problem = run_command(
+            spec.command, text, environment, spec.timeout_seconds, self._is_cut_off
+        )
+        return gist(without_quotes_of(spec.command, redacted(problem, spec.secrets)))
+
+    def _collect(self, news: News) -> None:
+        for message, (result, deadline) in list(self._commands.items()):
+            if result.done():
+                error = result.exception()
+                problem = one_line(error) if error else result.result()
+            elif self._now() > deadline:
+                problem = "it hangs and cannot be killed, as on storage that does not answer"
+            else:
+                continue
+            del self._commands[message]
+            news.finish(message, problem and self._fail(message, problem), self._now())
+
+    def _fail(self, message: Message, problem: str) -> str:
+        """Report a problem, and return its line for the status."""
+        about = f"the {message.event} event"
+        if message.iteration is not None:
+            about += f" with iteration {message.iteration}"
+        entry = NotifyFailedEntry(about=about, problem=problem)
+        self._report(entry)
+        self.has_failed = True
+        return str(entry)
+
+    async def _save(self, record: Notified) -> None:
+        if record != self._stored:
+            await self._store.put(self._key, msgspec.json.encode(record), guard=self._guard)
+            self._stored = record
+        if record != self._copied and (self._copying is None or self._copying.done()):
+            self._copied = record
+            self._copying = in_thread(write_notified, self._spec.run_dir, record)
+
+    def _is_out_of_time(self) -> bool:
+        seconds = self._spec.timeout_seconds + FILE_SECONDS + 2 * GRACE_SECONDS
+        if self._is_in_a_hurry() or (self._finish and self._finish.relaunch):
+            seconds = min(seconds, HURRY_SECONDS)
+        return self._now() - self._ended_at > seconds
+
+    async def _conclude(self, news: News) -> None:
+        """Give up the commands that are left, and keep the record for the next launch."""
+        self._collect(news)
+        self._is_cut_off.set()
+        if left := news.record.outbox:
+            problem = (
+                f"the job has ended before it finished for {counted(len(left), 'message')}. "
+                "The next launch repeats those with a checkpoint"
+            )
+            line = self._fail(left[0], problem)
+            news.record = replace(news.record, problem=line, failed_at=self._now())
+        news.record = replace(news.record, is_closed=True)
+        # An earlier copy may still be on its way.
+        for _ in range(2):
+            await self._save(news.record)
+            if self._copying is not None:
+                await asyncio.wait([self._copying], timeout=FILE_SECONDS / 2)
+
+    async def _pause(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LOOK_SECONDS):
+                await self._wakes.wait()
+        self._wakes.clear()
+
+
+def _entry_of(finish: Finish, at: float) -> FinishEntry:
+    return FinishEntry(
+        at=at, outcome=finish.outcome, reason=finish.reason, stopped_by=finish.stopped_by
+    )

@@ -1,0 +1,128 @@
+"""Runs `notify.command` once, in the calling thread, whatever the command does."""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+
+from everstep.health.formatting import duration
+
+SHELL = "/bin/sh"
+LOOK_SECONDS = 0.05
+READ_SECONDS = 0.002
+"""The pause after each read, so that a flood of output takes no time from the controller."""
+TAIL_BYTES = 4096
+_GUARD = "trap '' HUP INT TERM USR1 USR2; echo; read -r _ || kill -9 0"
+"""The leader of the command's process group, which kills that group if the controller dies."""
+_OF_THE_JOB = re.compile(
+    r"(LOCAL_|GROUP_|ROLE_|NODE_)?(RANK|WORLD_SIZE)$|ROLE_NAME$|MASTER_(ADDR|PORT)$"
+    r"|(TORCHELASTIC|PET|PMIX?|OMPI_COMM_WORLD|SRUN|SLURMD|_EVERSTEP)_|JOB_COMPLETION_INDEX$"
+    r"|SLURM_(?!(CONF|CONF_SERVER|JWT|CLUSTERS|JOB_ID)$)"
+    r"|EVERSTEP_(CODE|END_FILE|HOST|JOIN|NODE|PARENT|SINGLE_NODE)$"
+)
+"""The variables by which torchrun, sbatch or everstep would take themselves for part of the job."""
+
+
+def without_place_in_job(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return a controller's variables without those that give a process its rank or its node."""
+    return {name: value for name, value in environment.items() if not _OF_THE_JOB.match(name)}
+
+
+def run_command(
+    command: str,
+    text: str,
+    environment: Mapping[str, str],
+    seconds: float,
+    is_cut_off: threading.Event,
+) -> str:
+    """Run `command` with `text` as its input, and return how it has failed, or "".
+
+    Its process group is killed after `seconds`, or once it `is_cut_off`. What a command that has
+    exited leaves in the background keeps running.
+    """
+    try:
+        status, output = _run(command, text, environment, seconds, is_cut_off)
+    except OSError as error:
+        return f"it could not be started: {error}"
+    if status == 0:
+        return ""
+    if status is None:
+        problem = f"it was killed after {duration(seconds)} (notify.timeout_seconds)"
+    elif status < 0:
+        problem = f"it was killed by signal {-status}"
+    else:
+        problem = f"it exited with code {status}"
+    lines = output.decode(errors="replace").strip().splitlines()
+    return f"{problem}: {lines[-1]}" if lines else problem
+
+
+def _run(
+    command: str,
+    text: str,
+    environment: Mapping[str, str],
+    seconds: float,
+    is_cut_off: threading.Event,
+) -> tuple[int | None, bytes]:
+    """Return the command's exit status, or None if it had to be killed, and its last output."""
+    deadline = time.monotonic() + seconds
+    with ExitStack() as held:
+        # Unlike a pipe, a file in memory need not be read, and unlike a disk it is never full.
+        given = held.enter_context(os.fdopen(os.memfd_create("status"), "w+b"))
+        given.write(text.encode(errors="replace"))
+        given.seek(0)
+        guard = held.enter_context(
+            subprocess.Popen(
+                [SHELL, "-c", _GUARD],
+                bufsize=0,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.DEVNULL,
+                cwd="/",
+                process_group=0,
+            )
+        )
+        assert guard.stdin and guard.stdout
+        guard.stdout.readline()
+        process = held.enter_context(
+            subprocess.Popen(
+                [SHELL, "-c", command],
+                stdin=given,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env=environment,
+                process_group=guard.pid,
+            )
+        )
+        assert process.stdout
+        output = b""
+        while True:
+            status = process.poll()
+            wait = LOOK_SECONDS if status is None else 0.0
+            if _is_readable(process.stdout.fileno(), wait):
+                more = os.read(process.stdout.fileno(), 1 << 16)
+                output = (output + more)[-TAIL_BYTES:]
+                time.sleep(READ_SECONDS if more else wait)
+            if status is not None:
+                with suppress(BrokenPipeError):
+                    guard.stdin.write(b"\n")
+                return status, output
+            if is_cut_off.is_set() or time.monotonic() > deadline:
+                with suppress(ProcessLookupError):
+                    os.killpg(guard.pid, signal.SIGKILL)
+                # It may have left the group.
+                process.kill()
+                return None, output
+
+
+def _is_readable(descriptor: int, seconds: float) -> bool:
+    # A large job's controller has more descriptors than select() takes.
+    polled = select.poll()
+    polled.register(descriptor, select.POLLIN)
+    return bool(polled.poll(seconds * 1000))
