@@ -30,6 +30,14 @@ volume:
 # `job.cluster.return_timeout_seconds` is a day.
 job: {}
 
+notify:
+  # -- Shell command that the leading controller runs at an incident, a change of the urgency, a
+  # checkpoint and the job's end (`everstep config` describes notify.command). It is stored in a
+  # ConfigMap, so take any token from a variable of notify.secret.
+  command: ""
+  # -- Secret whose keys become environment variables of the controllers, such as APPRISE_URLS.
+  secret: ""
+
 image:
   # -- Container image with everstep. deploy/Dockerfile.cuda builds one.
   repository: everstep

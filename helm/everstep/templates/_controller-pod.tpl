@@ -8,7 +8,7 @@ metadata:
   annotations:
     {{- if include "everstep.hasUpgradeHook" . }}
     # Other changes reach the running job through the upgrade hook.
-    checksum/job: {{ pick (include "everstep.job" . | fromYaml) "store" "kubernetes" | toYaml | sha256sum }}
+    checksum/job: {{ pick (include "everstep.job" . | fromYaml) "store" "notify" "kubernetes" | toYaml | sha256sum }}
     {{- else }}
     checksum/job: {{ include "everstep.job" . | sha256sum }}
     {{- end }}
@@ -51,6 +51,10 @@ spec:
         {{- include "everstep.agentPodVariables" . | nindent 8 }}
         {{- end }}
         {{- include "everstep.environment" . | nindent 8 }}
+      {{- with (.Values.notify).secret }}
+      envFrom:
+        - secretRef: {name: {{ . | quote }}}
+      {{- end }}
       ports:
         - {name: metrics, containerPort: 9400, protocol: TCP}
       {{- include "everstep.probes" . | nindent 6 }}

@@ -55,6 +55,9 @@
 {{- $_ := set $job.script "arguments" $words -}}
 {{- end -}}
 {{- $_ := set $job "job" ($job.job | default (include "everstep.name" .)) -}}
+{{- with (.Values.notify).command -}}
+{{- $_ := set $job "notify" (merge (dict "command" .) ($job.notify | default dict)) -}}
+{{- end -}}
 {{- $_ := set $job "store" $store -}}
 {{- $_ := set $job "metrics" (dict "port" 9400 "agent_port" 9401) -}}
 {{- if or (include "everstep.watches" .) (include "everstep.replacesLostPods" .) -}}

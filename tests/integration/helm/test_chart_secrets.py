@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from charts import EXAMPLES, SMALL, example, merged, objects, pods, render
+import yaml
+from charts import EXAMPLES, SMALL, example, find, merged, objects, pods, render
 
 from tests.e2e.kubernetes.programs import CommandFailed
 
@@ -43,3 +44,18 @@ def test_pods_get_the_password_from_a_secret_of_the_cluster(name: str) -> None:
     for variable in given:
         assert variable["valueFrom"] == {"secretKeyRef": {"name": "login", "key": "password"}}
         assert "value" not in variable
+
+
+def test_notify_command_reaches_the_job_and_its_secret_no_agent() -> None:
+    command = '[ "$EVERSTEP_ROUTINE" ] || apprise -t "job: $(hostname) #1"\n'
+    changes = {
+        "notify": {"command": command, "secret": "pager"},
+        "job": {"notify": {"timeout_seconds": 30}},
+    }
+    found = objects(merged(SMALL, changes))
+    job = yaml.safe_load(find(found, "ConfigMap", "-job")["data"]["job.yaml"])
+    assert job["notify"] == {"command": command, "timeout_seconds": 30}
+    containers = [each for spec in pods(found) for each in spec["containers"]]
+    readers = {each["name"]: each["envFrom"] for each in containers if "envFrom" in each}
+    assert readers["controller"] == [{"secretRef": {"name": "pager"}}]
+    assert "agent" not in readers
