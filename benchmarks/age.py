@@ -4,8 +4,9 @@
 
 For each of them, a new process does the work on the run's files that falls to the launcher, the
 leader and the metrics. No rank runs. The caches are ten minutes old, which is the time between a
-leader's refreshes. A second table counts the file operations with which a node follows its workers'
-output.
+leader's refreshes. A second table times `everstep status --since` on fifty copies of the old run,
+for a reader without caches of their own. A third counts the file operations with which a node
+follows its workers' output.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ import math
 import multiprocessing
 import os
 import re
+import resource
+import shutil
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -57,6 +61,9 @@ LAUNCH_ITERATIONS = 5000
 ROLLED_BACK_ITERATIONS = 1000
 NODES = 32
 GPUS_PER_NODE = 8
+RUNS = 50
+MAX_STATUS_SECONDS = 5.0
+STORED_SETTINGS = Path(histories.__file__).parent / "released/3f491d9/megatron_loop/run/config.yaml"
 Operation = Callable[[Path], None]
 
 
@@ -81,6 +88,7 @@ def main() -> None:
     console = Console()
     with scratch_folder() as scratch:
         console.print(_costs(scratch, options.iterations, options.repeats))
+        console.print(_statuses(scratch, scratch / "old", options.repeats))
         console.print(_polls(scratch))
 
 
@@ -233,6 +241,50 @@ def _measure(operation: Operation, run_dir: Path) -> _Cost:
     # The peak of `getrusage` would include that of the parent.
     (kilobytes,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
     return _Cost(ended, ended - began, int(kilobytes) / 1e3)
+
+
+def _statuses(scratch: Path, run_dir: Path, repeats: int) -> Table:
+    runs = [_linked(run_dir, scratch / "runs" / f"run{number}") for number in range(RUNS)]
+    title = f"everstep status on {RUNS} old runs, medians of {repeats}"
+    table = results_table(title, "s", "CPU s", f"{MAX_STATUS_SECONDS:g} s")
+    for window in "1h", "7d", "52w":
+        progress(f"status --since {window}")
+        timings = [_time_status(runs, window, scratch / "cache") for _ in range(repeats)]
+        seconds, cpu_seconds = map(median, zip(*timings, strict=True))
+        table.add_row(
+            f"--since {window}",
+            f"{seconds:.2f}",
+            f"{cpu_seconds:.2f}",
+            verdict(seconds, MAX_STATUS_SECONDS),
+        )
+    return table
+
+
+def _linked(run_dir: Path, copy: Path) -> Path:
+    """Copy a run without its logs, in a way that needs no space and takes no cache."""
+    copy.mkdir(parents=True)
+    for path in filter(Path.is_file, run_dir.iterdir()):
+        os.link(path, copy / path.name)
+        if path.suffix == ".cache":
+            # This keeps even root from replacing the cache, as if the folder were another user's.
+            (copy / f"{path.name}.partial").mkdir()
+    (copy / "config.yaml").write_bytes(STORED_SETTINGS.read_bytes())
+    return copy
+
+
+def _time_status(runs: list[Path], window: str, own_caches: Path) -> tuple[float, float]:
+    """Return the seconds and the CPU seconds of the whole command, for a first-time reader."""
+    shutil.rmtree(own_caches, ignore_errors=True)
+    command = [sys.executable, "-m", "everstep", "status", *map(str, runs), "--since", window]
+    variables = os.environ | {"XDG_CACHE_HOME": str(own_caches)}
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    began = time.perf_counter()
+    shown = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    seconds = time.perf_counter() - began
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    if shown.stderr or shown.stdout.count(" saved ") < len(runs):
+        raise RuntimeError(f"The status has not shown all runs:\n{shown.stdout}{shown.stderr}")
+    return seconds, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
 def _polls(scratch: Path) -> Table:

@@ -54,3 +54,8 @@ def _temporary_home() -> Path:
     path.mkdir(mode=0o700, exist_ok=True)
     # Caches hold code, so another user's directory must not be used.
     return path if path.lstat().st_uid == os.getuid() else Path(tempfile.mkdtemp())
+
+
+def user_cache() -> Path:
+    """Return the folder in which everstep keeps this user's caches."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "everstep")

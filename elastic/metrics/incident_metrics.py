@@ -13,6 +13,7 @@ from prometheus_client.core import GaugeMetricFamily
 from everstep.elastic.metrics.series import PREFIX, gauge, gauges
 from everstep.elastic.run_files.attention import attention_for, was_stopped_by_user
 from everstep.elastic.run_files.incident import Incident
+from everstep.elastic.run_files.incident_history import KEPT
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.status import job_status
 
@@ -31,7 +32,7 @@ def incident_families(stats: JobStats, now: float) -> Iterator[Metric]:
     text = "Unix time of the job's latest incident, with the same labels."
     yield _described("last_incident_timestamp_seconds", text, incidents[-1:])
 
-    failures = [(str(it), it.failed_at) for it in incidents if it.failed_at is not None]
+    failures = [(str(it), it.failed_at) for it in incidents[-KEPT:] if it.failed_at is not None]
     text = "Unix time of the job's latest failure. The label describes the failure."
     yield gauges("last_failure_timestamp_seconds", text, "line", dict(failures[-1:]))
     text = "Unix time of each of the job's last eight failures, which the label describes."

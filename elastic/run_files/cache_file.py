@@ -6,6 +6,7 @@ it at any time. If two get in each other's way, the checksum fails, and the file
 
 from __future__ import annotations
 
+import os
 from array import array
 from collections import deque
 from contextlib import suppress
@@ -13,8 +14,9 @@ from pathlib import Path
 from typing import Any, TypeVar, get_args, get_origin
 
 import msgspec
-from xxhash import xxh3_64_digest, xxh3_64_intdigest
+from xxhash import xxh3_64_digest, xxh3_64_hexdigest, xxh3_64_intdigest
 
+from everstep.elastic.linux.any_user import user_cache
 from everstep.elastic.run_files.lines import replace_file
 
 Content = TypeVar("Content")
@@ -32,6 +34,12 @@ def cache_path(run_dir: Path, name: str) -> Path:
     return run_dir / f"{name}.{_CODE:016x}.cache"
 
 
+def own_cache_path(run_dir: Path, name: str) -> Path:
+    """Return the file of a cache for a user who may not write into the run directory."""
+    run = xxh3_64_hexdigest(os.fsencode(run_dir.resolve()))
+    return user_cache() / "runs" / f"{name}.{run}.cache"
+
+
 def read_cache(path: Path, kind: type[Content]) -> Content | None:
     """Return the content of a cache file, or None if it is missing or invalid."""
     with suppress(OSError, msgspec.ValidationError):
@@ -41,11 +49,13 @@ def read_cache(path: Path, kind: type[Content]) -> Content | None:
     return None
 
 
-def write_cache(path: Path, content: object) -> None:
-    """Replace a cache file, if that is possible."""
+def write_cache(path: Path, content: object) -> bool:
+    """Replace a cache file, and return whether that was possible."""
     with suppress(OSError, UnicodeEncodeError):
         encoded = msgspec.msgpack.encode(content, enc_hook=_encoded)
         replace_file(path, xxh3_64_digest(encoded, _CODE) + encoded)
+        return True
+    return False
 
 
 def _encoded(value: deque[Any] | array[float]) -> object:

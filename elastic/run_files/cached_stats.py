@@ -32,14 +32,17 @@ class CachedReader(Generic[Results]):
     """A `reader` of a run, and the `results` to which the caller adds all that it yields.
 
     Both start from the cache `name`, which covers `cached_bytes` of the journal and steps.jsonl.
+    The file `spare` takes the cache if the run directory cannot.
     """
 
-    def __init__(self, run_dir: Path, name: str, kind: type[Results]) -> None:
-        self._path = cache_path(run_dir, name)
+    def __init__(
+        self, run_dir: Path, name: str, kind: type[Results], spare: Path | None = None
+    ) -> None:
+        self._paths = [cache_path(run_dir, name), *([spare] if spare else [])]
         stored: Any = GenericAlias(tuple, (Position, kind))
-        cached = read_cache(self._path, stored)
-        if cached is None or not _fits(cached[0], run_dir):
-            cached = BEGINNING, kind()
+        found = (read_cache(path, stored) for path in self._paths)
+        valid = [cached for cached in found if cached and _fits(cached[0], run_dir)]
+        cached = max(valid, key=lambda it: it[0].read_bytes) if valid else (BEGINNING, kind())
         self.reader = RunReader(run_dir, cached[0])
         self.results: Results = cached[1]
         self.cached_bytes = self.reader.position.read_bytes
@@ -49,14 +52,16 @@ class CachedReader(Generic[Results]):
         position = self.reader.position
         if abs(position.read_bytes - self.cached_bytes) > WORTH_BYTES:
             self.cached_bytes = position.read_bytes
-            write_cache(self._path, (position, self.results))
+            for path in self._paths:
+                if write_cache(path, (position, self.results)):
+                    break
 
 
 class CachedStats(CachedReader[JobStats]):
     """A reader of a run's statistics."""
 
-    def __init__(self, run_dir: Path) -> None:
-        super().__init__(run_dir, "figures", JobStats)
+    def __init__(self, run_dir: Path, spare: Path | None = None) -> None:
+        super().__init__(run_dir, "figures", JobStats, spare)
 
     def read(self, now: float) -> JobStats:
         """Read new journal and step lines, and return the statistics. Raises NewerJournal."""

@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -89,6 +90,7 @@ from everstep.elastic.run_files.proof_history import ProofHistory
 from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.step_seconds import StepSeconds
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown, goodput
+from everstep.elastic.run_files.turns import Turns
 from everstep.health.events import FaultKind
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry
@@ -164,7 +166,8 @@ class JobStats:
     recent: RecentSteps = field(default_factory=RecentSteps)
     spikes: SpikeHistory = field(default_factory=SpikeHistory)
     proofs: ProofHistory = field(default_factory=ProofHistory)
-    history: IncidentHistory = field(default_factory=IncidentHistory)
+    history: IncidentHistory = field(default_factory=partial(IncidentHistory, keeps_all=True))
+    turns: Turns = field(default_factory=Turns)
     plan: PlanEntry | None = None
     """The latest plan."""
     line: StepLine | None = None
@@ -323,6 +326,7 @@ class JobStats:
             self._add_steps((entry,))
             return
         at = entry.at
+        self.turns.add(entry, self.last_at)
         self.last_at = max(self.last_at, at)
         if isinstance(entry, TrainedNotice):
             self._trained = entry
@@ -595,6 +599,8 @@ class JobStats:
             self.members = of_size(self.members, self.replicas)
         if self.replicas == self._first_replicas:
             self.has_spares = self.workers > len(self.members)
+        uuids = {device: getattr(cause, "gpu", None) or None for device, cause in self.lost.items()}
+        self.turns.add_plan(plan, len(self.members), self.workers, uuids)
 
     def _add_steps(self, lines: Sequence[StepLine]) -> None:
         """Add lines of steps.jsonl to the statistics.

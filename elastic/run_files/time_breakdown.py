@@ -49,6 +49,7 @@ from everstep.elastic.protocol.journal.training import (
 from everstep.elastic.run_files.full_speed import FullSpeed, Strength
 from everstep.elastic.run_files.speed_record import Slowdown
 from everstep.elastic.run_files.step_seconds import StepSeconds
+from everstep.elastic.run_files.timeline import Period, Timeline, extend
 from everstep.elastic.run_files.workloads import Workload, Workloads
 
 StepLine = Mapping[str, Any]
@@ -101,6 +102,7 @@ RECOVERING = (
     State.RESHARD,
     State.RESUME,
 )
+_PAUSED = (*RECOVERING, State.STARTUP, State.HALTED)
 _AFTER_PHASE = {
     "quiesce": State.PLAN,
     "rebuild": State.RESHARD,
@@ -176,6 +178,7 @@ class TimeBreakdown:
     """
 
     recoveries: list[Recovery] = field(default_factory=list)
+    timeline: Timeline = field(default_factory=Timeline)
     late_steps: float = 0.0
     usual_seconds: float = 0.0
     """The latest median time of a step with all GPUs, or 0 before the first such step."""
@@ -244,6 +247,15 @@ class TimeBreakdown:
         totals[State.SLOW if strength.has_all else State.DEGRADED] += work - productive
         return totals
 
+    def pauses(self, now: float) -> list[Period]:
+        """Return the timeline's pauses, and those since the last settled step until `now`."""
+        pauses = list(self.timeline.pauses)
+        if self._has_begun and not self._is_over and self._sees_steps:
+            for state, period in self._periods(self._spans(max(now, self._settled_to))[0]):
+                if state in _PAUSED:
+                    extend(pauses, period)
+        return pauses
+
     def add(self, entry: JournalEntry | StepLine) -> None:
         """Account for a journal entry or a step line."""
         if not isinstance(entry, JournalEntry):
@@ -286,6 +298,8 @@ class TimeBreakdown:
                 self._abandoned = entry.generation
             case TakenBackEntry():
                 self._discard_steps(entry.step)
+                if entry.steps:
+                    self.timeline.discard(entry.step, entry.at, self.usual_seconds)
             case SnapshotIntervalEntry():
                 self.late_steps = LATE_STEPS * entry.steps
             case RestartEntry() if self._has_begun:
@@ -336,6 +350,7 @@ class TimeBreakdown:
         self.late_steps = LATE_STEPS if plan.snapshot_copies else 0.0
         if not self._has_begun:
             self._settled_to = min(self._launched_at, plan.at)
+            self.timeline.committed_at = plan.at
         # A restore also discards the work of earlier steps, whose lines are gone.
         discards = plan.redone or plan.action == "RESTORE" or bool(self._abandoned)
         self._marks.append(_Mark(plan.at, State.REBUILD, discards))
@@ -379,6 +394,7 @@ class TimeBreakdown:
             self._settle(_Commit(at, None))
         else:
             self._totals[State.HALTED] += max(0.0, at - self._settled_to)
+            extend(self.timeline.pauses, Period(self._settled_to, at))
             self._settled_to = max(at, self._settled_to)
         self._is_over = False
         self._batch = 0
@@ -439,6 +455,7 @@ class TimeBreakdown:
         for spent_on, length in self._divided(spans, commit):
             seconds[spent_on] += length
             self._totals[spent_on] += length
+        self._note_periods(spans, seconds, commit)
         if any(seconds[spent_on] for spent_on in RECOVERING):
             answered = [failure for failure in self._failures if failure.detected_at <= until]
             self._failures = [failure for failure in self._failures if failure.detected_at > until]
@@ -448,8 +465,33 @@ class TimeBreakdown:
         if commit.step is not None:
             for spent_on, worth in self._worth.items():
                 worth.extend(commit.step, [seconds[spent_on]])
+            self.timeline.commit(commit.step, [until])
         if measured < self._speed.steps <= WARM_STEPS:
             self._take_out_warm_up()
+
+    def _periods(self, spans: Iterable[tuple[State, float]]) -> Iterator[tuple[State, Period]]:
+        """Yield the spans since the last settled step with their times."""
+        at = self._settled_to
+        for state, seconds in spans:
+            yield state, Period(at, at := at + seconds)
+
+    def _note_periods(
+        self, spans: Sequence[tuple[State, float]], seconds: Mapping[State, float], commit: _Commit
+    ) -> None:
+        """Note in the timeline when the `seconds` that these spans have lost were spent."""
+        periods = list(self._periods(spans))
+        for state, period in periods:
+            if state in _PAUSED:
+                extend(self.timeline.pauses, period)
+        is_last_lost = commit.step is None and commit.rest is State.REDO
+        dropped = [it for state, it in periods[: None if is_last_lost else -1] if state is WORK]
+        if seconds[State.REDO] and (length := sum(it.end - it.start for it in dropped)):
+            share = min(1.0, seconds[State.REDO] / length)
+            self.timeline.interrupted += [it._replace(share=share) for it in dropped]
+        _, (start, end, _) = periods[-1]
+        if end > start and not commit.strength.has_all:
+            share = min(1.0, seconds[State.DEGRADED] / (end - start))
+            extend(self.timeline.reduced, Period(start, end, share))
 
     def _take_out_warm_up(self) -> None:
         """Reclassify the warm-up overhead of the first steps from productive to slow time.
@@ -489,6 +531,10 @@ class TimeBreakdown:
         rest = list(map(sub, work, productive))
         none = [0.0] * len(work)
         degraded, slow = (none, rest) if strength.has_all else (rest, none)
+        self.timeline.commit(self._worth[WORK].stop, times[1:])
+        if not strength.has_all and times[-1] > times[0]:
+            share = sum(rest) / (times[-1] - times[0])
+            extend(self.timeline.reduced, Period(times[0], times[-1], share))
         for state, seconds in zip(WORTH, (productive, degraded, slow), strict=True):
             self._totals[state] += sum(seconds)
             self._worth[state].extend(self._worth[state].stop, seconds)

@@ -19,7 +19,7 @@ GROUPS: Final = {
         "config": "List the settings for `--set` and job files.",
     },
     "Monitor a job": {
-        "status": "Show a job's progress, throughput, failures and stragglers.",
+        "status": "Show a job's state, or what many runs have lost, and where.",
         "logs": "Print Megatron's log across recoveries, or the last error.",
         "report": "Write an HTML report of loss, goodput and failures.",
         "compare": "Compare the losses and samples of two runs.",

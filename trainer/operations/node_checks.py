@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.linux.any_user import user_cache
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.trainer.burn_in.findings import BurnInOutcome, Finding, compared, speed_key
@@ -43,8 +44,7 @@ EXIT_CODES = {BurnInOutcome.WRONG: 2, BurnInOutcome.SLOW: 1, BurnInOutcome.HEALT
 
 def history_file() -> Path:
     """Return the path of the file that keeps the GPU speeds measured in earlier health checks."""
-    cache = os.environ.get("XDG_CACHE_HOME") or str(Path.home() / ".cache")
-    return Path(cache) / "everstep" / "speeds.json"
+    return user_cache() / "speeds.json"
 
 
 def check_node(level: str) -> Iterator[Finding]:

@@ -29,7 +29,6 @@ from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEnt
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.incident import time_of_day
-from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.redaction import (
     secrets_of_command,
@@ -137,9 +136,7 @@ STATES = {
 class _Run:
     """The data of a run that the report needs."""
 
-    stats: JobStats = field(
-        default_factory=lambda: JobStats(history=IncidentHistory(keeps_all=True))
-    )
+    stats: JobStats = field(default_factory=JobStats)
     losses: Series = field(default_factory=Series)
     rates: Series = field(default_factory=Series)
     """The tokens per second of each step."""

@@ -35,3 +35,22 @@ def named_folder(run_dir: Path) -> Path:
     # A link keeps its own name, which is the one that the user knows.
     folder = Path(os.path.abspath(run_dir))  # noqa: PTH100
     return folder.parent if folder.name == "run" else folder
+
+
+def distinct_names(names: Mapping[Path, str]) -> dict[Path, str]:
+    """Tell runs of the same name apart, by as much of the end of their paths as that takes."""
+    found = dict(names)
+    for name in set(names.values()):
+        folders = {path: named_folder(path) for path, other in names.items() if other == name}
+        if len(folders) == 1:
+            continue
+        for length in range(1, max(len(folder.parts) for folder in folders.values()) + 1):
+            ends = {path: str(Path(*folder.parts[-length:])) for path, folder in folders.items()}
+            if len(set(ends.values())) == len(ends):
+                break
+        else:
+            ends = {path: str(path) for path in folders}
+        found |= {
+            path: end if end.endswith(name) else f"{name} ({end})" for path, end in ends.items()
+        }
+    return found

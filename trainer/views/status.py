@@ -6,9 +6,9 @@ import asyncio
 import math
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from rich.text import Text
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.run_files.attention import Urgency, attention_for
+from everstep.elastic.run_files.cache_file import own_cache_path
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.cluster_warnings import read_warnings
 from everstep.elastic.run_files.earlier_run import read_config
@@ -52,7 +53,9 @@ class StatusReader:
         if not why_not_started(run_dir):
             open_run(run_dir)
         self._run_dir = run_dir
-        self.stats = CachedStats(run_dir)
+        self.stats = CachedStats(run_dir, own_cache_path(run_dir, "figures"))
+        self.secrets: Collection[str] = ()
+        """What no output may show, as of the latest `read`."""
 
     def read(self) -> JobStatus:
         """Read the new lines of the run's files and return the current status.
@@ -66,7 +69,9 @@ class StatusReader:
             return replace(job_status(unborn, 0.0), name=name, since=None, not_started=why)
         if not stats.last_at:
             raise ValueError(f"The journal in {self._run_dir} has no entry that can be read.")
-        return status_now(stats, self._run_dir)
+        config = read_config(self._run_dir)
+        self.secrets = _secrets(stats, config)
+        return _status_now(stats, self._run_dir, config)
 
 
 def read_store(config: RunConfig) -> JobStatus:
@@ -121,7 +126,10 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
 
     The journal uses the clock of the job's host, which may be ahead of this host's.
     """
-    config = read_config(run_dir)
+    return _status_now(stats, run_dir, read_config(run_dir))
+
+
+def _status_now(stats: JobStats, run_dir: Path, config: Mapping[str, Any]) -> JobStatus:
     steps = config.get("train", {}).get("steps")
     status = job_status(stats, max(HostClocks("").wall(), stats.last_at), steps)
     together = config.get("megatron", {}).get("replicas_together", 1)
@@ -134,8 +142,11 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     status = replace(status, notify_problem=notify_problem(run_dir, HostClocks("").wall()))
     status = replace(status, warnings=read_warnings(run_dir, HostClocks("").wall()))
     status = replace(status, flag_changes=tuple(stats.flags.changes(config)))
-    secrets = secrets_of_config(config) | secrets_of_config(stats.updated)
-    return without_secrets(status, secrets)
+    return without_secrets(status, _secrets(stats, config))
+
+
+def _secrets(stats: JobStats, config: Mapping[str, Any]) -> Collection[str]:
+    return secrets_of_config(config) | secrets_of_config(stats.updated)
 
 
 def exit_code(status: JobStatus, now: float) -> int:

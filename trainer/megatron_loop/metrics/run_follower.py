@@ -22,7 +22,7 @@ from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.incident import time_of_day
-from everstep.elastic.run_files.incident_history import TOGETHER_SECONDS
+from everstep.elastic.run_files.incident_history import KEPT, TOGETHER_SECONDS
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.output import say
@@ -166,7 +166,7 @@ def _lines_by_tag(stats: JobStats, now: float) -> Iterator[tuple[str, Line]]:
     """
     resumed_at = stats.plan.resume_step if stats.plan else 0
     lines = []
-    for incident in stats.history.incidents:
+    for incident in stats.history.incidents[-KEPT:]:
         iteration = resumed_at if incident.step is None else incident.step + 1
         # A warning may yet turn out to be the first sign of a failure.
         is_early = not incident.stopped_training and now < incident.at + TOGETHER_SECONDS
