@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 
+from everstep.elastic.linux.system_calls import memfd_create
 from everstep.health.formatting import duration
 
 SHELL = "/bin/sh"
@@ -74,7 +75,7 @@ def _run(
     deadline = time.monotonic() + seconds
     with ExitStack() as held:
         # Unlike a pipe, a file in memory need not be read, and unlike a disk it is never full.
-        given = held.enter_context(os.fdopen(os.memfd_create("status"), "w+b"))
+        given = held.enter_context(os.fdopen(memfd_create("status"), "w+b"))
         given.write(text.encode(errors="replace"))
         given.seek(0)
         guard = held.enter_context(
