@@ -77,7 +77,9 @@ def decide_step_end(facts: Facts) -> StepEnd:
     pauses = then is Then.PAUSE
     can_load_snapshot = facts.takes_snapshots and not facts.doubts_snapshots
     pauses_on_checkpoint = pauses and not can_load_snapshot
-    wants_checkpoint = SAVE in orders or EXIT in orders or pauses_on_checkpoint
+    # Megatron saves the last step after its loop, and would write over a complete checkpoint.
+    is_asked_to_save = SAVE in orders and not facts.is_last
+    wants_checkpoint = is_asked_to_save or EXIT in orders or pauses_on_checkpoint
     return StepEnd(
         saves=wants_checkpoint and facts.can_save and not facts.has_begun_save,
         told_to_stop=bool(orders & STOPS),

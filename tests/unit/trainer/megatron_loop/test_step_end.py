@@ -41,7 +41,7 @@ TABLE = {
     "pause with doubts": ({PAUSE}, DOUBTS, "save, secure, commit, pause"),
     "pause on the script's save": ({PAUSE}, DOUBTS | SAVED, "secure, commit, pause"),
     "last step": (set(), LAST, "finish"),
-    "save in the last step": ({SAVE}, LAST, "save, finish"),
+    "the last step is left to the script's final save": ({SAVE}, LAST, "finish"),
     "exit in the last step": ({EXIT}, LAST, "save, finish"),
     "pause in the last step": ({PAUSE}, LAST | NO_SNAPSHOTS, "finish"),
     "exit waits for the script's files": ({EXIT}, FILES_TO_COME, "train"),
