@@ -49,6 +49,7 @@ from everstep.elastic.protocol.messages import (
     Anomaly,
     BurnInVerdict,
     CheckpointRefused,
+    CheckpointRequested,
     CommandWatched,
     ComponentFault,
     ConnectionLost,
@@ -404,7 +405,7 @@ class AgentMachine:
                 return []
             case ScaleRequested() | ScaleState() | LeaderAlive() | RollbackRequested():
                 return []
-            case FailureRecord() | TimeLimitNear():
+            case FailureRecord() | TimeLimitNear() | CheckpointRequested():
                 return []
         assert_never(event)
 

@@ -24,6 +24,7 @@ from everstep.elastic.controller.base.events import (
     DomainLabels,
     Effect,
     Event,
+    Finish,
     ForgetNode,
     LocationFailed,
     NodeLost,
@@ -58,6 +59,7 @@ from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
     CheckpointRefused,
+    CheckpointRequested,
     ComponentFault,
     ConnectionLost,
     DeviceNotice,
@@ -174,6 +176,9 @@ class Controller:
         if self.phase not in OVER:
             effects += self._draining.dismiss()
             effects += self._burn_in.judge()
+        if effects and isinstance(finish := effects[-1], Finish):
+            # The end closes the journal.
+            effects[-1:] = [*self._job.answer_last_requests(finish), finish]
         return effects
 
     # Handlers. The first line of each is its summary in docs/protocol.md.
@@ -453,6 +458,10 @@ class Controller:
         """Record a request to return to an earlier step."""
         return self._job.record_rollback_request(event)
 
+    def _checkpoint_requested(self, event: CheckpointRequested, now: float) -> list[Effect]:
+        """Record that a user waits for a checkpoint, after which the job trains on."""
+        return self._job.record_checkpoint_request(event)
+
     def _time_limit_near(self, event: TimeLimitNear, now: float) -> list[Effect]:
         """Make a checkpoint due, after which the job trains on."""
         self._job.saves.record_time_limit(event)
@@ -527,9 +536,9 @@ class Controller:
                 self._profiles.record(note, now)
                 return [journal_entries.profile_entry(note)]
             case Finalized():
-                return job.saves.record_complete(note)
+                return job.saves.record_complete(note) + job.serve_saves()
             case SaveFailed():
-                return job.saves.record_failed(note, now)
+                return job.record_failed_save(note, now)
             case CheckpointRefused():
                 return job.refuse_checkpoint(note, now)
             case UpdateChecked():
@@ -567,6 +576,7 @@ _WHILE_LIVE: _Handlers = {
     ScaleRequested: Controller._scale_requested,
     UpdateRequested: Controller._update_requested,
     RollbackRequested: Controller._rollback_requested,
+    CheckpointRequested: Controller._checkpoint_requested,
     TimeLimitNear: Controller._time_limit_near,
     HealRequested: Controller._heal_requested,
 }

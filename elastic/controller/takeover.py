@@ -40,6 +40,7 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
     BurnInVerdict,
+    CheckpointRequested,
     ComponentFault,
     ConnectionLost,
     DrainRequested,
@@ -115,6 +116,7 @@ class JobSnapshot:
     record: FailureRecord = field(default_factory=FailureRecord)
     time_limit: TimeLimitNear | None = None
     burn_in: BurnInVerdict | None = None
+    checkpoint_requests: tuple[CheckpointRequested, ...] = ()
 
     @property
     def generation(self) -> int:
@@ -186,6 +188,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         scale=next(iter(every(ScaleState)), None),
         scale_requested=next(iter(every(ScaleRequested)), None),
         rollback_requests=tuple(sorted(every(RollbackRequested), key=lambda request: request.id)),
+        checkpoint_requests=tuple(sorted(every(CheckpointRequested), key=lambda it: it.id)),
         update_requests=tuple(sorted(every(UpdateRequested), key=lambda request: request.id)),
     )
 
@@ -277,6 +280,9 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
         job.saves.record_time_limit(recorded.time_limit)
     for rollback in recorded.rollback_requests:
         result += job.record_rollback_request(rollback)
+    job.on_demand.recall(event.journaled)
+    for checkpoint in recorded.checkpoint_requests:
+        result += job.record_checkpoint_request(checkpoint)
     if recorded.generation:
         result.append(TookOverEntry(generation=job.generation, step=job.step_in_flight()))
     result += job.scaling.take_over(recorded.scale, job.shape, now)

@@ -6,6 +6,7 @@ from typing import Final
 
 from everstep.elastic.protocol.journal.requests import UserRequestEntry
 from everstep.elastic.protocol.messages import (
+    CheckpointRequested,
     DrainRequested,
     HealRequested,
     NewFault,
@@ -33,6 +34,8 @@ def entry_of_request(message: object, revision: int = 0) -> UserRequestEntry | N
             return _entry(message.user, "update", message.id, revision)
         case RollbackRequested():
             return _entry(message.user, "rollback", message.id, revision)
+        case CheckpointRequested():
+            return _entry(message.user, "checkpoint save", message.id, revision)
         case ProfileRequested():
             return _entry(message.user, "profile", str(message.id), revision)
         case NewFault():

@@ -1,4 +1,4 @@
-"""``everstep checkpoint ls`` and ``verify``, which inspect stored checkpoints."""
+"""``everstep checkpoint save``, and ``ls`` and ``verify``, which inspect stored checkpoints."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from everstep.trainer.cli.options import refuse
+from everstep.trainer.cli.options import RunOrJobFile, load_running_job, refuse, refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
@@ -19,6 +19,40 @@ RunDirOrLocation = Annotated[
         help="A run directory, Megatron's --save directory, or one iteration in it.",
     ),
 ]
+
+
+@app.command("save")
+def save_checkpoint(run: RunOrJobFile) -> None:
+    """Have a running job save a checkpoint at its next iteration, and print its path.
+
+    The job trains on, with the same processes and losses. The command waits until the checkpoint is
+    complete, also with `--async-save`. Only the path goes to standard output, as in
+    `everstep checkpoint export "$(everstep checkpoint save RUN_DIR)" OUT`.
+
+    A job that is starting or recovering saves once it trains, and a regular save that comes first
+    answers the request too. The checkpoint is a persistent one, but Megatron's retention, such as
+    `--save-retain-interval`, applies to it. Ctrl-C ends only the wait. The job needs `--save` and
+    everstep's hooks, and you must be able to write its run directory.
+
+    The exit code is 0 if the checkpoint is complete, 2 if the request was refused, 4 if the save
+    failed or the job ended first, and 6 if the job stopped answering.
+    """
+    from everstep.elastic.run_files.run_dir import JOURNAL
+    from everstep.trainer.operations.save import run_dir_of, save_on_demand
+
+    try:
+        with refusing(ValueError, OSError):
+            if run.is_file():
+                is_in_run_dir = run.with_name(JOURNAL).exists()
+                run = run.parent if is_in_run_dir else run_dir_of(load_running_job(run, []))
+            raise typer.Exit(save_on_demand(run))
+    except KeyboardInterrupt:
+        typer.echo(
+            "A job that has accepted the request still saves. `everstep checkpoint ls` will show "
+            "the checkpoint.",
+            err=True,
+        )
+        raise typer.Exit(ExitCode.INTERRUPTED) from None
 
 
 @app.command("ls")

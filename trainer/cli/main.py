@@ -191,7 +191,7 @@ app.command(cls=hosts.WithSbatchOptions)(hosts.slurm)
 checkpoint.command()(export)
 app.add_typer(data, name="data", help="Tokenize text into datasets, and inspect them.")
 app.add_typer(health, name="health", help="Test this host's GPUs, and list bad nodes.")
-app.add_typer(checkpoint, name="checkpoint", help="List, verify and export checkpoints.")
+app.add_typer(checkpoint, name="checkpoint", help="Save, list, verify and export checkpoints.")
 
 
 @app.command("config")

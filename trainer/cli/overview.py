@@ -47,7 +47,7 @@ GROUPS: Final = {
     },
     "Work with data and checkpoints": {
         "data": "Tokenize text into datasets, and inspect them.",
-        "checkpoint": "List, verify and export checkpoints.",
+        "checkpoint": "Save, list, verify and export checkpoints.",
         "sample": "Generate text from a checkpoint, on the CPU.",
     },
 }

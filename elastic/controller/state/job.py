@@ -18,11 +18,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from msgspec import structs
 
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.base.ending import Ending
-from everstep.elastic.controller.base.events import Effect, ForgetPlan, Send, SnapshotsFound
+from everstep.elastic.controller.base.events import Effect, Finish, ForgetPlan, Send, SnapshotsFound
 from everstep.elastic.controller.base.journal_entries import (
     failure_entry,
     hang_entry,
@@ -36,6 +37,7 @@ from everstep.elastic.controller.state.commits import Commits
 from everstep.elastic.controller.state.pending_reruns import PendingReruns
 from everstep.elastic.controller.state.rates import Rates
 from everstep.elastic.controller.state.saves import Saves
+from everstep.elastic.controller.state.saves_on_demand import SavesOnDemand
 from everstep.elastic.controller.state.scaling import Scaling, planned_size
 from everstep.elastic.controller.state.updates import Updates
 from everstep.elastic.controller.workers.adoption import Adoption
@@ -61,12 +63,14 @@ from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
+    CheckpointRequested,
     DeviceNotice,
     Failed,
     PhaseDone,
     Quiesce,
     RecoveryPhase,
     RollbackRequested,
+    SaveFailed,
     SaveRequested,
     ScaleRequested,
     ScriptReport,
@@ -169,6 +173,7 @@ class Job(ABC):
         self.saves = Saves(inputs.checkpoints, shape.megatron)
         for earlier in self.plans.values():
             self.saves.record_plan(earlier)
+        self.on_demand = SavesOnDemand(shape.megatron.saved)
 
     # What both kinds of job implement.
 
@@ -644,9 +649,50 @@ class Job(ABC):
             effects.append(ForgetPlan(generation))
         return effects
 
+    # Saves.
+
     def save_if_due(self, now: float) -> list[Effect]:
         """Request a save that is due. An ending job requests its last one separately."""
-        return [] if self.ending else self.saves.check(self.commits.newest, now)
+        served = self.serve_saves()
+        if self.ending:
+            return served
+        if self.on_demand.are_awaited:
+            # A worker keeps only one order, and this save stands in for a timed one.
+            return served + self.on_demand.order(self.plans[self.generation], now)
+        return served + self.saves.check(self.commits.newest, now)
+
+    def record_checkpoint_request(self, request: CheckpointRequested) -> list[Effect]:
+        """Accept or refuse a request from `everstep checkpoint save`."""
+        if self.plans:
+            state = CheckpointId(self.step_in_flight() - 1, max(self.plans))
+        else:
+            state = CheckpointId(self.shape.megatron.first_step - 1, self.generation - 1)
+        return self.on_demand.record_request(request.id, state) + self.serve_saves()
+
+    def serve_saves(self) -> list[Effect]:
+        """Answer the users whose checkpoint is complete, or can never be saved."""
+        if not self.on_demand.are_awaited:
+            return []
+        if self.shape.megatron.only_restarts or not self.saves.is_on:
+            return self.on_demand.refuse_all("a save on demand needs --save and everstep's hooks")
+        newest = self.saves.newest
+        is_final = newest is not None and newest.step >= self.shape.steps - 1
+        return self.on_demand.serve(newest, has_stopped=is_final)
+
+    def record_failed_save(self, report: SaveFailed, now: float) -> list[Effect]:
+        """Count a failed save, and tell the users who wait for it, unless another one follows."""
+        is_outdated = report.checkpoint.generation < max(self.plans, default=0)
+        is_interrupted = self.stops_at_once or is_outdated
+        answers = [] if self.ending or is_interrupted else self.on_demand.record_failed(report)
+        if answers and report.moved_to:
+            return answers
+        return self.saves.record_failed(report, now) + answers
+
+    def answer_last_requests(self, finish: Finish) -> list[Effect]:
+        """Answer the users who still wait for a checkpoint as the job ends."""
+        served = self.on_demand.serve(self.saves.newest, has_stopped=True)
+        why = f"the job ended first ({finish.outcome}: {finish.reason})"
+        return served + self.on_demand.refuse_all(why)
 
     # Scaling and updates.
 

@@ -282,7 +282,7 @@ class Saves:
         """Restore the previous leader's latest request."""
         if request is not None:
             self._asked_at = request.at
-            if request.generation == self._generation:
+            if request.generation == self._generation and not request.is_on_demand:
                 self._request = request
 
     def record_time_limit(self, limit: TimeLimitNear) -> None:

@@ -1,4 +1,4 @@
-"""Journal entries about requests to update, scale, roll back or drain a running job."""
+"""Journal entries about requests to update, scale, roll back, save or drain a running job."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -14,8 +14,8 @@ class UserRequestEntry(JournalEntry, frozen=True, kw_only=True, tag="user_reques
     user: str
     """The user's name, as the command has reported it."""
     command: str
-    """`stop`, `drain`, `drain --undo`, `scale`, `update`, `rollback`, `profile`, `inject` or
-    `inject heal`."""
+    """`stop`, `drain`, `drain --undo`, `scale`, `update`, `rollback`, `checkpoint save`, `profile`,
+    `inject` or `inject heal`."""
     subject: str
     """The drained node, the number of the fault, or the identifier of the request, if any."""
     revision: int
@@ -180,6 +180,44 @@ class RollbackRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="rollbac
     """The identifier of the request."""
     reason: str
     """The reason why the request was rejected."""
+
+
+class SaveAcceptedEntry(JournalEntry, frozen=True, kw_only=True, tag="save_accepted"):
+    """The job accepted a request of `everstep checkpoint save`."""
+
+    identified_by = ("request",)
+
+    request: str
+    """The identifier of the request."""
+    generation: int
+    """The newest recovery generation that had a plan."""
+    step: int
+    """The last step that was known to be finished. Any newer checkpoint answers the request."""
+
+
+class SaveServedEntry(JournalEntry, frozen=True, kw_only=True, tag="save_served"):
+    """The checkpoint for a request of `everstep checkpoint save` is complete."""
+
+    identified_by = ("request",)
+
+    request: str
+    """The identifier of the request."""
+    step: int
+    """The last step that the checkpoint includes."""
+    moved_to: str
+    """Its directory if it lacks the script's own files, so that the job must not resume from it.
+    Otherwise this is an empty string, and the checkpoint is in `--save`."""
+
+
+class SaveRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="save_refused"):
+    """A request of `everstep checkpoint save` gets no checkpoint."""
+
+    identified_by = ("request",)
+
+    request: str
+    """The identifier of the request."""
+    reason: str
+    """The reason, such as the error of a failed save."""
 
 
 class DrainRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="drain_requested"):

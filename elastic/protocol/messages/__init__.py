@@ -57,6 +57,7 @@ from everstep.elastic.protocol.messages.commands import (
     WriteSnapshot,
 )
 from everstep.elastic.protocol.messages.requests import (
+    CheckpointRequested,
     DrainRequested,
     DrainSource,
     HealRequested,
@@ -118,6 +119,7 @@ __all__ = [
     "Anomaly",
     "BurnInVerdict",
     "CheckpointRefused",
+    "CheckpointRequested",
     "CommandWatched",
     "CommunicatorCounts",
     "ComponentFault",
@@ -268,6 +270,7 @@ Requested = (
     | UpdateRequested
     | HealRequested
     | RollbackRequested
+    | CheckpointRequested
     | TimeLimitNear
 )
 """The requests that users and other processes send to the controller."""

@@ -121,6 +121,9 @@ class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like
     outcome: str = "interrupted"
     """The outcome with which the job ends, unless that is `saved`. A new leader reads it."""
     stopped_by: StoppedBy | None = None
+    is_on_demand: bool = False
+    """Whether a user waits for the checkpoint. A save that has failed before the order came then
+    does not count, and one that lacks the script's own files is moved aside, but not left out."""
 
 
 class SnapshotRequested(msgspec.Struct, frozen=True, tag="SnapshotRequested", array_like=True):

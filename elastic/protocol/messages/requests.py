@@ -63,6 +63,16 @@ class TimeLimitNear(msgspec.Struct, frozen=True, tag="TimeLimitNear", array_like
     """The allocation's limit as a Unix time. Several nodes ask, and each limit gets one save."""
 
 
+class CheckpointRequested(msgspec.Struct, frozen=True, tag="CheckpointRequested", array_like=True):
+    """A request from `everstep checkpoint save`. Key ``requests/checkpoint/<id>``.
+
+    The answer is a `SaveServedEntry` or a `SaveRefusedEntry`.
+    """
+
+    id: str
+    user: str = ""
+
+
 class Relaunch(msgspec.Struct, frozen=True, array_like=True):
     """A job's request that its launchers start it again at once, with other settings."""
 

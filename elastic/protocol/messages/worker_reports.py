@@ -507,6 +507,8 @@ class SaveFailed(msgspec.Struct, frozen=True, tag="SaveFailed", array_like=True)
     checkpoint: CheckpointId
     member: Member
     reason: str
+    moved_to: str = ""
+    """The checkpoint's directory, if Megatron's files are complete, and only the script's lack."""
 
 
 class CheckpointRefused(msgspec.Struct, frozen=True, tag="CheckpointRefused", array_like=True):

@@ -21,6 +21,7 @@ from tests.megatron.support.jobs import TINY, check_in_place, check_same_bits, k
 from tests.megatron.support.mounted_saves import cut_off_in_a_save
 from tests.megatron.support.reruns import SAVES, anomalies, wrong
 from tests.megatron.support.saves import NO_EARLY_RETRY, check_saves, fail_writes
+from tests.megatron.support.saves_on_demand import save_during_iteration_4
 
 pytest.importorskip("nvidia_resiliency_ext", reason="see the first lines of this file")
 FLAGS = (SMALL, TUNED, "--train-iters 8")
@@ -56,6 +57,14 @@ def test_the_late_saver_of_a_dropped_node_changes_no_checkpoint(tmp_path, server
     saving = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
     # Without snapshots, the job returns to the iteration that it was saving.
     cut_off_in_a_save(tmp_path, server, saving, settings=[NO_SNAPSHOTS])
+
+
+@pytest.mark.chaos
+def test_a_save_on_demand_is_complete_when_its_path_is_printed(tmp_path):
+    saving = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
+    job, command = save_during_iteration_4(tmp_path, saving, gpus=1)
+    assert (command.exit_code, command.stdout) == (0, f"{tmp_path}/saved/iter_0000005\n")
+    check_saves(job, failed=[], saved=[5, 8, 10])
 
 
 def finish_saves_before(step):

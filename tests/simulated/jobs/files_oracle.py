@@ -96,6 +96,25 @@ class FilesOracle:
         shown = [(each["step"], each["error"].partition(":")[0]) for each in errors]
         check(len(shown) == len(set(shown)), "an error is shown twice: %s", shown)
 
+    def check_saves_on_demand(self) -> None:
+        """Each request has one answer, and a checkpoint in an answer is complete and not older."""
+        if self._disk.has_failed:
+            return
+        check = self._clock.check
+        saved = {(it["generation"], it["step"]) for it in self._of("checkpoint")}
+        for asked in self._of("save_accepted"):
+            answers = self._of("save_served") + self._of("save_refused")
+            answers = [it for it in answers if it["request"] == asked["request"]]
+            check(len(answers) == 1, "%s has the answers %s", asked, answers)
+            if (step := answers[0].get("step")) is None:
+                continue
+            plans = [generation for generation, each in saved if each == step]
+            is_new = step >= asked["step"] or max(plans, default=0) > asked["generation"]
+            check(bool(plans) and is_new, "%s has the answer %s", asked, answers)
+
+    def _of(self, event: str) -> list[dict[str, Any]]:
+        return [entry for entry in self._journal if entry["event"] == event]
+
     def check_summary(self, outcome: str) -> None:
         """The summary accounts for the job's time, and a reader learns how the job has ended."""
         check, path = self._clock.check, self._run_dir / "summary.json"

@@ -568,4 +568,5 @@ class Oracle:
         journaled = self.journaled - {("resumed", generation) for generation in undone}
         kept = set() if may_lose else journaled
         files.check_journal(self._reported_failures | kept)
+        files.check_saves_on_demand()
         files.check_summary(finished.outcome)

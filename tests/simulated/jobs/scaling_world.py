@@ -1,7 +1,8 @@
 """Simulated jobs that are asked to scale, and whose nodes join late.
 
 All faults and invariants of the underlying worlds apply. A third of the runs have no faults. In
-those runs, every plan must have full replicas, and the last request must be fulfilled.
+those runs, every plan must have full replicas, and the last request must be fulfilled. Users
+also ask for checkpoints, and each request must get one answer.
 """
 
 from __future__ import annotations
@@ -22,7 +23,12 @@ from world import World
 from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.planning.shape.job_shape import JobShape, ReplicaRange
 from everstep.elastic.protocol.keys import key_of
-from everstep.elastic.protocol.messages import Adopt, ScaleRequested, ScaleState
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    CheckpointRequested,
+    ScaleRequested,
+    ScaleState,
+)
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of
@@ -46,6 +52,7 @@ class Scaled:
             self.script.trouble = ""
         steps = range(self.shape.steps - STEPS_TO_SETTLE)
         self._request_steps = set(rng.sample(steps, rng.randint(0, 4)))
+        self._save_steps = set(Random(f"{seed} saves").sample(steps, seed % 4))
 
     def draw_shape(self) -> JobShape:
         shape, rng = super().draw_shape(), self._scaling_rng
@@ -84,6 +91,14 @@ class Scaled:
         if worker.step in self._request_steps:
             self._request_steps.remove(worker.step)
             Task(operator := Process(self.clock, "operator"), self._ask(operator)).start()
+        if worker.step in self._save_steps:
+            self._save_steps.remove(worker.step)
+            Task(user := Process(self.clock, "user"), self._ask_to_save(user, worker.step)).start()
+
+    def _ask_to_save(self, user: Process, step: int) -> Body:
+        request = CheckpointRequested(str(step))
+        self.clock.log("%s", request)
+        yield self.store.put(user, key_of(JOB, request), request)
 
     def _ask(self, operator: Process) -> Body:
         """Mostly for a size that the job can have, and then often for one that it cannot."""

@@ -30,6 +30,7 @@ UNSAVED: Final = "unsaved iterations"
 """The key of `RankSaver.unsaved` among a snapshot's values."""
 BEING_SAVED: Final = "step being saved"
 """The key of the step whose asynchronous save was under way when a snapshot was taken."""
+LACKS_FILES: Final = "the script has not saved its own files with it"
 
 
 class Steps(Protocol):
@@ -76,6 +77,8 @@ class SaveSchedule:
         # The link's thread sets these two.
         self.request = assignment.save_request
         self._is_node_leaving = False
+        self._attempted: SaveRequested | None = None
+        """The request that this rank had when its latest save began."""
         self._owes_checkpoint = False
         """Whether a save was unfinished when the loaded snapshot was taken."""
         self._being_saved: int | None = None
@@ -103,7 +106,9 @@ class SaveSchedule:
             return []
         if request.last:
             return [EXIT]
-        if self._saver.newest <= request.after:
+        # The controller may never have heard that the latest save was lost.
+        tries_again = request.is_on_demand and request != self._attempted
+        if self._saver.newest <= request.after or (tries_again and self._saver.is_newest_lost):
             return [SAVE]
         return []
 
@@ -153,6 +158,7 @@ class SaveSchedule:
                 with self._saver.unmanaged():
                     yield
                 return
+            self._attempted = self.request
             try:
                 self._saver.begin(step, is_extra=self._is_extra)
                 with self._files.saving(step + 1, is_extra=self._is_extra):
@@ -195,6 +201,8 @@ class SaveSchedule:
                 )
             with self._saver.trying(step):
                 self._save_extra()
+            # The failure of this save is not reported, so it answers no user.
+            self._attempted = None
         self._files.early_save_ends()
 
     def awaits_own_files(self, step: int) -> bool:
@@ -249,14 +257,16 @@ class SaveSchedule:
 
     def _save_extra(self) -> None:
         """Save and keep a checkpoint, as far as the script's own files allow that."""
+        step = self._steps.done
         if not self._may_save_extra():
+            if self._is_on_demand():
+                self._saver.save_aside(step, self._save, LACKS_FILES)
             return
         self._save()
-        step = self._steps.done
         if self._may_save_extra():
             self._files.warn_of_missing_files(step + 1)
         else:
-            self._saver.take_back(step, "the script has not saved its own files with it")
+            self._saver.take_back(step, LACKS_FILES)
 
     def _may_save_extra(self) -> bool:
         return self._files.allows_extra_save() or self._must_save()
@@ -268,6 +278,12 @@ class SaveSchedule:
         must_save = sigterm.saves_at_stop.is_set() and (is_stopped or self._is_node_leaving)
         vote = self._steps.votes.cast("save at a stop", [SAVE] if must_save else [])
         return SAVE in vote.result().flags
+
+    def _is_on_demand(self) -> bool:
+        """Return whether any rank knows of a user who waits for a checkpoint."""
+        request = self.request
+        ballot = self.ballot() if request is not None and request.is_on_demand else []
+        return SAVE in self._steps.votes.cast("save on demand", ballot).result().flags
 
     def _save(self) -> None:
         self._is_extra = True

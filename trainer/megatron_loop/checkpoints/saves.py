@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
-from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.elastic.checkpoint.megatron_tracker import folder_of, tracked_iteration
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.controller.base.errors import ENDS_RANK
 from everstep.elastic.linux.file_systems import refresh_names
@@ -80,6 +80,8 @@ class RankSaver:
         """The newest step for which a save was started."""
         self.newest_non_persistent = -1
         """The same for non-persistent saves, of which the controller does not hear."""
+        self.is_newest_lost = False
+        """Whether the save of `newest` has failed, or was moved aside."""
         self.unfinalized: list[int] = []
         """The steps whose saves have neither failed nor been reported as complete."""
         self.unsaved: set[int] = set()
@@ -139,6 +141,7 @@ class RankSaver:
     def begin(self, step: int, *, is_extra: bool = False) -> None:
         """Record that a save of `step` begins. It `is_extra` if the script has not asked for it."""
         self.newest = step
+        self.is_newest_lost = False
         self._failed = None
         self.unfinalized.append(step)
         iteration = step + 1
@@ -220,22 +223,51 @@ class RankSaver:
         self.has_failed(step)
         self._errors.is_trial = False
 
+    def save_aside(self, step: int, save: Callable[[], None], reason: str) -> None:
+        """Save a checkpoint that the job must not resume from, as `take_back` describes."""
+        location = self._assignment.config.checkpoint.location
+        before = None
+        with self._watch.during(Activity.SAVING):
+            if library.current().is_saving():
+                library.current().wait_for_saves()
+            with suppress(OSError):
+                before = tracked_iteration(location) if self._assignment.rank == 0 else None
+            self._agree(())
+        # As the substitute of a failed save, it would let Megatron delete the checkpoint before it.
+        unsaved = self.unsaved
+        self.unsaved = set()
+        save()
+        self.unsaved |= unsaved
+        if self.has_failed(step):
+            return
+        # A script's own retention may have left the job no other checkpoint to resume from.
+        with self._watch.during(Activity.SAVING):
+            is_gone = before and not os.path.lexists(folder_of(location, before))
+            has_replaced = self._agree([LOST] if is_gone else [])
+        if has_replaced:
+            self._say(f"WARNING: Iteration {step + 1} has replaced {before}, but {reason}.")
+        else:
+            self.take_back(step, reason)
+
     def take_back(self, step: int, reason: str) -> None:
         """Move the checkpoint of `step` aside, so that the tracker names the one before it."""
         if self.has_failed(step):
             return
         self.unfinalized.remove(step)
+        self.is_newest_lost = True
         assignment = self._assignment
         with self._watch.during(Activity.SAVING):
             if assignment.rank == 0:
-                checkpoint = CheckpointId(step, assignment.plan.generation)
-                self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
+                moved_to = ""
                 try:
                     self._writer.check()
-                    set_aside(assignment.config.checkpoint.location, step)
+                    moved = set_aside(assignment.config.checkpoint.location, step)
+                    moved_to = str(moved[0]) if moved else ""
                     result = f"It was moved to {SKIPPED}."
                 except OSError as error:
                     result = f"Remove it yourself, since it could not be moved: {error}"
+                checkpoint = CheckpointId(step, assignment.plan.generation)
+                self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason, moved_to))
                 self._say(f"WARNING: Iteration {step + 1} was saved, but {reason}. {result}")
             self._agree(())
 
@@ -475,6 +507,7 @@ class RankSaver:
         if step is None:
             return
         self._failed = step
+        self.is_newest_lost |= step == self.newest
         self._outcome = outcome
         self.abandon(step)
         if rank == 0 and outcome == LOST:

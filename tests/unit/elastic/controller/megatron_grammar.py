@@ -50,6 +50,7 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
     CheckpointRefused,
+    CheckpointRequested,
     ConnectionLost,
     DeviceNotice,
     DrainRequested,
@@ -217,12 +218,16 @@ def _exit(stage: MegatronStage, step: int = -1, *, is_early: bool = False) -> No
             stage.script_ends(step, rank, is_early=is_early)
 
 
+def _fail_to_save(stage: MegatronStage, step: int, problem: str, moved_to: str = "") -> None:
+    first, checkpoint = stage.ranks[0], CheckpointId(step, stage.plan.generation)
+    stage.report(first.device.node, SaveFailed(checkpoint, first, problem, moved_to))
+
+
 def _save_and_exit(stage: MegatronStage, step: int, problem: str = "") -> None:
     is_last = step == stage.shape.steps - 1
     _require(is_last or _latest(stage, SaveRequested).last, "the job is not ending")
     if problem:
-        first, checkpoint = stage.ranks[0], CheckpointId(step, stage.plan.generation)
-        stage.report(first.device.node, SaveFailed(checkpoint, first, problem))
+        _fail_to_save(stage, step, problem)
     else:
         stage.finalize(step)
     _exit(stage, step, is_early=not is_last)
@@ -459,6 +464,10 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "in step {STEP} the ranks wait for {RANKS}": _deadlock,
     "the ranks stop, but {RANKS} is stuck": _stop,
     "the ranks refuse the checkpoint: {TEXT}": _refuse_checkpoint,
+    "the save of step {STEP} fails: {TEXT}": _fail_to_save,
+    "the save of step {STEP} is moved aside": partial(
+        _fail_to_save, problem="it lacks files", moved_to="/save/skipped"
+    ),
     "the ranks fail to save step {STEP} and exit: {TEXT}": _save_and_exit,
     "step {STEP} has a {ANOMALY}: {DIAGNOSIS}, so {REMEDY}": _diagnose,
     "step {STEP} has a {ANOMALY}: {DIAGNOSIS}, so {REMEDY}; suspects {WORKERS}": _diagnose,
@@ -507,6 +516,9 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "a user takes node{NODE} back": lambda stage, node: _request(stage, DrainRequested(node)),
     "a user asks for {NUMBER} replicas": lambda stage, replicas: _request(
         stage, ScaleRequested(f"{stage.now:g}", replicas, "a user asked")
+    ),
+    "a user asks for a checkpoint": lambda stage: _request(
+        stage, CheckpointRequested(f"{stage.now:g}")
     ),
     "a user asks for update {TEXT}, which passes its check": _update,
 }

@@ -72,6 +72,30 @@ def test_the_ranks_save_whenever_megatrons_handler_would(name, has_handler):
     assert not steps._saver.take_back.called
 
 
+def test_a_save_on_demand_that_lacks_the_scripts_files_is_moved_aside_and_not_left_out():
+    steps = rank()
+    steps._assignment.plan.generation, steps._saver.newest = 1, 3
+    steps.receive(SaveRequested(1, 5, "", is_on_demand=True))
+    steps._saves._save_extra()
+    assert steps._saver.save_aside.called
+
+
+@pytest.mark.parametrize("is_on_demand", [False, True])
+def test_only_an_order_on_demand_repeats_a_save_that_was_lost_before_it_came(is_on_demand):
+    steps = rank()
+    steps._assignment.plan.generation, steps._saver.newest = 1, 6
+    steps.vouch_for_save, steps.has_loop_ended = MagicMock(), False
+    steps._saver.is_redirected.return_value = False
+    steps.receive(SaveRequested(1, 5, "", is_on_demand=is_on_demand))
+    steps._saver.is_newest_lost = False
+    assert steps._saves.ballot() == []
+    steps._saver.is_newest_lost = True
+    assert steps._saves.ballot() == [SAVE] * is_on_demand
+    with steps._saves.saving(7):
+        pass
+    assert steps._saves.ballot() == []
+
+
 def test_a_rank_saves_if_only_another_has_heard_of_the_stop():
     steps = rank(SAVE)
     steps._saves._save_extra()
