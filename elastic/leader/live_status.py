@@ -73,6 +73,8 @@ class LiveStatus:
         early = list(self._early or ())
         self._early = None
         self._stats = history.results
+        # A silence counts only from the time at which this leader could have heard something.
+        self._stats.last_at = max(self._stats.last_at, self._began_at)
         reader = history.reader
         entries = [(n, it) for n, it in enumerate(early) if isinstance(it, JournalEntry)]
         known = next((n for n, it in reversed(entries) if reader.has_read_entry(it)), -1)

@@ -92,7 +92,9 @@ class News:
         if not is_settled and now - self._news_since < HOLD_SECONDS:
             return
         # Only a job that has settled may call off an alarm.
-        urgency = self._urgency if is_settled else max(self._urgency, told, key=_RANK)
+        urgency = sight.attention.urgency
+        if not is_settled:
+            urgency = max(urgency, told, key=_RANK)
         if _RANK(urgency) <= _RANK(told) and self._is_flooding(now):
             return
         if closed or urgency is not told:

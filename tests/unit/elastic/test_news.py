@@ -117,6 +117,13 @@ def test_a_job_that_keeps_failing_is_told_once_without_settling(job):
     assert not job.deliver()
 
 
+def test_trouble_that_passes_during_a_long_start_is_no_alarm(job):
+    job.stays(30, Condition.STARTING, missing_workers=8, pods=("node1: Pending",))
+    job.stays(600, Condition.STARTING, missing_workers=0, pods=())
+    job.stays(600, Condition.STEPPING)
+    assert not job.deliver()
+
+
 def test_flapping_urgency_does_not_flood_and_never_hides_an_alarm(job):
     for _ in range(600):
         job.stays(30, Condition.STEPPING, failed_saves=1)
