@@ -38,6 +38,7 @@ from everstep.elastic.protocol.journal.recovery import (
     PhaseDoneEntry,
     PlanEntry,
     QuiesceEntry,
+    ResumedEntry,
     TakenBackEntry,
 )
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
@@ -300,6 +301,8 @@ class TimeBreakdown:
                 self._discard_steps(entry.step)
                 if entry.steps:
                     self.timeline.discard(entry.step, entry.at, self.usual_seconds)
+            case ResumedEntry():
+                self.timeline.resumed = entry.step, entry.at
             case SnapshotIntervalEntry():
                 self.late_steps = LATE_STEPS * entry.steps
             case RestartEntry() if self._has_begun:

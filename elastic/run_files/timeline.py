@@ -38,6 +38,8 @@ class Timeline:
     """Steps with GPUs missing."""
     committed_at: float = 0.0
     """The time of the newest step that still counts, or else of the first plan."""
+    resumed: tuple[int, float] | None = None
+    """The first step of the latest plan that has committed one, and its time."""
     _between_commits: StepSeconds = field(default_factory=StepSeconds)
 
     def commit(self, first: int, times: Sequence[float]) -> None:
@@ -47,10 +49,13 @@ class Timeline:
 
     def discard(self, step: int, at: float, step_seconds: float) -> None:
         """Note that `step` and all later ones were taken back at the time `at`."""
-        # A later rollback may have removed the lines of the steps before it from steps.jsonl.
-        unseen = max(0, step - self._between_commits.stop)
         self.committed_at -= self._between_commits.cut(step)
-        self.discarded.append(Period(min(self.committed_at + unseen * step_seconds, at), at))
+        # A later rollback may have removed the lines of the steps before it from steps.jsonl.
+        known_step, known_at = self._between_commits.stop - 1, self.committed_at
+        if self.resumed and known_step < self.resumed[0] < step:
+            known_step, known_at = self.resumed
+        start = known_at + (step - 1 - known_step) * step_seconds
+        self.discarded.append(Period(min(start, at), at))
 
 
 def extend(periods: list[Period], new: Period) -> None:

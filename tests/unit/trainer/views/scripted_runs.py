@@ -38,7 +38,8 @@ class ScriptedRun:
 
     def launch(self, resume_step=None, without=(), **plan):
         if self._journal:
-            self.add("restart", committed_steps=self.step, **self._start)
+            trained = {"trained_steps": self.step, "trained_at": self._lines[-1]["at"]}
+            self.add("restart", committed_steps=self.step, **trained, **self._start)
         else:
             self.add("start", **self._start)
         self._placed = set()

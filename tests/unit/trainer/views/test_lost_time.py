@@ -146,6 +146,13 @@ def test_a_rollback_across_a_failure_and_a_requeue_counts_no_second_twice(
     assert columns(run) == (RECOVERY, 600 + START, discarded + RECOVERY)
 
 
+def test_a_failure_keeps_its_repeated_steps_after_a_deeper_rollback_has_removed_their_lines(run):
+    run.finish("saved").wait(600).launch().train(20).fail(1).ready(1).recover(resume_step=35)
+    run.train(10).quiesce().add("rollback", generation=3, step=45, resume_step=10, request="r")
+    run.plan(resume_step=10).train(3)
+    assert columns(run) == (50 + INTERRUPTED + RECOVERY, 600 + START, 350 + RECOVERY)
+
+
 def test_a_window_clips_what_crosses_its_edge_and_leaves_out_what_is_older(run):
     run.fail(0).ready(0).recover().train(5).fail(1).recover(without=[1, 2]).train(100)
     run.finish("completed")
