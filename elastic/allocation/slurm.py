@@ -27,6 +27,7 @@ from everstep.elastic.allocation.drains import SlurmNode, Spares
 from everstep.elastic.allocation.host_shell import host_shell
 from everstep.elastic.allocation.removals import JobStatus
 from everstep.elastic.allocation.requeues import Partition
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.controller.takeover import read_snapshot
 from everstep.elastic.launch.kube_nodes import drain_requests
@@ -136,7 +137,7 @@ def missing_commands() -> Iterator[str]:
         yield (
             f"PATH lacks Slurm's {', '.join(missing)}. The job may not get nodes back, notice "
             "drains, or requeue after losing its first node. See "
-            "docs/slurm.md#containers."
+            f"{MANUAL}/slurm.md#containers."
         )
 
 

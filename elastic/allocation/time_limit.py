@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 
 from everstep.elastic.allocation import slurm
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.store.job_clock import HostClocks
 
@@ -17,7 +18,7 @@ MARGIN_SECONDS = 30.0
 MIN_NOTICE_SECONDS = 120.0
 UNKNOWN = (
     "The time limit is unknown, so the job saves before it only on a signal. Export "
-    f"{END_TIME} in the batch script (docs/slurm-reference.md#the-batch-script)."
+    f"{END_TIME} in the batch script ({MANUAL}/slurm-reference.md#the-batch-script)."
 )
 
 

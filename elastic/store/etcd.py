@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
 
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.linux.file_systems import outage_in
 from everstep.elastic.linux.threads import in_thread
@@ -166,7 +167,8 @@ class EtcdStore:
         except StoreForbidden as error:
             raise StoreForbidden(
                 f"{error} The user {self._access.user} may not {right} {name}. Set store.user to "
-                "a user who may, or give this user a role with that permission (docs/security.md)."
+                "a user who may, or give this user a role with that permission "
+                f"({MANUAL}/security.md)."
             ) from None
 
     def _holds(self, guard: Guard | None) -> list[Fields]:

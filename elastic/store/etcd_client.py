@@ -27,6 +27,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.store.etcd_access import EtcdAccess, Rereading
 from everstep.elastic.store.etcd_api import AUTHENTICATE, WATCH, Fields, Method
 from everstep.elastic.store.port import LeaseLost, StoreForbidden, StoreRefused
@@ -233,7 +234,7 @@ def _reason_to_wait(error: Exception) -> str:
     if "database space exceeded" in str(error):
         return (
             "its database is full and accepts no writes until you run etcdctl compact, defrag and "
-            "alarm disarm; see docs/runbook.md"
+            f"alarm disarm; see {MANUAL}/runbook.md#everstepstoreslow"
         )
     if isinstance(error, grpc.aio.AioRpcError):
         return f"{error.code().name}: {error.details()}"
@@ -257,7 +258,7 @@ def _refusal(error: grpc.aio.AioRpcError, access: EtcdAccess) -> Exception:
     elif error.code() is grpc.StatusCode.UNAUTHENTICATED:
         remedy = "Check store.user and its roles in etcd."
     elif "too large" in details or "larger than max" in details:
-        remedy = "Start etcd with a larger --max-request-bytes."
+        remedy = "Start etcd with a larger --max-request-bytes, such as 67108864."
     else:
         remedy = "Retrying would not help."
     return StoreRefused(f"{rejected} {remedy}")

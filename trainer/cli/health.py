@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import typer
 
 from everstep.elastic.config.limits import LimitExceeded
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.cli.options import TORCHRUN, AsJson, refuse, refusing
 from everstep.trainer.views.console import console
 
@@ -136,7 +137,7 @@ def check(
     if in_use:
         typer.echo(
             f"WARNING: GPUs that are in use were left alone: {', '.join(in_use)}. To test them, "
-            "first take this node out of its job (docs/multi-node.md#draining-a-node).",
+            f"first take this node out of its job ({MANUAL}/multi-node.md#draining-a-node).",
             err=True,
         )
     raise typer.Exit(code)

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup
 
+from everstep.elastic.config.manual import WHERE
 from everstep.trainer.cli.value_labels import label_values
 
 GROUPS: Final = {
@@ -68,3 +69,11 @@ class GroupedCommands(TyperGroup):
         missing = commands.keys() - self.commands.keys()
         assert not missing, f"Add {missing} to GROUPS."
         label_values(self)
+        _end_help_with_manual(self)
+
+
+def _end_help_with_manual(command: Any) -> None:
+    """Say in the help of a command and of its subcommands where the pages that they name are."""
+    command.epilog = WHERE
+    for subcommand in getattr(command, "commands", {}).values():
+        _end_help_with_manual(subcommand)

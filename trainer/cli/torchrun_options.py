@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 from typer.core import TyperCommand, TyperOption
 
 from everstep.elastic.allocation.node_options import SWITCHES, NodeOptions, options_in
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.cli.options import TORCHRUN, refusing
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ NVRX_WITHOUT_EFFECT = {
     "health|nic|link": "everstep has its own health checks, to which health.extra_checks adds",
     "log": "the output of each worker is in RUN_DIR/logs",
     "numa": "ranks are bound only by --numa-binding",
-    "": "everstep has its own settings for recoveries. See docs/launchers.md#ft_launcher",
+    "": f"everstep has its own settings for recoveries. See {MANUAL}/launchers.md#ft_launcher",
 }
 """Why an option of ft_launcher is ignored, by the first pattern that occurs in its name."""
 OF_OLD_NVRX = re.compile("ft-param|fault-tol|--restart")

@@ -12,6 +12,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from everstep.elastic.config.limits import MAX_SAMPLED_TOKENS, read_limited
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.cli.options import refuse
 
 Format = StrEnum("Format", ["hf", "torch_dist", "peft"])
@@ -175,7 +176,7 @@ def _refuse_frozen(where: str, step: int | None, then: str) -> NoReturn:
     chosen = "" if step is None else f" --step {step}"
     refuse(
         f"{where} was saved by everstep's own training loop, and must be converted first "
-        "(docs/migration.md):\n"
+        f"({MANUAL}/migration.md):\n"
         f"  everstep checkpoint export {quote(where)} OUT --to torch_dist{chosen}\n"
         f"  everstep {then}"
     )

@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.config.schema import schema_at
 
 NEVER_USED: Final = {
@@ -38,7 +39,7 @@ def needs_migration(subject: str, run: object = "RUN") -> str:
     """Return the refusal of what only the frozen loop could train. `subject` is a clause."""
     return (
         f"{subject}, but everstep no longer has a training loop of its own. To continue a run in "
-        "Megatron (docs/migration.md):\n"
+        f"Megatron ({MANUAL}/migration.md):\n"
         f"  everstep checkpoint export {shlex.quote(str(run))} OUT --to torch_dist\n"
         "  everstep megatron pretrain_gpt.py YOUR_FLAGS $(cat OUT/megatron_flags.txt) --load OUT "
         "--save NEW"

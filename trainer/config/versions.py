@@ -13,6 +13,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import Final
 
+from everstep.elastic.config.manual import MANUAL
+
 OLDEST_TORCH: Final = "2.7"
 PACKAGE_INFO: Final = "megatron/core/package_info.py"
 NEWEST_MEGATRON: Final = "0.21.0"
@@ -77,7 +79,7 @@ def untested_megatron() -> str | None:
         return None
     return (
         f"megatron-core {found} is newer than {NEWEST_MEGATRON}, the newest that this everstep was "
-        "tested with. Check your command with `everstep verify` (docs/verify.md)."
+        f"tested with. Check your command with `everstep verify` ({MANUAL}/verify.md)."
     )
 
 

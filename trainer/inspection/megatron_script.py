@@ -20,6 +20,7 @@ import msgspec
 import torch
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.bans import REPORT_BUG
@@ -244,7 +245,8 @@ def _flags(
     if copies.running:
         notes.append(
             f"{vars(copies.running[-1]).get('__name__')} is a copy of Megatron's loop. If it saves "
-            "state in files of its own, snapshots need everstep.register_state (docs/forks.md)."
+            "state in files of its own, snapshots need everstep.register_state "
+            f"({MANUAL}/forks.md)."
         )
     facts = facts_of(args, grids, script, execs=execs, torch_lacks=what_torch_lacks())
     notes += facts.notes

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.config.device_rules import RulesRefused, load_rules
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused, check_network
@@ -184,8 +185,8 @@ def _files_of_the_run(start: Start) -> Iterator[str]:
         if read_only:
             yield (
                 f"--run-dir {start.run_dir}: This user may not write {', '.join(read_only)}. Ask "
-                "their owner to open the run to your group, as docs/run-directory.md shows, or "
-                "resume in a copy of the directory."
+                f"their owner to open the run to your group, as {MANUAL}/run-directory.md shows, "
+                "or resume in a copy of the directory."
             )
 
 

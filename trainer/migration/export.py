@@ -16,6 +16,7 @@ import torch
 import yaml
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.migration.locations import checkpoint_of, run_of
 from everstep.trainer.migration.manifest import StateKind, read_manifest
 from everstep.trainer.migration.model import fields_of, is_built_by_code
@@ -83,7 +84,7 @@ def export(where: str | Path, out: Path, step: int | None = None) -> None:
             notes = [
                 f"WARNING: Megatron-LM cannot load this model, because {why_not}. Its tensors keep "
                 "their own names, under which torch.distributed.checkpoint reads them. Only "
-                "everstep 0.9.0 can export it --to hf (docs/migration.md)."
+                f"everstep 0.9.0 can export it --to hf ({MANUAL}/migration.md)."
             ]
         else:
             # Only Megatron Bridge's models have a seq_length, among many fields without flags.

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from everstep.elastic.config.command_line import differences, field_name, last_values
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.config.checkpoint_flags import trains_nothing
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
@@ -60,5 +61,5 @@ def why_no_restart(config: RunConfig) -> str:
     return (
         "everstep does not restart this command, which may start over and overwrite its "
         "checkpoints; give --max-restarts if it resumes by itself, or else set "
-        "megatron.resume_arguments (docs/launchers.md)"
+        f"megatron.resume_arguments ({MANUAL}/launchers.md)"
     )

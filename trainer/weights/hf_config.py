@@ -14,6 +14,7 @@ from contextlib import suppress
 from textwrap import shorten
 from typing import Any, Final
 
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.weights.families.family import ACTIVATIONS, Ours, Theirs
 from everstep.trainer.weights.families.table import FAMILIES
 from everstep.trainer.weights.hf_fields import SIZES, fields_of, text_model
@@ -110,11 +111,11 @@ def hf_config(
             if not unlike[kind]:
                 return config
     if not unlike:
-        raise ValueError("No config.json can describe the model (see docs/families.md).")
+        raise ValueError(f"No config.json can describe the model (see {MANUAL}/families.md).")
     nearest = min(unlike, key=lambda kind: len(unlike[kind]))
     raise ValueError(
-        "The model matches no family that --to hf can export (see docs/families.md). The closest "
-        f"is {nearest}, but the model has {', and '.join(unlike[nearest])}."
+        f"The model matches no family that --to hf can export (see {MANUAL}/families.md). The "
+        f"closest is {nearest}, but the model has {', and '.join(unlike[nearest])}."
     )
 
 

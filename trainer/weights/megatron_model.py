@@ -17,6 +17,7 @@ import yaml
 
 from everstep.elastic.checkpoint.megatron_tracker import METADATA, RUN_CONFIG
 from everstep.elastic.config.limits import read_limited
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.model.megatron_checkpoints import COMMON_ENTRY, COMMON_FILE
 from everstep.trainer.model.torch_records import read_records, read_saved
 from everstep.trainer.weights.hf_config import hf_config
@@ -74,8 +75,8 @@ def hf_config_of(settings: Mapping[str, Any], vocabulary: int) -> dict[str, Any]
     if own:
         listed = ", and ".join(f"{name} {settings[name]}" for name in own)
         raise ValueError(
-            "The model matches no family that --to hf can export (see docs/families.md), because "
-            f"it has {listed}."
+            f"The model matches no family that --to hf can export (see {MANUAL}/families.md), "
+            f"because it has {listed}."
         )
     length = settings.get("max_position_embeddings") or settings["seq_length"]
     return hf_config({**settings, "vocab_size": vocabulary}, length)

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.config.yaml_file import shown
 from everstep.trainer.weights.families.family import Ours
 from everstep.trainer.weights.families.table import FAMILIES
@@ -72,8 +73,8 @@ def _fields(model: str, config: dict[str, Any]) -> Ours:
     if (kind := family_of(config)) not in FAMILIES:
         raise ValueError(
             f"{model} cannot be exported for Megatron-LM, because everstep does not know the "
-            f"model_type {shown(kind)}. Choose one of the families in docs/families.md, or import "
-            "it with Megatron Bridge (docs/fine-tuning.md)."
+            f"model_type {shown(kind)}. Choose one of the families in {MANUAL}/families.md, or "
+            f"import it with Megatron Bridge ({MANUAL}/fine-tuning.md)."
         )
     try:
         return fields_of(config)

@@ -71,6 +71,12 @@ def test_the_wheel_alone_takes_the_example_through_a_kill(prefix, tmp_path):
     in_checkout = [entry for entry in path if Path(entry).is_relative_to(ROOT)]
     assert all(Path(entry).is_relative_to(sys.prefix) for entry in in_checkout)
 
+    package = Path(emulator).parents[2]
+    assert str(package) in "".join(everstep("--help").split())
+    for pattern in "docs/*.md", "deploy/prometheus/*", "deploy/grafana/*":
+        shipped = {each.name for each in package.glob(pattern)}
+        assert shipped == {each.name for each in ROOT.glob(pattern)}
+
     flags = shlex.split((folder / "args.txt").read_text(), comments=True)
     flags += shlex.split("--tensor-model-parallel-size 1 --train-iters 12")
     flags += shlex.split("--save checkpoints --save-interval 100")

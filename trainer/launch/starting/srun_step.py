@@ -17,6 +17,7 @@ from pathlib import Path
 from everstep.elastic.allocation import slurm
 from everstep.elastic.allocation.slurm_stops import URGENT_FRACTION
 from everstep.elastic.allocation.time_limit import UNKNOWN, TimeLimit
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.launch.requests import hand_in
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.messages import TimeLimitNear
@@ -26,8 +27,8 @@ from everstep.trainer.config.run import RunConfig
 
 LOOK_SECONDS = 5.0
 WITH_THE_OPTION = (
-    "With --slurm and the batch script of docs/slurm-reference.md, this job would also requeue "
-    "itself, replace lost or broken nodes, and leave those that Slurm drains."
+    f"With --slurm and the batch script of {MANUAL}/slurm-reference.md, this job would also "
+    "requeue itself, replace lost or broken nodes, and leave those that Slurm drains."
 )
 
 

@@ -22,6 +22,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     iterations,
     latest_iteration,
 )
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
@@ -77,8 +78,8 @@ def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> s
         f"--save {load.save} has a checkpoint of iteration {newest}, but the command would not "
         f"resume from it, and may overwrite the run. To resume, give --load {load.save} without "
         "--finetune, --ckpt-step or --override-ckpt-iteration, or set "
-        "megatron.protection=restarts and megatron.resume_arguments (docs/launchers.md). To start "
-        "over, choose another --save"
+        f"megatron.protection=restarts and megatron.resume_arguments ({MANUAL}/launchers.md). To "
+        "start over, choose another --save"
     )
     if is_read:
         return refusal

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.rendezvous.server import Put
 from everstep.elastic.wire.client import MessageConnection
 from everstep.trainer.config.resume_arguments import ResumeArguments
@@ -24,7 +25,7 @@ from everstep.trainer.megatron_loop.base.variables import FOREVER, RendezvousLos
 _UNCONFIRMED: Final = (
     "A restart repeats the command unchanged, and everstep cannot confirm that it resumes. Unless "
     "it loads its newest checkpoint by itself, it loses all steps, and needs "
-    "megatron.resume_arguments (docs/launchers.md)"
+    f"megatron.resume_arguments ({MANUAL}/launchers.md)"
 )
 
 
