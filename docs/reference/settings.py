@@ -24,7 +24,7 @@ FILLED_IN = f"""
 ## {RECORDED}
 
 These record what everstep found out about your script. You meet them in the job file of a dry run,
-and do not need to set them. `everstep config` prints their defaults and limits.
+and do not need to set them. `everstep config --all` prints their defaults and limits.
 """
 
 

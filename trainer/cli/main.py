@@ -196,16 +196,21 @@ app.add_typer(checkpoint, name="checkpoint", help="Save, list, verify and export
 
 @app.command("config")
 def show_config(
+    every: Annotated[
+        bool,
+        typer.Option(
+            "--all", help="List all settings by topic, and then those that everstep fills in."
+        ),
+    ] = False,
     loop: Loop = "megatron",
     schema: Annotated[
         bool, typer.Option("--schema", help="Print a JSON Schema for editors instead.")
     ] = False,
 ) -> None:
-    """List the settings for `--set` and job files, with defaults and allowed values.
+    """List the common settings for `--set` and job files, with defaults and allowed values.
 
-    Those that you can set come first, and then those that everstep fills in.
-
-    In a pipe, each setting is one line, so you can search them with grep. Headings begin with `#`.
+    In a pipe, each setting is one line, and other lines begin with `#`. So you can search all
+    settings with `everstep config --all | grep timeout`.
 
     To have an editor complete and check a job file, run `everstep config --schema >
     everstep.schema.json` in the file's directory, and make `# yaml-language-server:
@@ -213,14 +218,14 @@ def show_config(
     """
     import json
 
-    from everstep.trainer.config.schema import describe, json_schema
+    from everstep.trainer.config.schema import describe_all, describe_common, json_schema
 
     if schema:
         typer.echo(json.dumps(json_schema(), indent=2))
         return
     terminal = console()
     width = terminal.width if terminal.is_terminal else None
-    typer.echo(describe(width))
+    typer.echo(describe_all(width) if every else describe_common(width))
 
 
 def main() -> None:

@@ -296,4 +296,4 @@ def _instead(place: tuple[str | int, ...]) -> str:
         leaves = {name.rpartition(".")[2]: name for name in choices}
         if (meant := closest(leaf, leaves)) is not None:
             return f"Did you mean {leaves[meant]}?"
-    return "`everstep config` lists all settings. The script's flags define the training."
+    return "`everstep config --all` lists the settings. The script's flags define the training."

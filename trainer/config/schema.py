@@ -12,8 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import groupby
 from typing import Any, Final
 
+from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.config.aliases import ALIASES
 from everstep.trainer.config.from_flags import is_fact
 from everstep.trainer.config.run import RunConfig
@@ -38,7 +40,25 @@ TOPICS: Final = {
     "Slurm": ("slurm",),
     "Fault injection": ("faults",),
 }
-"""The headings of the user's settings in `everstep config`, each with its sections."""
+"""The headings of the user's settings in `everstep config --all`, each with its sections."""
+COMMON: Final = (
+    "job",
+    "notify.command",
+    "cluster.spare_devices",
+    "cluster.network",
+    "cluster.return_timeout_seconds",
+    "parallel.min_replicas",
+    "parallel.max_replicas",
+    "checkpoint.every_seconds",
+    "checkpoint.grace_seconds",
+    "megatron.max_snapshot_overhead",
+    "megatron.stateless_saves",
+    "rerun.on_correct_result",
+    "health.bad_nodes_file",
+    "metrics.port",
+    "slurm.requeue_to_grow",
+)
+"""The settings that depend on a site or on a team's wishes, so that no default suits everybody."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +107,21 @@ def with_entries() -> Iterator[Setting]:
         yield from (setting, *setting.entries)
 
 
-def describe(width: int | None) -> str:
+def describe_common(width: int | None) -> str:
+    """List the common settings as `describe_all` does, and say how to get the others.
+
+    Without a width, the names of the others follow, so that grep still finds any setting.
+    """
+    others = {setting.name: setting for setting in with_entries()}
+    lines = [line for name in COMMON for line in _lines(others.pop(name), width)]
+    lines += ["", f"# `everstep config --all` describes {len(others)} more settings."]
+    if width is None:
+        sections = groupby(others, key=lambda name: name.partition(".")[0])
+        lines += [f"# {' '.join(names)}" for _, names in sections]
+    return "\n".join(lines)
+
+
+def describe_all(width: int | None) -> str:
     """List the settings with default, meaning and bounds, one per line or wrapped to `width`."""
     chosen = [setting for setting in with_entries() if not is_fact(setting.name)]
     parts = {
@@ -103,10 +137,11 @@ def describe(width: int | None) -> str:
 
 
 def _lines(setting: Setting, width: int | None) -> list[str]:
-    """Return one setting's lines in the list of `describe`."""
+    """Return one setting's lines in a list of settings."""
     alias = f" Alias: {setting.alias}." if setting.alias else ""
     head = f"{setting.name}: {setting.default}"
-    text = f"{' '.join(setting.meaning.split())}{alias} Allowed: {setting.allowed}."
+    meaning = " ".join(setting.meaning.split()).replace("docs/", f"{MANUAL}/")
+    text = f"{meaning}{alias} Allowed: {setting.allowed}."
     if width is None:
         return [f"{head}  {text}"]
     # Flags and the entries of a list must not break at their hyphens.

@@ -10,7 +10,7 @@ from builders import DEMO
 from deploy.chart import CHART
 from everstep.trainer.config.aliases import ALIASES
 from everstep.trainer.config.file import ConfigError, load, load_settings, overridden
-from everstep.trainer.config.schema import all_settings, describe, json_schema, schema_at
+from everstep.trainer.config.schema import all_settings, describe_all, json_schema, schema_at
 
 
 def demo(**train):
@@ -83,6 +83,6 @@ def test_an_editor_checks_aliases():
 
 
 def test_the_list_of_settings_shows_each_alias_with_its_released_name():
-    lines = dict(line.split(": ", 1) for line in describe(None).splitlines() if line[0] != "#")
+    lines = dict(it.split(": ", 1) for it in describe_all(None).splitlines() if it[0] != "#")
     assert all(f"Alias: {alias}." in lines[name] for name, alias in ALIASES.items())
     assert not {setting.name for setting in all_settings()} & {*ALIASES.values()}

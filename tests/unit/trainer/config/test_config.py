@@ -112,7 +112,7 @@ def test_unknown_settings_name_the_nearest_valid_one(override: str, expected: st
 def test_nothing_far_fetched_is_suggested(override: str) -> None:
     (line,) = problems(override)
     assert line.endswith(
-        ": There is no such setting. `everstep config` lists all settings. "
+        ": There is no such setting. `everstep config --all` lists the settings. "
         "The script's flags define the training."
     )
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,7 +12,13 @@ from builders import DEMO
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.config.schema import allowed, describe, json_schema, with_entries
+from everstep.trainer.config.schema import (
+    allowed,
+    describe_all,
+    describe_common,
+    json_schema,
+    with_entries,
+)
 
 
 def output(*arguments: str) -> str:
@@ -19,8 +27,24 @@ def output(*arguments: str) -> str:
     return result.stdout
 
 
+def test_by_default_only_the_common_settings_are_described() -> None:
+    described = [line.partition(":")[0] for line in output().splitlines() if line[:1].isalpha()]
+    assert len(described) == 15 and {"notify.command", "cluster.spare_devices"} < {*described}
+    assert "everstep config --all" in describe_common(80)
+    assert "health.lease_seconds" not in describe_common(80)
+
+
+def test_grep_finds_the_name_of_any_setting_without_all() -> None:
+    assert {each.name for each in with_entries()} <= {it.rstrip(":") for it in output().split()}
+
+
+def test_a_setting_names_its_page_by_a_path_that_exists() -> None:
+    pages = re.findall(r"[^\s(]+\.md", output("--all"))
+    assert pages and all(Path(page).is_absolute() and Path(page).is_file() for page in pages)
+
+
 def test_in_a_pipe_each_setting_is_one_line() -> None:
-    lines = [line for line in output().splitlines() if not line.startswith("# ")]
+    lines = [line for line in output("--all").splitlines() if not line.startswith("# ")]
     names = [line.partition(":")[0] for line in lines]
     assert sorted(names) == sorted(each.name for each in with_entries())
     assert any(line.startswith("train.batch_ramp[].steps: required  Number") for line in lines)
@@ -32,7 +56,7 @@ def test_in_a_pipe_each_setting_is_one_line() -> None:
 
 
 def test_the_list_begins_with_the_settings_for_users_under_headings() -> None:
-    first = output().partition("# Filled in by everstep\n")[0].splitlines()
+    first = output("--all").partition("# Filled in by everstep\n")[0].splitlines()
     assert first[0] == "# Nodes, GPUs and spares"
     assert first[first.index("# Prometheus") + 1].startswith("metrics.port: ")
     assert "megatron.snapshots" in "".join(first) and "megatron.state_bytes" not in "".join(first)
@@ -40,7 +64,7 @@ def test_the_list_begins_with_the_settings_for_users_under_headings() -> None:
 
 
 def test_a_narrow_terminal_cuts_no_line() -> None:
-    lines = describe(60).splitlines()
+    lines = describe_all(60).splitlines()
     assert max(map(len, lines)) <= 60
     assert "train.steps: required" in lines
 
