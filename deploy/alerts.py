@@ -1,4 +1,4 @@
-"""everstep's alerts, by subject. docs/runbook.md has a section for each, in the same order.
+"""everstep's alerts, by subject. docs/runbook.md is generated from them.
 
 A `critical` alert needs a person now. With a `warning`, the job continues, and the alert can wait
 until working hours. An `info` alert only reports what has happened.
@@ -57,6 +57,7 @@ class Alert:
     """An alerting rule, which fires once `expression` has been true for the duration `lasts`.
 
     `summary` and `description` are Prometheus templates, which may use labels and the value.
+    `remedy` is the Markdown of the alert's section in the runbook.
     """
 
     name: str
@@ -65,6 +66,7 @@ class Alert:
     severity: str
     summary: str
     description: str
+    remedy: str
 
 
 def alerts(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
@@ -88,6 +90,12 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "critical",
         "{{ $labels.job }} stopped before its last iteration",
         "The job cannot continue by itself." + FINAL_INCIDENT + FINAL_ADVICE,
+        """
+        The job has given up, and stays down until you act. Find the cause in [the table of
+        causes](runbook.md#what-to-do), remove it, and [launch the job
+        again](runbook.md#launch-a-job-again). `everstep logs RUN_DIR --error` prints the traceback.
+        Slurm may requeue the job once by itself, so look at `squeue` first.
+        """,
     )
     usual = jobs.value("everstep_usual_step_seconds")
     yield Alert(
@@ -100,6 +108,19 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The job's last iteration, or its start, was {{ $value | humanizeDuration }} ago."
         + INCIDENT
         + ADVICE,
+        """
+        The job has not ended, but finishes no iterations.
+
+        - If an error repeats or the job waits for GPUs, follow [the table of
+          causes](runbook.md#what-to-do).
+        - If it is `recovering` or still loading, see [EverstepRecoverySlow](#eversteprecoveryslow).
+        - If it is `silent`, ask the scheduler whether it still runs, and launch it again if not. If
+          Megatron's log still shows new iterations, repair the storage of the run directory, or
+          restart the missing controllers. If it shows a long evaluation or save, wait.
+
+        If no incident appears within `health.progress_initial_seconds`, report a bug with the
+        journal.
+        """,
     )
     yield Alert(
         "EverstepNotResumed",
@@ -112,6 +133,21 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.job }} is unfinished, and has not come back",
         f"The job ended or vanished over {limits.requeue / 60:g} minutes ago, without `everstep "
         "stop`. If it is not queued, find out why, and launch it again." + FINAL_INCIDENT,
+        """
+        The job ended before its last iteration, usually at a time limit or a preemption, and has
+        not come back for an hour. Ask the scheduler, with `squeue` and `sacct`, or `kubectl get
+        jobs,pods`:
+
+        - If the job is queued, it resumes by itself. Silence the alert, or raise the job's
+          priority.
+        - If its next start was refused, the status shows the error. Correct that, and [launch it
+          again](runbook.md#launch-a-job-again).
+        - If it is simply gone, launch it again, unless its owner has run `scancel`.
+        - If it trains, it has moved to nodes that Prometheus does not scrape. Use the run's [list
+          of targets](monitoring.md#prometheus-and-grafana).
+
+        The alert ends a day after the job's last metrics.
+        """,
     )
 
 
@@ -140,6 +176,18 @@ def _not_starting(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         f"The job has not begun to train in over {limits.start / 60:g} minutes."
         + quoted(WAITING, "problem", "Cause")
         + ADVICE,
+        """
+        The alert or the status gives the cause, if everstep knows it:
+
+        - If the job was refused for a flag, a path or a setting, correct it, and [launch the job
+          again](runbook.md#launch-a-job-again).
+        - If pods do not run, as for `ImagePullBackOff` or `Insufficient nvidia.com/gpu`, correct
+          the image or free some nodes. The job then starts by itself.
+        - If some nodes have joined, read the output of the others, and start or replace them.
+        - If there is no cause or no status, ask `squeue`, or `kubectl get jobs,pods` and `kubectl
+          describe pod`. A job that is queued, or suspended by Kueue, starts by itself, so silence
+          the alert. Otherwise read the nodes' output, and check that etcd runs.
+        """,
     )
 
 
@@ -163,6 +211,11 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} had a hang" + on_host,
         description,
+        """
+        everstep [restarts the ranks](recovery.md#a-rank-hangs) by itself, so follow [the table of
+        causes](runbook.md#what-to-do). If hangs move between hosts, suspect the network (`everstep
+        health check --network`) or the script, whose stacks are in the journal's `hang` event.
+        """,
     )
     yield Alert(
         "EverstepFailure",
@@ -171,6 +224,10 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         "info",
         "{{ $labels.job }} had a failure" + on_host,
         description,
+        """
+        This alert reports each incident a minute later, and ends after ten minutes even if the
+        hardware is still broken. Follow [the table of causes](runbook.md#what-to-do).
+        """,
     )
 
 
@@ -182,6 +239,13 @@ def _control_plane(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "critical",
         "No reachable controller of {{ $labels.job }} is the leader",
         "Training continues without a leader, but only until the next failure.",
+        """
+        Without a leading controller, training continues until the next failure. Check that the
+        leader is being scraped, and look for etcd errors in the controllers' logs. No controller
+        can take over while the run directory [hangs](storage.md#storage-that-hangs). If etcd and
+        the storage are healthy, restart the controllers one by one, which loses no state. Their
+        tracebacks are in `logs/errors.log`.
+        """,
     )
     yield Alert(
         "EverstepTargetMissing",
@@ -192,6 +256,12 @@ def _control_plane(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "critical",
         "Prometheus cannot reach any controller of {{ $labels.job }}",
         "A controller was reachable within the last hour, and the job has not ended since.",
+        """
+        All controllers have disappeared from Prometheus. If the whole job has ended or was killed,
+        continue as for [EverstepNotResumed](#everstepnotresumed). Otherwise, use `curl
+        HOST:PORT/healthz` to check whether only the scrape fails. If the controllers are down,
+        restart them, because the next recovery needs one.
+        """,
     )
     yield Alert(
         "EverstepStoreSlow",
@@ -201,6 +271,26 @@ def _control_plane(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The store (etcd) of {{ $labels.job }} is slow",
         "A request takes {{ $value | humanizeDuration }}. A node counts as lost if its agent "
         "cannot renew its lease.",
+        """
+        etcd answers slowly, which delays recoveries, and healthy nodes may have to replace their
+        leases. Check `etcd_disk_wal_fsync_duration_seconds` and the network. Give etcd its own
+        disk, or raise `health.lease_seconds`.
+
+        If the job says that etcd's database is full, `etcdctl alarm list` shows `NOSPACE`. Free
+        space and disarm the alarm:
+
+        ```sh
+        etcdctl endpoint status --write-out=json    # shows REVISION
+        etcdctl compact REVISION
+        etcdctl defrag --cluster
+        etcdctl alarm disarm
+        ```
+
+        In a pod of the chart's etcd, give `etcdctl` the files `ca.crt`, `tls.crt` and `tls.key` in
+        `/etc/everstep-etcd` as `--cacert`, `--cert` and `--key`. To keep your own etcd from filling
+        up, start it with `--auto-compaction-mode=revision --auto-compaction-retention=100000`, or
+        raise `--quota-backend-bytes`.
+        """,
     )
 
 
@@ -213,6 +303,11 @@ def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The storage of {{ $labels.job }} hangs",
         "Calls to a file system do not return on {{ $value }} of the job's nodes. Ranks that need "
         "it wait, and no GPU is at fault." + quoted("everstep_storage_hangs", "line", "Where"),
+        """
+        If the storage hangs on most nodes, check the file servers, and otherwise those nodes'
+        mounts and `dmesg`. Leave the job running, as it [waits for the storage or does without the
+        nodes](storage.md#storage-that-hangs).
+        """,
     )
     failures = jobs.value("everstep_checkpoint_failures", 'tier="shared"')
     yield Alert(
@@ -224,6 +319,10 @@ def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The last {{ $value }} saves failed, so the newest iterations exist only in memory."
         + INCIDENT
         + ADVICE,
+        """
+        The status shows the error. Free space in `--save` or repair its storage, and leave the job
+        running, since it saves again by itself.
+        """,
     )
     age = jobs.value("everstep_checkpoint_age_seconds", 'tier="shared"')
     yield Alert(
@@ -233,6 +332,11 @@ def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "The newest checkpoint of {{ $labels.job }} is old",
         "If all processes are killed, the job repeats the last {{ $value | humanizeDuration }}.",
+        """
+        Usually [saves fail](#everstepsavesfail), or outlast their interval, in which case you
+        should save less often. The journal's `checkpoint_*` events tell which. Until the first
+        save, the age counts from the job's start, so also check `--save` and `--save-interval`.
+        """,
     )
     yield Alert(
         "EverstepFilesNotWritten",
@@ -242,6 +346,12 @@ def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The run directory of {{ $labels.job }} cannot be written",
         "Training continues, and log lines are buffered in memory. The job's metrics are read from "
         "those files, so they are not updated meanwhile.",
+        """
+        The run directory is full, read-only or unresponsive. Meanwhile, job metrics freeze, so
+        `EverstepNotStepping` follows even if the job trains. Repair the storage, and leave the job
+        running. It then writes [what it has
+        buffered](run-directory.md#full-disks-and-clock-changes).
+        """,
     )
 
 
@@ -256,6 +366,11 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         'The job repeated {{ $value | printf "%.0f" }} iterations, because their state was lost.'
         + INCIDENT
         + ADVICE,
+        """
+        The job rolled back, because all copies of some state were lost at once. The journal's
+        `restored` event has the details. Find the switch, rack or power supply that the lost nodes
+        share, spread replicas across several, and save more often.
+        """,
     )
     yield Alert(
         "EverstepKeepsFailing",
@@ -264,6 +379,11 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} keeps failing with the same error",
         "The job retries, and halts if the error lasts." + INCIDENT + ADVICE,
+        """
+        The status shows the error, and [how long the job keeps
+        trying](recovery.md#when-a-failure-repeats). Most often, storage or the network is down. If
+        you repair it in time, the job continues.
+        """,
     )
     yield Alert(
         "EverstepRecoverySlow",
@@ -272,6 +392,16 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} is recovering slowly",
         f"The job has been recovering for more than {limits.recovery:g} s." + INCIDENT + ADVICE,
+        """
+        Check the recovery's phase, and drain any node that the journal names repeatedly.
+
+        - `quiescing` waits for a worker to stop, and kills it after
+          `health.quiesce_timeout_seconds`.
+        - `rebuilding` runs your script until it has built the model, so read the ranks' logs for
+          slow imports or compilation. If they wait for process groups, check that the nodes can
+          reach each other.
+        - `resharding` means a slow network, or that a checkpoint is loading.
+        """,
     )
     yield Alert(
         "EverstepGoodputLow",
@@ -284,6 +414,16 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} has low goodput",
         "The job's goodput over the last hour was {{ $value | humanizePercentage }}.",
+        """
+        Find the largest [unproductive state](monitoring.md#goodput) in `everstep report`:
+
+        - For missing GPUs (`degraded`), replace them or add spares.
+        - For `validation`, validate less often, or on fewer samples.
+        - For `slow` iterations, look for stragglers, slow data loading or a slow network. If the
+          [slowdown](monitoring.md#full-speed-and-slowdowns) began with an allocation, suspect its
+          nodes or its container.
+        - For repeated work (`redo`) or recoveries, find the component that keeps failing.
+        """,
     )
     level = jobs.value("everstep_protection_level", window="1m")
     yield Alert(
@@ -293,6 +433,10 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "The level of protection of {{ $labels.job }} has dropped",
         "The next failure will cost more. Run `everstep status -v` for the reason and the remedy.",
+        """
+        `everstep status --verbose` says why the [level of protection](forks.md) has dropped, and
+        gives the remedy. At the level `restarts`, save more often until you have fixed the cause.
+        """,
     )
     yield Alert(
         "EverstepFeatureLost",
@@ -302,6 +446,12 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} runs without {{ $labels.feature }}",
         "That is probably a bug of everstep's. Please report the error that `everstep status` has.",
+        """
+        The job kept failing, and trains now that it [does without a part of
+        everstep](recovery.md#errors-in-everstep-itself). Please report that, with `journal.jsonl`
+        and the log that `everstep status` names. If you think that the error was transient, stop
+        the job after its next checkpoint, and start it again.
+        """,
     )
 
 
@@ -313,6 +463,12 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} has been missing GPUs for a long time",
         "The job trains at {{ $value | humanizePercentage }} of its full throughput." + ADVICE,
+        """
+        GPUs have been missing for hours, and `everstep status` lists them. Repair or replace the
+        nodes, and the job takes them back [when that
+        pays](recovery.md#when-a-repaired-node-returns). If the journal has `guests_refused`, the
+        job is also [without reduced TP](reduced-tp.md#when-a-replica-is-dropped-instead).
+        """,
     )
     spare = 'state="spare"'
     yield Alert(
@@ -323,6 +479,10 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} has no spare GPU left",
         "The next GPU that fails cannot be replaced." + ADVICE,
+        """
+        All spare GPUs are in use, so the next failure will cost throughput. Repair the failed
+        hardware.
+        """,
     )
     failures = jobs.series("everstep_device_failures_total")
     yield Alert(
@@ -332,6 +492,11 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.device }} keeps failing",
         'The GPU failed {{ $value | printf "%.0f" }} times within six hours.',
+        """
+        One GPU fails repeatedly, and may be [quarantined](recovery.md#bans). Drain its node and run
+        `everstep health check` there. Replace the GPU, and take the node off the [list of bad
+        nodes](bad-nodes.md).
+        """,
     )
     yield Alert(
         "EverstepSuspectGpusTrain",
@@ -342,6 +507,11 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.job }} trains on suspect GPUs: {{ $labels.gpus }}",
         "They keep failing or computing wrong results, but the job cannot do without them."
         + ADVICE,
+        """
+        The GPUs that the alert names are [banned](recovery.md#bans), but the job cannot train
+        without them. Often only one of them is faulty. Give the job a spare node, which replaces
+        them at once, and run `everstep health check` on theirs.
+        """,
     )
     yield Alert(
         "EverstepSlowDevice",
@@ -350,6 +520,10 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.device }} is slow",
         "The GPU takes {{ $value }} times as long as its peers.",
+        """
+        A GPU has been a [straggler](hardware.md) for five minutes. `everstep status` shows any
+        hardware cause. Add a spare, and have the GPU inspected.
+        """,
     )
 
 
@@ -362,6 +536,10 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "The snapshots of {{ $labels.job }} have no backup",
         "If a node is lost now, the job returns to its last checkpoint.",
+        """
+        Usually only one node still trains, and losing it would send the job back to its last
+        checkpoint. Bring another node back.
+        """,
     )
     yield Alert(
         "EverstepSnapshotOld",
@@ -371,6 +549,11 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "The newest snapshot of {{ $labels.job }} is old",
         "After a failure, the job repeats up to {{ $value | humanizeDuration }}.",
+        """
+        A failure would now repeat over 15 minutes. If Megatron's log shows new iterations,
+        `everstep status --verbose` says why [snapshots are rare](#everstepsnapshotsrare). Otherwise
+        the job is in a long evaluation or save, or it is [stalled](#everstepnotstepping).
+        """,
     )
     yield Alert(
         "EverstepSnapshotsCostly",
@@ -380,6 +563,11 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "Snapshots slow down {{ $labels.job }}",
         "They add {{ $value | humanizePercentage }} to each iteration.",
+        """
+        Snapshots add more than 5% to the iteration time. Set `megatron.max_snapshot_overhead` to a
+        number such as 0.01 to take them less often, at the price of [more repeated
+        iterations](failures.md#what-a-failure-costs).
+        """,
     )
     yield Alert(
         "EverstepSnapshotsRare",
@@ -390,6 +578,14 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "The network or host memory limits the snapshots of {{ $labels.job }}",
         "A snapshot is taken every {{ $value }} iterations, and a failure repeats about as many.",
+        """
+        Copying a snapshot to another node takes longer than an iteration, so the job skips some.
+        Check that the copies are not on [a slow management
+        network](multi-node.md#the-network-for-snapshots), and look for a node with a slow link.
+
+        If `everstep status --verbose` says that host memory is short, [give the nodes
+        more](snapshots.md#host-memory-for-snapshots).
+        """,
     )
 
 
@@ -401,6 +597,15 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "critical",
         "{{ $labels.job }} has not recovered from a loss spike",
         "The spike began {{ $value }} iterations ago, and training continues.",
+        """
+        A spike has lasted over 50 iterations, so the model may have diverged. Look at the curve in
+        `everstep report`. Unless the loss is falling back, [return to an
+        iteration](resume.md#roll-back-to-an-earlier-iteration) before the spike and skip the
+        batches around its start. For a spike that began in iteration 5210, that could be `--to 5000
+        --skip 5001-5250`.
+
+        If it returns on other data, lower the learning rate.
+        """,
     )
     yield Alert(
         "EverstepNotFinite",
@@ -409,6 +614,11 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} skips updates",
         'In the last hour, {{ $value | printf "%.0f" }} iterations had a NaN or an infinity.',
+        """
+        Optimizer updates were skipped because the loss or gradients were [NaN or
+        infinite](numerics.md). The journal's `anomaly` event says whether a GPU, the data or the
+        model is the cause.
+        """,
     )
     yield Alert(
         "EverstepLossSpike",
@@ -417,6 +627,11 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} had a loss spike",
         "The loss or the gradient norm jumped. Run `everstep status -v` to see the iteration.",
+        """
+        The loss or the gradient norm [jumped](numerics.md). Most spikes end by themselves, and the
+        status shows whether this one has. If they recur, look for a common source among [their
+        documents](data.md#the-documents-of-an-iteration).
+        """,
     )
     yield Alert(
         "EverstepGpuComputesWrongly",
@@ -425,6 +640,18 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "A GPU of {{ $labels.job }} has computed a wrong result",
         "Run `everstep status` to see the GPU, the values and the doubtful iterations.",
+        """
+        A GPU is [proven](silent-corruption.md) to have computed a wrong result, and the status
+        names it. After a second proof, the job removes it by itself. Have it replaced even if it
+        passes `everstep health check`, as many such GPUs do.
+
+        The status then also lists the doubtful iterations and the checkpoint before them. Any gross
+        error in them would have shown as a spike, so most jobs can train on. To discard them, run
+        `everstep rollback`.
+
+        If the status says that the check is banned, it has raised false alarms and no GPU is to
+        blame. Run `everstep gpu-check`.
+        """,
     )
     yield Alert(
         "EverstepBatchesSkipped",
@@ -433,4 +660,10 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} has skipped training data",
         'The job skipped about {{ $value | printf "%.0f" }} batches in the last hour.',
+        """
+        The job left out data after a spike or a NaN, or because somebody ran `everstep rollback`.
+        `everstep report` lists the batches and the reasons. If the alert keeps firing, [find the
+        bad data set](data.md#the-documents-of-an-iteration) and take it out of the blend, because
+        too many skips or rollbacks halt the job.
+        """,
     )

@@ -1,4 +1,4 @@
-"""The manual's generated parts match the code, its links work, and it stays short.
+"""The manual's generated pages match the code, its links work, and it stays short.
 
 EVERSTEP_REWRITE=1 rewrites the picture; look at it before you keep it.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from docs.reference.pages import PAGES, PARTS, generate
+from docs.reference.pages import PAGES, generate
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
@@ -34,7 +34,7 @@ def test_picture_shows_the_rooms_and_imports_of_the_code() -> None:
     )
 
 
-@pytest.mark.parametrize("name", PAGES | PARTS)
+@pytest.mark.parametrize("name", PAGES)
 def test_a_generated_page_is_up_to_date(name: str) -> None:
     assert (ROOT / "docs" / name).read_text(encoding="utf-8") == generate(name), (
         f"docs/{name} is stale. Run `python -m docs.reference`."
@@ -47,7 +47,7 @@ def test_pages_that_the_code_and_the_chart_name_exist() -> None:
         for path in (ROOT / folder).rglob("*"):
             if path.suffix not in (".py", ".yaml", ".yml", ".json", ".tpl", ".txt"):
                 continue
-            text = path.read_text(encoding="utf-8")
+            text = path.read_text(encoding="utf-8").replace("{MANUAL}/", "docs/")
             for page, anchor in re.findall(r"(docs/[\w/-]+\.md)#?([\w-]*)", text):
                 if not (ROOT / page).exists() or (anchor and anchor not in _anchors(ROOT / page)):
                     broken.append((path, page, anchor))
@@ -61,10 +61,10 @@ def test_a_newcomer_reads_at_most_5000_words(cluster: str) -> None:
     assert sum(words.values()) <= 5000, f"Move details to the reference: {words}"
 
 
-def test_the_glossary_has_at_most_30_terms() -> None:
-    glossary = (ROOT / "docs/glossary.md").read_text(encoding="utf-8")
-    terms = re.findall(r"^(?:[-|] )?\*\*", glossary, re.MULTILINE)
-    assert 0 < len(terms) <= 30
+def test_the_written_manual_has_at_most_24_pages_and_26000_words() -> None:
+    pages = [ROOT / "README.md", *(it for it in ROOT.glob("docs/*.md") if it.name not in PAGES)]
+    words = {page.name: len(page.read_text(encoding="utf-8").split()) for page in pages}
+    assert len(words) <= 24 and sum(words.values()) <= 26000, f"Say each thing once: {words}"
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))

@@ -1,6 +1,6 @@
 """The one decision after a failed plan: change something, then wait, and halt last.
 
-The first row of `TABLE` that applies decides. docs/recovery.md is generated from it.
+The first row of `TABLE` that applies decides. docs/decisions.md prints it.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from everstep.elastic.run_files.status import job_status
 from tests.integration.helm.charts import CHART
 
 MANUAL = "".join(
-    (CHART.parents[1] / f"docs/{page}.md").read_text() for page in ("kubernetes", "runbook")
+    (CHART.parents[1] / f"docs/{page}.md").read_text() for page in ("kubernetes", "on-call")
 )
 FIRST_VALUES = yaml.safe_load(re.search(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[1])
 WAIT_SECONDS = 600

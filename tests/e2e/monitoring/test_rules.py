@@ -145,8 +145,3 @@ def test_a_selector_applies_to_recorded_series_as_far_as_they_have_its_labels() 
 def test_a_query_with_a_misspelt_name_is_found() -> None:
     (selector,) = selectors(promql_parser.parse("rate(everstep_token_total[5m])"))
     assert selector.name not in exported()
-
-
-def test_each_alert_is_in_the_runbook() -> None:
-    runbook = (DEPLOY.parent / "docs" / "runbook.md").read_text()
-    assert re.findall(r"^## (Everstep\w+)$", runbook, re.MULTILINE) == NAMES

@@ -1,5 +1,5 @@
-"""The intended differences from torchrun. The suite allows no others, and docs/torchrun.md prints
-each function's docstring.
+"""The intended differences from torchrun. The suite allows no others, and docs/differences.md
+prints each function's docstring.
 
 A function gets a `comparison.Difference`, and returns whether it explains it. Where everstep trains
 differently, none does: the scenario names the `equivalent` start under torchrun instead.

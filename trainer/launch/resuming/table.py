@@ -1,6 +1,6 @@
 """The one decision of what a launch continues. This module is pure.
 
-The first row of `TABLE` that applies decides. The table in docs/resume.md is generated from it.
+The first row of `TABLE` that applies decides. docs/decisions.md prints it.
 """
 
 from __future__ import annotations

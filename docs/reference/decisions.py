@@ -1,10 +1,12 @@
-"""The part of recovery.md on the failure policy, from the controller's table."""
+"""The page of the tables that decide what follows a failed plan, and what a launch continues."""
 
 from docs.reference.text import blocks, table
 from everstep.elastic.controller.policy.history import FEW_STEPS
-from everstep.elastic.controller.policy.table import GROWTH, TABLE
+from everstep.elastic.controller.policy.table import GROWTH
+from everstep.elastic.controller.policy.table import TABLE as AFTER_FAILURE
+from everstep.trainer.launch.resuming.table import TABLE as AT_LAUNCH
 
-INTRODUCTION = f"""
+FAILURES = f"""
 ## When a failure repeats
 
 If a failure comes back, the job first tries without whatever may cause it, which is called a
@@ -16,7 +18,7 @@ most {FEW_STEPS} iterations in between. Kills, lost nodes and hardware errors do
 the job has not caused them. It also keeps failing if more than `health.max_fruitless_recoveries`
 recoveries in a row commit no iteration. The first row that applies decides:
 """
-REST = f"""
+BANS = f"""
 Before the first ban or pause for a repeated error, the agents write the snapshot to `--save`, so a
 job that is killed while it waits resumes from there.
 
@@ -41,9 +43,22 @@ the first row. |
 A ban is a suspicion, so it records no [bad node](bad-nodes.md), and a job that cannot train without
 banned GPUs uses them.
 """
+LAUNCHES = """
+## What a run resumes from
+
+A launch compares its command with the stored run and with Megatron's tracker file, and the first
+row that applies decides. State that is *moved aside* goes to `everstep/skipped/` in `--save` once
+the ranks have loaded their own, so a launch that fails before it trains leaves the run as it was.
+"""
 
 
-def part() -> str:
-    """The part's Markdown."""
-    rows = ((row.when, row.then) for row in TABLE)
-    return blocks(INTRODUCTION, table(["What happened", "What the job does"], rows), REST)
+def page() -> str:
+    """Return the Markdown of decisions.md."""
+    return blocks(
+        "# Decision tables",
+        FAILURES,
+        table(["What happened", "What the job does"], ((it.when, it.then) for it in AFTER_FAILURE)),
+        BANS,
+        LAUNCHES,
+        table(["What the launch finds", "The job"], ((it.when, it.then) for it in AT_LAUNCH)),
+    )

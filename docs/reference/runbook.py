@@ -1,0 +1,24 @@
+"""The alert runbook, from the alerts' definitions."""
+
+from inspect import cleandoc
+
+from deploy.alerts import Thresholds, alerts
+from deploy.queries import Jobs
+from docs.reference.text import blocks
+
+INTRODUCTION = """
+# Alert runbook
+
+A `critical` [alert](monitoring.md#alerts) needs you now, while a `warning` or an `info` can wait
+for working hours. Begin with [the job's status](monitoring.md#status), whose `action` row is newer
+than the alert.
+"""
+
+
+def page() -> str:
+    """Return the Markdown of runbook.md."""
+    sections = (
+        blocks(f"## {alert.name}", f"Severity: `{alert.severity}`.", cleandoc(alert.remedy))
+        for alert in alerts(Jobs(""), Thresholds())
+    )
+    return blocks(INTRODUCTION, *sections)
