@@ -9,4 +9,4 @@ from everstep.trainer.script.frozen_train import train as train
 from everstep.trainer.script.registered_state import register_state
 
 __all__ = ["register_state"]
-__version__ = "0.9.0"
+__version__ = "0.10.0"

@@ -21,8 +21,8 @@ kind: JobSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -63,8 +63,8 @@ spec:
           template:
             metadata:
               labels:
-                helm.sh/chart: everstep-0.9.0
-                app.kubernetes.io/version: "0.9.0"
+                helm.sh/chart: everstep-0.10.0
+                app.kubernetes.io/version: "0.10.0"
                 app.kubernetes.io/managed-by: Helm
                 app.kubernetes.io/name: everstep
                 app.kubernetes.io/instance: run1
@@ -202,8 +202,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -220,8 +220,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -327,8 +327,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -348,8 +348,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -369,8 +369,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -414,8 +414,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-failures
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -430,8 +430,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-fleet
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -446,8 +446,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-job
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -462,8 +462,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-snapshots
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -478,8 +478,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -505,8 +505,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -520,8 +520,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -535,8 +535,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -548,8 +548,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -561,8 +561,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -633,8 +633,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -646,8 +646,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -660,8 +660,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -676,8 +676,8 @@ metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
   name: run1-upgrade-09de05de
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -706,8 +706,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.9.0
-        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: 0.10.0
+        helm.sh/chart: everstep-0.10.0
     spec:
       automountServiceAccountToken: true
       containers:

@@ -23,8 +23,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -44,8 +44,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -64,8 +64,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -202,8 +202,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -220,8 +220,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -335,8 +335,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -356,8 +356,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -377,8 +377,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -396,8 +396,8 @@ kind: ServiceAccount
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -409,8 +409,8 @@ kind: Role
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -424,8 +424,8 @@ kind: RoleBinding
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -441,8 +441,8 @@ metadata:
   # A Job is immutable.
   name: run1-etcd-setup-9d4b4953
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -451,8 +451,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -578,8 +578,8 @@ kind: Service
 metadata:
   name: run1-etcd-0
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -598,8 +598,8 @@ kind: Service
 metadata:
   name: run1-etcd-1
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -618,8 +618,8 @@ kind: Service
 metadata:
   name: run1-etcd-2
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -638,8 +638,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -659,8 +659,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -678,8 +678,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -700,8 +700,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -720,8 +720,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -830,8 +830,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -868,8 +868,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -895,8 +895,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -924,8 +924,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -939,8 +939,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -952,8 +952,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -965,8 +965,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1043,8 +1043,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1056,8 +1056,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1070,8 +1070,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1086,8 +1086,8 @@ metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
   name: run1-upgrade-eb59ab60
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1116,8 +1116,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.9.0
-        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: 0.10.0
+        helm.sh/chart: everstep-0.10.0
     spec:
       automountServiceAccountToken: true
       containers:

@@ -23,8 +23,8 @@ kind: Job
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -59,8 +59,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -194,8 +194,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -212,8 +212,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -327,8 +327,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -348,8 +348,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -369,8 +369,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -388,8 +388,8 @@ kind: ServiceAccount
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -401,8 +401,8 @@ kind: Role
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -416,8 +416,8 @@ kind: RoleBinding
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -433,8 +433,8 @@ metadata:
   # A Job is immutable.
   name: run1-etcd-setup-9d4b4953
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -443,8 +443,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -570,8 +570,8 @@ kind: Service
 metadata:
   name: run1-etcd-0
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -590,8 +590,8 @@ kind: Service
 metadata:
   name: run1-etcd-1
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -610,8 +610,8 @@ kind: Service
 metadata:
   name: run1-etcd-2
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -630,8 +630,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -651,8 +651,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -670,8 +670,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -692,8 +692,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -712,8 +712,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.9.0
-        app.kubernetes.io/version: "0.9.0"
+        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: "0.10.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -822,8 +822,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -870,8 +870,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -898,8 +898,8 @@ metadata:
   # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -912,8 +912,8 @@ kind: ClusterRoleBinding
 metadata:
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -927,8 +927,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -946,8 +946,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -961,8 +961,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -974,8 +974,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -987,8 +987,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1065,8 +1065,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1078,8 +1078,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1092,8 +1092,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1108,8 +1108,8 @@ metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
   name: run1-upgrade-7322bd5f
   labels:
-    helm.sh/chart: everstep-0.9.0
-    app.kubernetes.io/version: "0.9.0"
+    helm.sh/chart: everstep-0.10.0
+    app.kubernetes.io/version: "0.10.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1138,8 +1138,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.9.0
-        helm.sh/chart: everstep-0.9.0
+        app.kubernetes.io/version: 0.10.0
+        helm.sh/chart: everstep-0.10.0
     spec:
       automountServiceAccountToken: true
       containers:
