@@ -4,6 +4,9 @@
 
 These are real training runs that ended well, so none should be rolled back. They have no gradient
 norms, and most list only every fifth iteration. Each listed value counts as one step here.
+
+In the 31 curves, the detector finds 9 spikes and would roll back none. But since the curves are
+coarse, two spikes that healed by themselves may have outlasted the default spike.patience.
 """
 
 from __future__ import annotations

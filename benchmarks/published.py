@@ -3,7 +3,7 @@
     python -m benchmarks.published [--seeds 20]
 
 Nothing is fitted, and results are means of 20 seeds by default. Where a publication leaves an input
-open, each plausible value gets a row. docs/simulate.md and docs/reduced-tp.md have the results.
+open, each plausible value gets a row. docs/simulate.md has the results.
 
 The inputs and values of the nonuniform TP paper come from summaries of its text. Its job is a 480B
 model at TP32 x PP8 with 128 replicas of 8 sequences. Every failure takes one GPU, recoveries are
@@ -13,6 +13,17 @@ of 3 or 5 days, so both are printed.
 everstep seems to beat the paper with a free batch, but only because it catches up in larger steps,
 in which the pipeline bubble weighs less. The row without those is the one to compare. Its guests
 are assumed to be as fast as the planner estimates.
+
+For that paper's job (arXiv 2504.06095), with 0.4% of its 32,768 GPUs failed, the planner estimates:
+
+| Throughput lost | Paper | Free batch | Exact batch |
+| --- | --- | --- | --- |
+| Without guests | 12% | 7.0% | 11.8% |
+| With guests | Up to 3% | 1.8% | 6.2% |
+| With guests, if the job has TP overlap | | 5.4% | 6.2% |
+
+A free batch is one with train.batch_tolerance. Without its larger steps, the 1.8% would be 3.1%.
+The default exact batch loses 6.2% from the first failure on.
 
 ResiHP's values come from that project's simulation (results/sim/cluster.md of
 Sullivan-24/ResiHP-Megatron at e5e4b95), and are not measurements. They differ for four reasons:

@@ -2,6 +2,8 @@
 
 NVML and a user's check are foreign code, which may crash, or hang while it holds Python's lock. The
 process is a new interpreter, since a fork would keep freed snapshots in memory.
+
+It is started again after a crash, unless that is its second within an hour.
 """
 
 from __future__ import annotations

@@ -95,10 +95,18 @@ class FaultInjection(StrEnum):
     PARTITION = "partition"
     """The target node is cut off from the other nodes and the store. The partition ends at
     `heal_at_step` or after the argument `seconds`. Without either, it lasts for the rest of the
-    run."""
+    run.
+
+    It uses temporary network namespaces, which need iproute2, util-linux, and either root or
+    `unshare --map-root-user everstep ...`. To inject one into a running job, start that with
+    faults.partitions."""
     DISK_FULL = "disk_full"
     """The disk is full. The target is the component `checkpoints` or `journal`, whose files cannot
-    be written for `seconds`, or `count` times."""
+    be written for `seconds`, or `count` times.
+
+    Like the other faults of `checkpoints`, it acts when Python opens a file, and a `pattern` such
+    as `*.distcp` limits it to some files. It begins with an iteration, a save or a start of the
+    ranks, and lasts through restarts of the whole job unless it is healed."""
     DISK_SLOW = "disk_slow"
     """The disk stalls for the required argument `seconds`. The target is the component
     `checkpoints` or `journal`, and with `count`, that many files each take so long to open."""
@@ -111,6 +119,7 @@ class FaultInjection(StrEnum):
 
     With `probability: 0.1`, the bit flips instead in one element of every tenth matrix product that
     Transformer Engine computes on the GPU, until the fault is healed. `seed` chooses other draws.
+    That needs bfloat16, float16 or FP8, and no CUDA graph. The wrong products do reach the weights.
 
     With `state: product`, the GPU fails its burn-in matmul test regardless of `at_step`, and `heal`
     does not return it to the job."""
@@ -151,7 +160,8 @@ class FaultInjection(StrEnum):
     NOFILE = "nofile"
     """The worker reaches its limit of open files, and cannot open any more."""
     STUCK = "stuck"
-    """The worker's training thread hangs, but does not hold Python's global interpreter lock."""
+    """The worker's training thread hangs, but does not hold Python's global interpreter lock. A
+    hang between iterations is detected late, so give it a phase such as `forward`."""
 
 
 RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)

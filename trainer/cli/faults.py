@@ -96,10 +96,15 @@ def inject(
     The options correspond to an entry of a faults file. If you give an unknown kind or phase, the
     command lists the valid ones.
 
+    You need write access to the run directory. A fault misses nodes whose agent starts later.
+    Replicas count DP x CP ranks, and a guest's GPUs keep their original replica and slot. Killing
+    or stopping a controller, an agent or the store needs `store.kind: etcd`.
+
     `everstep inject runs/mine heal` returns the GPUs that injected faults have removed or slowed,
     and waits until they have workers again. It also restarts killed agents, and ends network
     partitions and storage faults. With `--slot` or `--node`, it heals only the faults of that slot
-    or node. A fault of a whole node is healed as a whole.
+    or node. A fault of a whole node is healed as a whole. A returning GPU must pass the long
+    burn-in, and wait out any quarantine.
 
     The exit code is 0 if the job accepted the fault or the GPUs are back, 2 if the command was
     refused, and 6 if a healed GPU got no worker in time.

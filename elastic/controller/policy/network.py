@@ -3,6 +3,9 @@
 A link that fails now and then passes that test. The job then trains without some nodes at a time,
 and each further failure clears those that were absent. If leaving out a group helps, it returns
 when its ban ends, and is halved at the next failure.
+
+The search begins with the nodes that joined last, and may cost no more throughput than the failures
+do.
 """
 
 from __future__ import annotations

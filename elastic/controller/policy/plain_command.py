@@ -1,4 +1,10 @@
-"""Whether a job may hand its run over to the plain command, without hooks. This module is pure."""
+"""Whether a job may hand its run over to the plain command, without hooks. This module is pure.
+
+If saves keep failing, the attempt without hooks goes back to the last checkpoint, once the snapshot
+on disk has shown that storage works. That also follows if, for checkpoint.timeout_seconds, all
+saves lose their saver or have a call refused, as with EINVAL, but never for a full disk or an
+outage. Hooks that return after this save at once, as a test.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,10 @@ On weaker evidence, such a job trains on with a warning until another GPU can re
 later allocation that gets the GPU again, since it might otherwise never start.
 
 The journal has all that the next leader or allocation needs, under the GPUs' physical names.
+
+Each other GPU with a proof raises the bar by two proofs, though a rare bug in a kernel may still
+hit one GPU twice first. A job's only GPU is never removed. --save-retain-interval spares the last
+checkpoint before the first proof.
 """
 
 from __future__ import annotations

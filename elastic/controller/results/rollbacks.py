@@ -4,6 +4,10 @@ An anomaly or `everstep rollback` only says what is wanted, because the availabl
 known until the ranks have stopped. The decision is then journaled, which binds a later start, and
 passes from plan to plan, which binds a new leader. If the chosen state is lost after that, the job
 loads an older one and still skips the same batches.
+
+If no state from before a spike is left, only the latest step is skipped, and a long stretch of bad
+data takes several rollbacks. If --check-weight-hash-across-dp-replicas-interval finds different
+weights, the job goes back to the last passed check or earlier, and skips no data.
 """
 
 from __future__ import annotations

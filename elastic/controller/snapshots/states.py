@@ -12,6 +12,10 @@ committed a new one. If that snapshot has no backup copies, they also keep the o
 
 Two things lead to an earlier state: a `rollback`, which rules out a step and all later ones, and a
 recovery that must repeat a step (`to_check`).
+
+A snapshot that does not load is set aside only once training begins, so if a mistyped flag fits
+neither it nor the checkpoint, the corrected command loses nothing. A job that cannot load a
+snapshot that it took itself takes none for a day.
 """
 
 from __future__ import annotations

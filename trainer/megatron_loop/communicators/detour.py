@@ -6,6 +6,11 @@ so only a job whose bits have already changed on fewer replicas takes the detour
 
 Any other operation connects the job-wide communicator after all. Each rank decides alone, but only
 by what is the same on all of them.
+
+The detour lasts until the next launch, and is never taken with --deterministic-mode or torch 2.7.
+At TP2 with the distributed optimizer, a rank thus connects five communicators at the start, one
+when a replica leaves, and two when it returns. Userbuffers still connect a group of all ranks of
+their own.
 """
 
 from __future__ import annotations

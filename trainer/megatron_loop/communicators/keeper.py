@@ -9,6 +9,12 @@ Outside of `begin` and `settle`, torch behaves as if this package did not exist.
 
 NCCL's logs show a kept communicator's old ranks. Gloo groups and links to guests are always
 rebuilt, and so are all groups after a hang or an unexplained error of NCCL.
+
+While nothing fails, all this costs about 2 microseconds for each collective.
+
+Only real GPUs can confirm that many communicators are still in step when hosts run far ahead of
+their GPUs. The kernels of Userbuffers and DeepEP are not counted, so peers that stop at different
+points may need new processes.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ alone can make a NaN vanish. So a GPU is blamed only after three wrong runs, the
 started from the same snapshot as the normal run on other GPUs.
 
 In each of the two tables, the first row that applies gives the verdict.
+
+Another layout may draw other random numbers. So if the NaN is gone in one, the suspects run in it
+too, if they fit, and are blamed only if they are wrong again.
 """
 
 from __future__ import annotations

@@ -3,6 +3,15 @@
 The state is checked before each update, and after each copy of it that the job may come to rely on.
 The thread that casts this rank's ballots reads the result, and casts no more after a flip. So
 training waits for nothing, and yet no later vote commits a step or frees the last sound snapshot.
+
+The recovery skips no data, and counts toward rerun.max_rollbacks. A job with neither snapshots nor
+--save only reports the flip, which is then no proof.
+
+The script may edit the state. Only a change of a single element that torch has not counted, as
+through `.data`, is taken for a flip. If the user's files use `.data`, it must also be a single bit,
+and one that may come from doubling or negating only gets a warning. Any larger damage passes for an
+edit. An edit that still looks like a flip costs one recovery. When it recurs there, its proof is
+withdrawn and the check is switched off. One that does not repeat remains a proof.
 """
 
 from __future__ import annotations

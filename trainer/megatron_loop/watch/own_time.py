@@ -5,6 +5,9 @@ make its neighbors look equally slow. Instead, CUDA events time a few calls with
 (`adapter.steps.attention`), spread over the step. The shortest time counts, because a GPU that has
 caught up with the host also spends time waiting for its next kernel. A background thread reads the
 events.
+
+Pipeline stages without attention are not timed. With context parallelism, packed sequences or
+padding masks, the timing needs Transformer Engine's layers and no --tp-comm-overlap.
 """
 
 from __future__ import annotations

@@ -4,6 +4,14 @@ A context saves the rank's successor seconds, but takes GPU memory that the job 
 torchrun. So a standby gets one only after the rank's peak has settled far below the GPU's size. It
 gives way before work whose peak is unknown (`rank.peaks`), before a plan that may need the memory,
 and when free memory shrinks (`standby_context`). Only the end of its process frees a context.
+
+Work with an unknown peak is the first evaluation, save or capture of a CUDA graph since a start or
+recovery, a larger batch or sequence, and whatever follows the loop. A peak that nothing announces
+may still fail for lack of the context's memory. That uses up no restart and blames no GPU, but a
+job that does not fit in any case halts one attempt later.
+
+No standby has a context with megatron.recovery=restart, or if the script sets a variable of CUDA,
+cuBLAS or torch's allocator after its imports.
 """
 
 from __future__ import annotations

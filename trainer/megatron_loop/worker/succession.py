@@ -3,6 +3,9 @@
 The standby has never run the script, so it knows nothing of the failed plan. The agent reports the
 failure as if the worker had died with the rank. It then kills both processes unless the GPU gets a
 new worker at once, and nothing points to an error of the GPU (`elastic.agent.processes`).
+
+The standby runs the GPU's burn-in first. If the rank's death has spoiled its context, as it may
+under MPS, a new process tests the GPU and takes over.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks import published
 from benchmarks.lib.megatron_losses import CONFIGS, H100
 from benchmarks.published import figure_6_on_megatron, ntp_job
 from everstep.elastic.planning.forecast import outcome_of_loss
@@ -59,9 +60,9 @@ def test_manual_has_the_planned_guest_and_its_gain(model, tensor, stages, gpus, 
 
 
 @pytest.mark.chaos
-def test_manual_has_the_losses_of_the_papers_job():
+def test_benchmark_states_the_losses_of_the_papers_job():
     first, *table, shrinking = (ours for *_, ours in figure_6_on_megatron(ntp_job(), range(20)))
-    text = " ".join(PAGE.split())
+    text = " ".join(published.__doc__.split())
     for free_and_exact in table:
         assert f"| {free_and_exact.replace('/', '|')} |" in text
     assert f"would be {shrinking}" in text

@@ -1,4 +1,8 @@
-"""Lets one call of Megatron's interleaved schedule run microbatch groups of different sizes."""
+"""Lets one call of Megatron's interleaved schedule run microbatch groups of different sizes.
+
+The schedule needs a multiple of PP microbatches. Rather than pad 25 to 32 at PP8, a rank runs them
+in groups of 9, 8 and 8, if the activations fit. Checkpoints keep the script's own group size.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The Triton kernel that sums the chunks of any number of tensors in one launch."""
+"""The Triton kernel that sums the chunks of any number of tensors in one launch.
+
+Without Triton and its C compiler, the optimizer's state is not checked.
+"""
 
 from __future__ import annotations
 
