@@ -5,6 +5,9 @@ r"""Simulate everstep and its alternatives on the same failures, for the README 
 This is `everstep simulate --estimate` for each job, size, batch rule and cluster, with failures
 that vary less between seeds (`benchmarks.lib.stratified`). Each cell has the paid goodput, which
 counts the spares, and the best number of spare nodes. The README's rows are in the last table.
+In its first row, the replica with six stages needs an estimated 73 of a GPU's 80 GiB, and the
+others up to 78, where the healthy job needs 70.
+
 This draws the manual's plot:
 
     python -m benchmarks.goodput --models llama-3.1-70b --gpus 256 2048 16384 \

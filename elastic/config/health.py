@@ -53,7 +53,11 @@ class HealthConfig(Settings):
     """Seconds without output from any rank after which a command without hooks is restarted as hung
     (docs/launchers.md). Allow for its start, saves and evaluations. If null, the job only warns,
     after ten minutes or health.progress_initial_seconds, whichever is shorter. A job with hooks
-    ignores this setting, because it watches the steps."""
+    ignores this setting, because it watches the steps.
+
+    Only stdout and stderr count, so a hang goes unnoticed while some thread keeps printing. A
+    suspension by Ctrl-Z or `scontrol suspend` does not count, but restarts a job on several nodes
+    if it outlasts health.lease_seconds."""
     # Only a steady step has so little time, and not a rank that reads, writes or compiles.
     progress_floor_seconds: Seconds = 30.0
     """Lower bound of the hang timeout, in seconds. Each phase of a step, such as the forward pass,

@@ -43,6 +43,7 @@ def emulate(
     The emulator needs g++ and a CPU build of torch, and its first start compiles it, in about a
     minute. Megatron also needs triton. Whatever is missing is named with the command that installs
     it. There is no flash-attn, Apex or torch.compile, and timings say nothing about real GPUs.
+    Megatron's `--async-save` needs `--async-ckpt-use-cpu-shm`.
 
     Signals reach the command, and the exit code is its own, or 2 if the emulator cannot run here.
     Afterwards, the emulator prints any races between CUDA streams and any mismatched collectives.

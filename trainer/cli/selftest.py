@@ -61,6 +61,16 @@ def gpu_check(
     The command prints a table, and then every skipped check with what it needs. Most need
     megatron-core 0.19 or newer. The jobs' files stay in a new directory in runs/.
 
+    `--only guest --only "fewer pipeline stages"` measures the cost of a replica that has lost a
+    GPU, and needs four GPUs, or eight for context parallelism. The forecast beside it is the
+    planner's, for H100s on a 400 Gbit/s network. All checks stay on one host, without InfiniBand.
+
+    In a checkout, `make gpu-check` brings its own megatron-core, and takes these options in
+    CHECK_FLAGS, or CPU=1 for `--cpu`. For an offline machine, first run `make gpu-wheels` on a
+    connected one, with WHEELS_PYTHON=3.11 or the like unless it has Python 3.12, and copy the
+    checkout with build/wheels but without .venv. The offline machine needs torch, triton, numpy,
+    fsspec, packaging, PyYAML, rich, typer and xxhash.
+
     It also writes one file to attach to a bug report, even after Ctrl-C. That has the versions, the
     machine, the results, and the logs of the checks that failed. Of the environment, it has only
     the settings of CUDA, NCCL, torch and Transformer Engine, without passwords or tokens.

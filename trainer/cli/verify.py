@@ -71,9 +71,19 @@ def verify(
     time, memory, and the phases of each recovery. `everstep simulate --calibrate` reads the output
     of `--json`.
 
-    It only reads `--load`, and never writes to `--save`, TensorBoard or W&B. If the script does not
-    use Megatron's flags, write `@SCRATCH@` in place of its checkpoint directory. See
-    docs/verify.md.
+    The phase `detect` ends when the controller knows of the failure, and `replace` when all ranks
+    have stopped and a returning GPU has passed its burn-in. `start` ends when the model is built
+    again, `load` with the first gradients, and `redo` with those of the failed iteration. The jobs
+    use no spares. Every timed iteration gets a snapshot unless you give
+    megatron.max_snapshot_overhead a number, so a real job usually has less overhead.
+
+    A job that is not deterministic still fails if its state is not restored bit for bit, or if its
+    metrics leave the tolerances and differ ten times as much as between the two torchrun jobs.
+
+    It only reads `--load`, and never writes to `--save`, TensorBoard or W&B (docs/verify.md). It
+    saves synchronously, and ignores the `--exit-*` limits. If the script does not use Megatron's
+    flags, write `@SCRATCH@` in place of its checkpoint directory. Such a script must save within
+    six iterations and resume when it starts again, and its real job needs `--max-restarts`.
 
     The exit code is 0 if nothing was found to be wrong, 1 if a run under everstep differed or
     failed, and 2 if the command was refused or does not train under torchrun.

@@ -210,7 +210,12 @@ class MegatronConfig(Settings):
     """Arguments that are appended to a command without hooks, so that it resumes
     (docs/launchers.md). `{newest:PATTERN:FILE}` stands for the checkpoint with the highest number
     that matches the glob PATTERN and contains FILE. With it, every start that finds a checkpoint
-    gets the arguments. Without it, every start but the run's first does."""
+    gets the arguments. Without it, every start but the run's first does.
+
+    The value is split as by a shell. A number after `step` or `iter` in a name counts first. FILE
+    is a glob too, and may be several with colons between them. Leave it out only if checkpoints get
+    their name once they are complete. If several match and none is complete, the command does not
+    start. A restart that finds none warns, and runs the command unchanged."""
     recovery: Literal["auto", "restart"] = "auto"
     """What happens to healthy ranks in a recovery (docs/in-place.md). With `auto`, they keep their
     processes, compiled kernels and intact communicators where they can, and spares warm up. With

@@ -98,7 +98,8 @@ class ScriptConfig(Settings):
     """Name of the module to run, as with `torchrun -m`. script.path is then its file."""
     wrapper: tuple[str, ...] = ()
     """Command that starts Python for each rank, such as `[numactl, --membind=0]`. These are the
-    words between `--no-python` and `python`."""
+    words between `--no-python` and `python`, which may have no option but `-u`. A command that pip
+    or uv has installed for everstep's Python counts as a script."""
     is_program: bool = False
     """Whether script.path is any other program, as with `torchrun --no-python`. everstep can only
     restart it (docs/forks.md)."""

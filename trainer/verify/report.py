@@ -38,7 +38,7 @@ class Result(StrEnum):
 
 
 class Row(msgspec.Struct):
-    """One trial. docs/verify.md explains the fields."""
+    """One trial. The help of ``everstep verify`` explains the phases of a recovery."""
 
     trial: Trial
     result: Result

@@ -5,6 +5,8 @@ if it is asynchronous. At each *look* in that time, the ranks report their write
 lists --save (`save_verdicts`), and a second vote gives all ranks its verdict.
 
 If the saving code is not known to add nothing, one *early save* comes before the first snapshot.
+If that fails, or its folder exists, the job trains on, and snapshots begin after its next save. An
+error in `save_checkpoint_and_time` itself, or in a wrapper of it, also restarts the ranks once.
 """
 
 from __future__ import annotations

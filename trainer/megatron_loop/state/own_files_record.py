@@ -1,4 +1,10 @@
-"""What a run's saves have shown of the script's own files. This module is pure."""
+"""What a run's saves have shown of the script's own files. This module is pure.
+
+A file with unregistered state stops snapshots for as long as the evidence warrants. One that a rank
+was seen to write takes `SAVES_TO_FORGET` regular saves without it, and only such a file can hold
+back an extra checkpoint. One that merely changed during a save takes one. One that is only as old
+as a loaded checkpoint, such as a download, counts until the script's first save.
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,8 @@
 The first failure may come before any save can be watched, and not all state is in files. So this
 follows each value through the wrapper and its helpers, without running them. A wrapper may look at
 anything, in order to decide or to log. It is suspect as soon as a value that may be state goes
-anywhere else, and wherever its code cannot be followed.
+anywhere else, and wherever its code cannot be followed. A number with a name in capitals is
+taken for a constant.
 """
 
 from __future__ import annotations

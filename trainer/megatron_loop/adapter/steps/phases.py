@@ -2,7 +2,8 @@
 
 Megatron exits at a transition, and its next start reads whichever blend it is given from the first
 sample. A recovery or a requeue repeats the old command, so rank 0 records each phase's blend in
-SAVE/everstep, and compares it with the blend that the next phase begins with.
+SAVE/everstep, and compares it with the blend that the next phase begins with. If the script does
+not use Megatron's data set builder, any change of its flags counts as another blend.
 """
 
 from __future__ import annotations
