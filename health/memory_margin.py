@@ -3,6 +3,11 @@
 Where Linux would kill the agent along with a leaking process, the workers must die first. Nobody
 can know whether they would have stopped growing, so this waits for the last few megabytes, and
 for still fewer if new workers need the same memory at once.
+
+That is so in a container on cgroup v2, unless the kubelet has `singleProcessOOMKill`. A sudden
+allocation can be faster than the agent, and in a pod without a limit, so can the kubelet's
+eviction. The job then needs another node's backup or a checkpoint. This is tested only on imitated
+cgroup files.
 """
 
 from __future__ import annotations

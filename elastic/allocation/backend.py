@@ -44,11 +44,15 @@ _log = logging.getLogger(__name__)
 
 
 class _Options(StoreConfig):
+    # These three mean the same as for c10d.
     join_timeout: Seconds = 600.0
     last_call_timeout: Seconds = 30.0
     read_timeout: Seconds = 60.0
+    # The time until a silent agent counts as lost.
     lease_seconds: LeaseSeconds = 15.0
+    # Like cluster.network.
     network: Text | None = None
+    # The identity by which a node keeps its rank across rounds. The default is its host name.
     name: Text | None = None
 
 

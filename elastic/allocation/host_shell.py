@@ -2,6 +2,9 @@
 
 Slurm's client must match the cluster's version, so few images have it. The shell reads from one
 named pipe and writes to another, and ends with this process (docs/slurm.md#containers).
+
+That shell runs as the job's user. Without it, a job for a single node that is submitted with the
+container's own commands inherits the container's variables.
 """
 
 from __future__ import annotations

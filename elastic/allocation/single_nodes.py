@@ -3,6 +3,15 @@
 Slurm adds no node to a running job. So the main job submits its own batch script again, for one
 node, which takes a missing node's number and joins late. Slurm's queue is the only record of these
 jobs, so a new leader finds those of the previous one.
+
+If a single node's job is cancelled or preempted, that node drains, and the main job asks for
+another. If the main job has lost its first node and later its other tasks, a running single node
+requeues or cancels it when the training ends. Without one, it holds its nodes until the time limit.
+If all its processes are killed at once, a pending job stays in the queue until the next allocation
+cancels it or its deadline passes. Should it start before, it leaves without touching the run.
+
+Slurm places a single node without regard to the others' switches. Such a node runs no etcd, so
+losing two of a launch's first three nodes still costs a start.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The allocation of a job under torchrun or Kubeflow Trainer.
 
 Kubeflow Trainer passes torchrun's options as PET_* environment variables.
+
+When training ends, torchrun waits five minutes for a node that was lost. If everstep rejects or
+halts the job, torchrun exits with 1 after its --max-restarts attempts.
 """
 
 from __future__ import annotations

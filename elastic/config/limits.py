@@ -1,7 +1,7 @@
 """Limits on the size, nesting and counts of a user's input, and readers that enforce them.
 
 The limits are far above real use. They turn a wrong path or a runaway generator into a prompt
-error, where it would otherwise use up the memory of a login node. docs/security.md lists them.
+error, where it would otherwise use up the memory of a login node.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What kind of file system a directory is on, which of its errors pass, and what it caches."""
+"""What kind of file system a directory is on, which of its errors pass, and what it caches.
+
+A copy of a job's folder is told from the original by its inode number. So a clone of a whole volume
+counts as in use while the original runs, and a bucket's mount needs the same path on all nodes.
+"""
 
 from __future__ import annotations
 

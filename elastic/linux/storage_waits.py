@@ -2,6 +2,10 @@
 
 This touches no storage, and none of the files in /proc that need a process's mmap_lock, which a
 page fault may hold. A process in `exec` can still block a read, so call it in a thread.
+
+A read over a socket is not recognized, and neither is any wait in a sandbox that hides `wchan` and
+`syscall`. If Python is on the storage, an uncached page of one of its libraries can still stop a
+process. Before Python 3.11.5, so can starting a program from there.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ pieces of `MAX_LINE_BYTES`, which count as damaged.
 The file is opened separately for each appended line. An error that the system reports only on
 close, as network file systems and quotas do, therefore belongs to that line. A deleted file or
 directory is also recreated with the next line.
+
+NFS has no atomic append, so the last line of a dropped leader may overwrite a few others.
 """
 
 from __future__ import annotations

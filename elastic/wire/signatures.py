@@ -2,6 +2,12 @@
 
 The *password* opens a connection to an agent, and travels in clear text. A *signature* proves that
 a holder of the token wrote some data, and knowing the password does not help to forge one.
+
+The ranks' votes, the orders to guests and each snapshot's index are signed. The index is loaded
+with `weights_only`, but with delayed FP8 scaling, Transformer Engine unpickles a part of it without
+restrictions. Snapshots on disk have no signature, so they are only as safe as --save. Weights and
+optimizer state have checksums, which detect corruption but not tampering. torch's own keys in the
+TCPStore are not signed either.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """``everstep health check --network``: a job's pair test, on an idle allocation.
 
 All nodes see the same results, so each works out the same pairs.
+
+If most hosts fail, the switches or NCCL's settings are the likely cause. A link that fails only now
+and then passes, and a single NVL72 rack tests only NVLink. Under srun, a MASTER_ADDR that is set
+must name the first node.
 """
 
 from __future__ import annotations

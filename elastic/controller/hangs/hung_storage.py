@@ -4,6 +4,16 @@ While storage holds up a worker that the job waits for, any other may be waiting
 the controller keeps saying so, and each time all deadlines begin anew, on every node. One deadline
 takes their place: if no rank moves for the collective timeout, and only a few nodes are affected,
 the job continues without them. With more, nothing but waiting can help.
+
+The deadlines of a stop and of retries keep running. gloo still raises its own timeouts, and so does
+NCCL in a command without hooks. These count as storage errors, and halt the job if they repeat.
+Further limits are:
+
+- A new leader needs the journal. If no controller can read it, the ranks train on, and failures and
+  requests are handled once the storage returns.
+- A dead data server that only a few nodes have asked looks like a fault of their mounts.
+- Outside a steady iteration, a GPU hang goes unnoticed while any thread of a rank waits for
+  storage.
 """
 
 from __future__ import annotations

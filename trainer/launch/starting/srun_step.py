@@ -1,6 +1,10 @@
 """What a script's job gets from Slurm if srun has started it without --slurm.
 
 Its batch script was written for torchrun, so nothing here ends the job or changes its exit code.
+
+The checkpoint before the time limit is skipped if --exit-duration-in-mins leaves three quarters of
+checkpoint.grace_seconds for the script's own save, or if it would lack files that the script saves
+itself.
 """
 
 from __future__ import annotations
