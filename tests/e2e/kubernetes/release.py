@@ -13,9 +13,7 @@ from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import job_status
 from tests.integration.helm.charts import CHART
 
-MANUAL = "".join(
-    (CHART.parents[1] / f"docs/{page}.md").read_text() for page in ("kubernetes", "on-call")
-)
+MANUAL = (CHART.parents[1] / "docs/kubernetes.md").read_text()
 FIRST_VALUES = yaml.safe_load(re.search(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[1])
 WAIT_SECONDS = 600
 POLL_SECONDS = 0.3
@@ -45,8 +43,8 @@ class Release:
 
     def printed_status(self):
         command = "kubectl exec deploy/run1-controller -- everstep status /data/everstep/run1"
-        # The exit code says how soon somebody must act.
-        return json.loads(self.run(command, "--json", exit_codes=(0, 1, 3)))
+        # The exit code is 1 while a GPU is missing.
+        return json.loads(self.run(command, "--json", exit_codes=(0, 1)))
 
     def status(self):
         """The same status without the cost of a process."""

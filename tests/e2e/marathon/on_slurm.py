@@ -21,9 +21,8 @@ LONG_PACE_SECONDS = 10
 
 
 def script_of_the_manual(training_script):
-    """The reference's batch script, for a few nodes of one GPU."""
-    page = (ROOT / "docs/slurm-reference.md").read_text()
-    script = re.search(r"```bash\n(.*?)```", page, re.S)[1]
+    """The batch script that the manual links to, for a few nodes of one GPU."""
+    script = (ROOT / "deploy/slurm/job.sh").read_text()
     for pattern, replacement in {
         "--nodes=32 --gpus-per-node=8": f"--nodes={NODES - 1}-{NODES} --gpus-per-node=1",
         "--nnodes 32": f"--nnodes {NODES}",

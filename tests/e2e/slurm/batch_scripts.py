@@ -9,7 +9,7 @@ from tests.emulator import ROOT
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 PAGE = (ROOT / "docs/slurm.md").read_text()
-REFERENCE = (ROOT / "docs/slurm-reference.md").read_text()
+SCRIPTS = ROOT / "deploy/slurm"
 STEPS = 16
 FLAGS = (
     SMALL,
@@ -41,8 +41,8 @@ def commands_of_the_manual():
 
 
 def script_of_the_manual(nodes=2, spares=1):
-    """The reference's batch script, for nodes with one GPU each."""
-    script = re.search(r"```bash\n(.*?)```", REFERENCE, re.S)[1]
+    """The batch script that the page links to, for nodes with one GPU each."""
+    script = (SCRIPTS / "job.sh").read_text()
     for old, new in {
         "--nodes=32 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
         "--nnodes 32": f"--nnodes {nodes} {SETTINGS}",
@@ -55,9 +55,8 @@ def script_of_the_manual(nodes=2, spares=1):
 
 
 def array_script_of_the_manual(program, nodes, settings=SETTINGS):
-    """The reference's job array, for nodes with one GPU each."""
-    blocks = re.findall(r"```bash\n(.*?)```", REFERENCE, re.S)
-    (script,) = (block for block in blocks if "--array" in block)
+    """The job array that the page links to, for nodes with one GPU each."""
+    script = (SCRIPTS / "array.sh").read_text()
     for old, new in {
         "%32 --nodes=1 --gpus-per-node=8": f"%{nodes} --nodes=1 --gpus-per-node=1",
         "--nnodes 32": f"--nnodes {nodes} {settings}",
@@ -79,6 +78,6 @@ def in_apptainer(script):
 
 def chained(script):
     """Add the manual's lines for a chain to its script."""
-    lines = re.search(r"```bash\n(chain=.*?)```", REFERENCE, re.S)[1]
+    lines = re.search(r"```bash\n(chain=.*?)```", PAGE, re.S)[1]
     head, last_if, rest = script.rpartition("\nif ")
     return f"{head}\n{lines}{last_if}{rest}"

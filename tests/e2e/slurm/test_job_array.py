@@ -1,4 +1,4 @@
-"""The job array of docs/slurm-reference.md replaces nodes from a real Slurm's queue."""
+"""The job array of deploy/slurm/array.sh replaces nodes from a real Slurm's queue."""
 
 import os
 from pathlib import Path

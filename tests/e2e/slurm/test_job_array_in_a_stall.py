@@ -1,4 +1,4 @@
-"""The job array of docs/slurm-reference.md, on shared storage that hangs."""
+"""The job array of deploy/slurm/array.sh, on shared storage that hangs."""
 
 import os
 import time

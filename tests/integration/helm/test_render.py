@@ -231,7 +231,7 @@ def test_a_release_name_with_a_dot_is_refused() -> None:
 
 
 def test_the_manuals_values_for_nvl72_claim_the_channel_of_its_compute_domain() -> None:
-    page = CHART.parents[1] / "docs/kubernetes-reference.md"
+    page = CHART.parents[1] / "docs/kubernetes.md"
     section = page.read_text().partition("## NVL72")[2]
     domain, values = map(yaml.safe_load, re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)[:2])
     agents = find(objects(example("values-megatron") | values), "StatefulSet", "-agent")

@@ -19,7 +19,7 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from tests.integration.store.servers import etcd_members
 from tests.support.cli import call
 
-PAGE = Path(__file__).parents[3] / "docs/security.md"
+ROLES = Path(__file__).parents[3] / "deploy/etcd-roles.sh"
 
 
 def password(user):
@@ -28,9 +28,9 @@ def password(user):
 
 @pytest.fixture
 def store(etcd):
-    """The settings for an etcd on which the commands of the manual's page have run."""
+    """The settings for an etcd on which the commands of the manual's script have run."""
     asyncio.run(etcd.start())
-    commands = re.findall(r"^(etcdctl .*)$", PAGE.read_text(), re.M)
+    commands = re.findall(r"^(etcdctl .*)$", ROLES.read_text(), re.M)
     assert commands[-1] == "etcdctl auth enable"
     etcdctl = find_etcd().with_name("etcdctl"), f"--endpoints={etcd.endpoint}"
     for _, *words in map(str.split, commands):

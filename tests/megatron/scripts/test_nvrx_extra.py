@@ -15,7 +15,7 @@ from tests.add_ons import add_on
 from tests.emulator.forking import call
 from tests.megatron.support.jobs import TINY, run_job
 
-MANUAL = Path(__file__).parents[3] / "docs/storage.md"
+MANUAL = Path(__file__).parents[3] / "docs/multi-node.md"
 
 
 def signals_before_and_after_a_loss(folder):

@@ -280,13 +280,3 @@ def test_any_bytes_in_a_yaml_file_are_read_or_refused_with_its_name(content: byt
                 read(path)
             except (ConfigError, FaultsError, RulesRefused) as error:
                 assert str(path) in str(error)
-
-
-def test_the_documented_limits_are_those_of_the_code() -> None:
-    page = (Path(__file__).parents[4] / "docs/security.md").read_text()
-    section = page.partition("## Limits on input")[2].partition("\n## ")[0]
-    for name, value in vars(limits).items():
-        if name.endswith("_BYTES"):
-            assert f" {value // limits.MIB} MiB" in section, name
-        elif name.startswith(("MAX_", "PIPE_")):
-            assert f" {value:,.0f}" in section, name

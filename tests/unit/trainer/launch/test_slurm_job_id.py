@@ -12,7 +12,7 @@ from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.trainer.launch.allocation.batch_script import SCRIPT
 
-MANUAL = (Path(__file__).parents[4] / "docs/slurm-reference.md").read_text()
+MANUAL = (Path(__file__).parents[4] / "deploy/slurm/job.sh").read_text()
 SCRIPTS = {"written": SCRIPT.replace("{{", "{").replace("}}", "}"), "manual": MANUAL}
 ARRAY = {"SLURM_ARRAY_JOB_ID": "40", "SLURM_ARRAY_TASK_ID": "3"}
 
