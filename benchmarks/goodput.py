@@ -24,6 +24,21 @@ as on Kubernetes. Some results need explaining:
   that must drain.
 - In racks, EP32 and EP64 leave two of the 18 trays over. They cost 11.1 points, and are spares for
   every policy.
+- On 16,384 GPUs with slow repairs, everstep loses 2.2 points to spares and missing GPUs, and 1.6 to
+  recoveries of nearly three minutes each. Even free connections would give only 96.2%, because a
+  failure also costs its detection, the script's set-up, the repeated iterations and, for about one
+  in four, new processes for all ranks.
+- With slow repairs, the mixtures of experts on 1,024 GPUs or more lead NVRx by 0.7 to 1.7 points.
+  Qwen3-235B cannot shrink on 256 GPUs, so all three launchers reach 91.9% there.
+- `megatron.warm_up=script` is left out. With it, pipeline stages compile side by side, which takes
+  DeepSeek-V3 on 1,024 H100s from 95.5% to 95.9% under Slurm.
+
+NVRx has node-local checkpoints at the best interval, and like everstep saves to shared storage
+every 30 minutes. torchrun saves there at the best interval. A free batch is
+`train.batch_tolerance=0.5`. Under Slurm, a new node comes five minutes after a failure. NVRx takes
+it from a job array, and everstep asks for a single node, and has `slurm.requeue_to_grow` for broken
+GPUs. For another job, that is `everstep simulate --time-limit 3.825 --repair-hours 0.0833
+--requeue-to-grow`.
 """
 
 from __future__ import annotations

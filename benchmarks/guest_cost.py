@@ -23,6 +23,9 @@ expects 1.31 for TP7. PP3 beats the ratio of the GPUs because the healthy job's 
 output layer on top of an equal share of the layers. The planner assumes that even split. If your
 flags balance the stages better, it underestimates a guest with fewer stages, by about a tenth for
 this model, until it has measured the guest's speed.
+
+The busiest rank has 1.49 times the FLOPs of a healthy one at TP7 of 8, and 1.47 at TP3 of 4, where
+the planner expects 1.42 and 1.44.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     python -m benchmarks.published [--seeds 20]
 
 Nothing is fitted, and results are means of 20 seeds by default. Where a publication leaves an input
-open, each plausible value gets a row. docs/simulate.md has the results.
+open, each plausible value gets a row.
 
 The inputs and values of the nonuniform TP paper come from summaries of its text. Its job is a 480B
 model at TP32 x PP8 with 128 replicas of 8 sequences. Every failure takes one GPU, recoveries are
@@ -32,6 +32,9 @@ Sullivan-24/ResiHP-Megatron at e5e4b95), and are not measurements. They differ f
 - We count the pipeline bubble.
 - ResiHP averages only 3 seeds, each with few failures.
 - ResiHP saves at fixed clock times.
+
+ResiHP's results for torchft and NVRx agree with ours within 0.7 points with 2% spares, and are up
+to 5.7 lower without any.
 """
 
 from __future__ import annotations

@@ -7,8 +7,10 @@ and without spares. Nothing trains, and GPU memory is assumed to suffice.
 Without Transformer Engine, it uses the tests' emulator and their Bridge (`make conda-setup`).
 
 Recipes that fail Bridge's validation, mostly for lack of a data path or of kernels, are left out.
-The manual's counts were made offline, with the Hugging Face configs of Llama 3, Qwen3-Next,
+The counts below were made offline, with the Hugging Face configs of Llama 3, Qwen3-Next,
 Nemotron 3 Super and 3.5 Lightning approximated from related ones.
+
+Of 277 recipes of Bridge 0.8, 199 recover in place, and 154 continue without a spare.
 """
 
 from __future__ import annotations
@@ -133,7 +135,7 @@ def forecast(name: str, config: RunConfig) -> Row:
 
 
 def report(rows: list[Row]) -> None:
-    """Print the counts of docs/benchmarks.md, and the most common obstacles."""
+    """Print the counts of recipes, and the most common obstacles."""
     counts: dict[str, Callable[[Row], bool]] = {
         "Total": lambda _: True,
         "Recover in place": lambda row: not row.why_not_in_place,

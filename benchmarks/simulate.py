@@ -9,6 +9,8 @@ job file and measuring its model.
 
 The part *planner* prints the output of `everstep simulate JOB --verify 50` for the example jobs,
 with and without --live-repairs.
+
+For large jobs, the simulator approximates the planner's estimate to about 0.1 points.
 """
 
 from __future__ import annotations

@@ -7,6 +7,11 @@ votes, reads the loss, and writes to TensorBoard if that is installed. All times
 threads. `probe.py` and `gil.c` explain how they are measured. Heartbeats cost time by the second,
 so one step is prolonged for them. With --against, the two versions take turns. The benchmark needs
 a C compiler.
+
+Of the time in the checks for wrong results, over half goes to reading each tensor's address, size
+and version for the optimizer's sums, and most of the rest to recording four microbatches for a
+replay. FP8 parameters, FSDP and many persistent buffers take longer. Heartbeats hold the GIL for
+0.3 ms per second, or 1.3 ms while the rank neither reads a microbatch nor computes attention.
 """
 
 from __future__ import annotations

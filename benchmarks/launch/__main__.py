@@ -19,6 +19,11 @@ process favors everstep where imports that two cores slow down cover a wait, suc
 or a start cost. On two cores, the wall clock favors the launcher that needs less CPU time, which is
 torchrun with few GPUs and everstep with many. On three nodes, single times differ from their median
 by up to 15%.
+
+In `slow`, two replicas take 166 s against torchrun's 211, and read 90 MB against 76. Eight take 202
+s against 218, and read 127 MB, because the virtual machine evicts cached pages that have been idle
+for a minute or two. With a third of the start costs, they read 76 MB, and the ratio is 0.65. The
+test of the GPUs is charged its estimate. At its upper bound, the two ratios would be 1.10 and 1.21.
 """
 
 from __future__ import annotations

@@ -38,6 +38,9 @@ time that the scenario's slowest launcher needs. The others go on at their last 
 
 The simulator forecasts the slow repair from the costs of the idle replacement, which does not check
 the costs that it assumes for GPUs.
+
+The manual's figures come from three launchers that ran at the same time, each on its own Slurm. For
+the slow repair, the forecast is within 2% of everstep's and NVRx's loss, and 11% of torchrun's.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Derives the Prometheus metrics from a run's files, and serves them."""

@@ -1,0 +1,1 @@
+"""Computes the next plan and its reason from the surviving workers and their state."""

@@ -1,0 +1,1 @@
+"""Defines messages, plans and journal events."""

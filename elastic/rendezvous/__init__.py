@@ -1,0 +1,1 @@
+"""Lets the ranks of a plan find each other."""

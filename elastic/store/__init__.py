@@ -1,0 +1,1 @@
+"""The key-value store: etcd, or one in the launcher's memory."""

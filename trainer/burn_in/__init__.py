@@ -1,0 +1,1 @@
+"""Tests a GPU before it trains."""

@@ -151,7 +151,9 @@ def simulate(
         Option(
             callback=find_run,
             help="Take the costs from a file with the output of `everstep verify --json`, or from "
-            "the run directory of a job that has recovered from failures.",
+            "the run directory of a job that has recovered from failures. Those costs do not "
+            "scale, so use a job of similar size. If new processes joined in its recoveries, add "
+            "`--cost cold_rank=0`.",
         ),
     ] = None,
     verify: Annotated[
@@ -226,8 +228,15 @@ def simulate(
     """Simulate weeks of failures, and compare everstep with dropping replicas and with restarts.
 
     The command needs no GPU. It prints goodput, time lost by cause, savings, the spare nodes needed
-    for `--target`, the cluster sizes at which everstep wins, and all its assumptions. See
-    docs/simulate.md.
+    for `--target`, the cluster sizes at which everstep wins, and all its assumptions.
+
+    The presets assume independent failures. Real ones come in bursts, which requires about twice as
+    many spares, so give `--failures` a trace if you have one. That is JSON in the format of
+    InfiniteHBD's trace (Shou et al., SIGCOMM 2025), or CSV with the columns
+    `node,start_day,end_day,scope`. The scope is `gpu`, `node` (the default), `two-nodes` or `job`.
+    Times are day numbers or dates, and an empty `end_day` means that the node never returned. A
+    burst never hits more nodes than the trace has, so results are optimistic for much larger
+    clusters.
     """
     import msgspec
     from rich.console import Console

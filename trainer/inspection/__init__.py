@@ -1,0 +1,1 @@
+"""Reads a script, by running it up to its call of `pretrain`."""

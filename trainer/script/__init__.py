@@ -1,0 +1,1 @@
+"""Keeps the copy of the user's code, and the state that it registers."""

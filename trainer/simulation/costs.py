@@ -7,6 +7,21 @@ whereas TrainMover reports 121 s on 8,192 GPUs.
 
 `later_stages` is from the first iterations in Megatron-LM's golden values. Its dense models are
 small, so a large one may take longer, and its large mixtures of experts are Mixtral's.
+
+A job of four TP2 replicas under everstep pauses for these seconds, plus up to 20 to run the script
+again:
+
+    A replica is dropped                                        10
+    A replica continues at reduced TP                           51
+    A repaired node or a successor joins after its warm-up      35
+    A warm spare joins a job that has never shrunk              44
+    A spare joins cold                                         136
+    A rank is killed, and the job waits for its successor      126
+    All ranks are killed                                       168
+
+The last two take 11 s more if the GPUs are too full for a standby's CUDA context. A warm-up takes
+80 s. A start takes 4.4 s more for the launcher, and 12.2 s for the test of a node's eight GPUs. At
+that test's upper bound of 76 s, everstep would be behind NVRx under Slurm below 2,048 GPUs.
 """
 
 from __future__ import annotations
@@ -41,7 +56,7 @@ _HIDDEN_LOAD = 0.5
 RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
-# The measured inputs. docs/simulate.md#the-cost-of-a-start derives everstep's costs from them.
+# The measured inputs, from which everstep's costs of a start are derived.
 RESUME_RATIO = 1.22
 """everstep's time to resume a tiny job, divided by torchrun's (`benchmarks.launch`)."""
 CONTEXT_SECONDS = 1.4

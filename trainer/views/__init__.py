@@ -1,0 +1,1 @@
+"""Renders the commands' text, charts and reports."""

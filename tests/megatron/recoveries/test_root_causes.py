@@ -1,4 +1,4 @@
-"""One job meets the hardware failures of Llama 3's training in turn (docs/tested.md).
+"""One job meets the hardware failures of Llama 3's training in turn (tests/README.md).
 
 It has two ranks, on one of two nodes. A failure lasts until the job has trained again by itself.
 Only then is the node drained and repaired, to be the spare for the next one.

@@ -1,6 +1,6 @@
 """`--verify`: the simulator's degrees and throughput are the real planner's.
 
-docs/simulate.md has the error of the estimates, which large jobs use.
+benchmarks/simulate.py has the error of the estimates, which large jobs use.
 """
 
 from dataclasses import replace
