@@ -194,9 +194,10 @@ etcd:
   # without), always or never. An upgrade cannot change this. Uninstall and install again instead,
   # and under Argo CD or `helm template` also to add or remove agent.hostNetwork or etcd.tlsSecret.
   # These two tools would generate another certificate each time, so their manifests have a Job,
-  # RELEASE-etcd-setup-*, that creates it once. The other pods wait for that Job, which needs python3
-  # and openssl in your image, and a Role to create Secrets and ConfigMaps. If it fails, read its
-  # log, and delete it before you sync again. With etcd.tlsSecret, that Role is not needed.
+  # RELEASE-etcd-setup-*, that creates it once. The other pods wait for that Job, which needs
+  # python3 and openssl in your image, and a Role to create Secrets and ConfigMaps. If it fails,
+  # read its log, and delete it before you sync again. With etcd.tlsSecret, that Role is not
+  # needed.
   tls: auto
   # -- Secret with ca.crt, tls.crt and tls.key. If it is empty and the bundled etcd has TLS, the
   # chart generates one. That is RELEASE-etcd-tls, which is immutable, lasts ten years and outlives
