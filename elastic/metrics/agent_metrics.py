@@ -1,7 +1,8 @@
 """The Prometheus metrics of agents: their state, their GPUs, and their connection to the store.
 
 Temperatures, clocks and hardware errors are left to vendor exporters such as DCGM's, which identify
-the host by its name.
+the host by its name. To join DCGM's series with these, use
+`label_replace(everstep_device_state, "Hostname", "$1", "instance", "(.+):.+")`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """The files in a run directory from which Prometheus learns the job's addresses (`file_sd`).
 
 Each process writes its own, and replaces that of its predecessor on whatever host that ran.
+
+Prometheus must be able to read that folder, or a fresh copy of it. A new run that never serves any
+metrics lists no targets. To be alerted of that too, give its controllers fixed targets with the
+label everstep="controller".
 """
 
 from __future__ import annotations

@@ -6,6 +6,22 @@ no mark, and the nodes of a job start at once. Whatever is not listed here is th
 a symbolic link. Megatron's rules apply to the checkpoints in a job's --save.
 
 A file that cannot be read is never judged, so these functions raise OSError if the storage fails.
+
+If a script overwrites one of the run's files, the run resumes with a warning, and keeps the
+script's as `config.yours-*.yaml` or the like. An empty file with one of everstep's names counts as
+everstep's. Besides `RUN` and the other lists below, everstep makes these:
+
+- In the run directory, `allocations/` has the nodes of each multi-node launch, `requests/` the
+  users' requests until the job takes them, and `evaluation/` the logs of --skip-train.
+- `*.owner` files lock the run directory and --save against a second job. Until --save exists, its
+  lock is in a folder `.everstep-lock-*` above it.
+- In --save, `everstep/` has records of the run's saves, loads and data blends. Megatron's and
+  Bridge's trackers are set back when the run goes back.
+- `runs/.NAME-*.save` notes a --save that only the script knows, and `.RUN.manifests` beside the run
+  directory has the checksum of the Kubernetes manifests that were applied last.
+- `runs/verify-*` and `runs/gpu-check-*` have trial jobs, of which only the checkpoints are deleted.
+  The next demo replaces its own runs.
+- The commands with --output replace their own earlier result, and refuse any other file.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The journal has a rollback first, so everstep never loads what it has abandoned. But torchrun, and a
 run with a new directory, see only --save. Rank 0 brings that up to date before the job trains
 again. If the job ends first, the leader does, and for a stopped job `everstep rollback`.
+
+Later checkpoints move to everstep/skipped. In a --non-persistent-global-ckpt-dir, they are renamed
+to `skipped_iter_*` instead.
 """
 
 from __future__ import annotations

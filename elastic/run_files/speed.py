@@ -2,6 +2,12 @@
 
 Per-GPU rates divide by all GPUs of the job's current size, including lost ones. Those are still
 paid for, so a failure must lower the rates. Spares do not count.
+
+MFU is flops / (seconds * gpus * peak_flops). The flops cover the forward and backward passes
+without recomputation, like Megatron's `num_floating_point_operations`. A step's seconds include
+recoveries, so the first step after a failure has a low MFU. The `speed/` curves of TensorBoard and
+W&B omit recoveries, and average over --tensorboard-log-interval. Their memory curve omits guests,
+which steps.jsonl includes.
 """
 
 from __future__ import annotations

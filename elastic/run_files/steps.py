@@ -6,7 +6,9 @@ report provides them. The first and the last rank report immediately, because no
 takes both. The line is ready to write (due) once both have reported.
 
 A metric that the trainer computes is a field of `StepMetrics`, and is written unchanged. A value
-that is derived from the reports of all ranks is a field of `StepLine`.
+that is derived from the reports of all ranks is a field of `StepLine`. A line also has the rates
+`tokens_per_second_per_gpu`, `tflops_per_gpu` and `mfu` (`elastic.run_files.speed`), while
+`weights_digest`, `data_seconds` and `slowest` are always null or 0.
 
 Until its line is due, a report exists only in the leader's memory and in the store. Each report
 therefore carries its store revision, and a new leader starts reading before the oldest pending one.
@@ -61,7 +63,9 @@ class StepLine(msgspec.Struct, frozen=True):
     """A line of steps.jsonl, which describes one committed step."""
 
     step: int
+    """The step's number from 0, which is Megatron's iteration minus 1."""
     generation: int
+    """The number of the step's plan, which increases whenever the job is reconfigured."""
     step_metrics: StepMetrics
     seconds: float
     """The time since the previous step was committed, including any recovery. It is measured on one

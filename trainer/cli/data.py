@@ -131,6 +131,11 @@ def build(
     line feeds. Records with a list of `messages` are rendered with the chat template of an `hf:`
     tokenizer, and PREFIX.marks.bin marks the assistant's tokens for a script's loss mask.
 
+    Files may be compressed as .gz, .bz2, .xz or .zst, but only uncompressed UTF-8 JSONL files are
+    split among several processes. JSON arrays, .zst files and all tokenizers except `byte` need
+    everstep's `data` extra, and Parquet needs pyarrow. A conversation may also have `tools` and a
+    `system` prompt, and an answer with `"weight": 0` is not marked.
+
     If the command is interrupted, rerun it to resume from the work in PREFIX.parts. The output is
     the same for any number of workers.
     """
@@ -291,6 +296,11 @@ def batch(
     The job may be running or stopped, and the iteration may have been skipped or rolled back. The
     command needs the job's data and Megatron's cached indexes, but no GPU. `--json` has every
     sample's documents, with offsets and lengths.
+
+    Documents count from 0, as in `everstep data inspect --document`. The files must be under the
+    paths that rank 0 used. Without `--data-cache-path`, the order of a blend is computed again, in
+    10 bytes of memory for each sample so far. For an iteration that the job has not reached, the
+    command assumes that the batch size and the blend stay as they are.
     """
     from rich.console import Console
 

@@ -209,6 +209,19 @@ def bad_nodes(
     """List the nodes whose hardware failed in the last 30 days, the worst first.
 
     For example: `sbatch --exclude="$(everstep health bad-nodes --names)" job.sh`
+
+    Jobs record hardware errors that remove or degrade a GPU, failed checks of health.extra_checks,
+    GPUs that fail a burn-in or compute wrongly, and nodes that fall silent. A GPU that takes 1.25
+    times as long as its peers counts once it is found slow again, at least an hour later.
+
+    They do not record what software can cause, such as crashes, hangs, a lack of memory or XIDs 13
+    and 31, nor nodes that were drained or had a fault injected. If a job loses four nodes within a
+    minute, these do not count, because the cause is more likely the network.
+
+    Each line of the file has the node, the time, the kind of failure, the GPU's UUID, the job and
+    the evidence. You may add a node's name or a list such as `gpu[301-304]` on a line of its own,
+    which never expires. An editor may overwrite what a job has appended in the meantime. The file
+    gets its directory's permissions, and only the nodes that run a controller need to see it.
     """
     path, hosts = _read_bad_nodes(file)
     if as_json:

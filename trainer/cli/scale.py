@@ -52,6 +52,10 @@ def scale(
     When the job shrinks, it moves onto the fewest nodes, and the command lists the nodes that
     became free. Among equally healthy nodes, the job keeps those with the lowest numbers.
 
+    The size must fit cluster.device_memory_bytes, and a non-colocated MIMO model cannot be scaled.
+    The job grows onto its spares if necessary, and is `degraded` while it is below the requested
+    size. If failures later spread it over more nodes than it needs, repeat the command.
+
     The request survives Ctrl-C, a timeout and a change of the leading controller, and ends with the
     job. The command warns if the new size leaves only one copy of the training state.
 

@@ -53,6 +53,11 @@ def update(
     and modules, and the command names those files. The check runs the new command on a CPU up to
     its call of `pretrain`. The ranks then restart from their snapshots in host memory.
 
+    The result equals a resume with `--override-opt-param-scheduler`, except that new Adam betas and
+    `--adam-eps` take effect too. After a change of the blend or of `--train-iters`, Megatron builds
+    new data indexes, and continues at its count of consumed samples. To remove a flag, give
+    `--replace` and the complete new list. To take an update back, send another.
+
     The exit code is 0 if the update was applied or changed nothing, 2 if it was refused, and 4 if
     the job reverted it or ended first.
     """

@@ -18,6 +18,8 @@ class ModelConfig(Settings):
     peak_flops: float | None = Field(default=None, ge=1e6, le=1e18)
     """Dense peak FLOP/s of one GPU in the job's precision, from which MFU is computed. If null, the
     value is looked up by the GPU's name (docs/throughput.md), and unknown GPUs report no MFU.
+    An FP8 or FP4 job is measured against that precision's peak. Data sheets often quote the sparse
+    peak, which is twice the dense one.
 
     To estimate the speed of a replica that lost a GPU, everstep assumes that a GPU sustains 40 % of
     this value, or of an H100's 989e12 if it is not set."""

@@ -1,4 +1,19 @@
-"""Converts a checkpoint of the frozen loop to one that Megatron's --load continues from."""
+"""Converts a checkpoint of the frozen loop to one that Megatron's --load continues from.
+
+The result has the iteration, the consumed samples, float32 weights, Adam's moments, the schedule's
+position and the loss scale, in 12 bytes per parameter. It needs neither the run's script nor its
+data. Tensors that were frozen start with moments of zero, and batches that a rollback left out can
+return.
+
+The flags are those of the training stage that the run had reached. If the run was a Megatron
+command, they have no architecture, batch size or schedule lengths, and go after that command. They
+ask for the distributed optimizer, without which Transformer Engine's Adam cannot load the
+checkpoint. The frozen loop took the mean loss over all tokens of a batch, while Megatron takes it
+over each microbatch unless it has --calculate-per-token-loss.
+
+Megatron-LM lacks the layers of Gemma 3, OLMo 2 and 3 and MiniMax-M2, and the tensors of the hybrids
+Nemotron-H, Qwen3-Next and Qwen3.5 cannot be mapped to its own. These get no flags.
+"""
 
 from __future__ import annotations
 

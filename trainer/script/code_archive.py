@@ -6,6 +6,10 @@ descendants import from it (`install`). Modules keep their real paths, so `__fil
 next to it work as they do without a snapshot.
 
 This module does not import torch. `trainer.script.user_files` creates the snapshots.
+
+A job cannot import a Python file that is created after its start, and Python processes that the
+script starts do not use the snapshot. A node that joins later runs the same one, given a shared run
+directory and the same source path.
 """
 
 from __future__ import annotations

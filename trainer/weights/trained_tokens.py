@@ -3,6 +3,9 @@
 The data set is consulted first, because `everstep data build` records its tokenizer and its
 end-of-document id. Next are the arguments of the Megatron script. A Hugging Face model that is
 imported brings its own.
+
+If a model was trained from scratch on the output of `everstep data build`, its tokenizer adds no
+BOS token, because the data had none.
 """
 
 from __future__ import annotations

@@ -3,6 +3,19 @@
 The command is compared with the record of the run's last load, which rank 0 replaces only as
 training begins. So every process of a launch finds the same difference, and a launch that fails
 before it trains changes nothing.
+
+`Case.changes` has the rules. A batch size and a learning rate that change with the world size do
+not make another command, and neither do the values of the run's updates or a copy of the same
+weights at a new path. A run that starts over from outside --save inherits no skips and no updates.
+
+With --finetune and --load equal to --save, an unfinished run resumes even with a changed command.
+If that flag is new, or a finished run's command has changed, the job fine-tunes the newest
+checkpoint as under torchrun. That becomes `release` in --save, and the others move aside. This is
+refused with --override-ckpt-iteration, or if the newest checkpoint is non-persistent or missing.
+
+Without --load, or with --finetune, a newer checkpoint in --non-persistent-global-ckpt-dir may be
+another run's, so the job only mentions it. Bridge's tracker is latest_train_state.pt, which a user
+sets back by replacing it with an earlier checkpoint's train_state.pt.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Decides which changes of `everstep update` stay in effect when a run starts again."""
+"""Decides which changes of `everstep update` stay in effect when a run starts again.
+
+Only the flags that the user has edited in the launch command since an update get that new value. A
+launch that never trains leaves the updates as they were. A start with an earlier --ckpt-step drops
+the later ones, as torchrun would, while a job that goes back by itself keeps them.
+"""
 
 from __future__ import annotations
 

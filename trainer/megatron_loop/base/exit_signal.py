@@ -2,6 +2,9 @@
 
 Megatron's own handler would also end the job when all processes of one node get SIGTERM, although
 the other nodes can train on. So a rank first waits to hear whether its agent has the signal too.
+
+If it has not, the job saves and exits, one iteration later than under torchrun. That does not apply
+to a guest, during a recovery, or if the script has its own handler.
 """
 
 from __future__ import annotations

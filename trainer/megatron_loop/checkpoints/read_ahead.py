@@ -4,6 +4,10 @@ A rank loads its state only after it has started CUDA and NCCL and built its mod
 names that state much earlier. One process per node does the reading, and nothing waits for it or
 hears of its errors. Where it cannot tell what the ranks will load, as after a change of the
 parallel sizes, it reads nothing.
+
+Reading ahead needs a distributed checkpoint or a snapshot, and a mount that uses the page cache,
+which Lustre 2.17 does not for large reads. On Grace hosts, the node must also be able to keep the
+pages out of GPU memory. Both were tested only on imitations.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 A job continues its run through recoveries and requeues. It takes a new one after going back, since
 W&B replaces no step, and in a copy of the run directory, which is another experiment.
+
+It also takes a new one to repeat iterations with other hyperparameters or skips, but never if the
+user has chosen the ID with --wandb-run-id or WANDB_RUN_ID. A user's own fork or rewind happens
+once, and later starts continue its run. In offline mode, each restart copies the run's whole
+history into a new `offline-run-*` directory.
 """
 
 from __future__ import annotations

@@ -3,6 +3,25 @@
 To add a family, add a `Family` with a function from the keys of config.json to fields, its
 inverse, and the names of unusual modules. Then add a small configuration to
 tests/e2e/weights/small_models.py.
+
+An export gets the first family that computes the trained model, and `llama` is tried first. Its
+`max_position_embeddings` is the job's --max-position-embeddings. The families have these limits:
+
+- For `llama` and `smollm3`, `attention_bias` must equal `mlp_bias`. Mixtral's `router_jitter_noise`
+  and the `use_sliding_window` of Qwen's MoEs are refused.
+- Rotary scaling may be `linear`, `llama3` or `yarn`. Latent attention supports only `yarn`, which
+  GLM cannot use, because it rotates only part of each head.
+- Megatron-LM has no flags for Gemma's gated GELU and scaled embedding, nor for Gemma 2's softmax
+  scale, soft caps and norms after attention and the MLP.
+- Nor has it flags for Llama 4's `use_qk_norm`, which applies only in the layers with RoPE, or for
+  DeepSeek without `q_lora_rank`, which has a norm of the latent keys and values but none of the
+  queries.
+- DeepSeek and GLM rank groups of experts by their best score (V2) or their best two. Flags can say
+  that only if the count is `num_experts_per_tok // topk_group`.
+- In latent attention, transformers always normalizes with an epsilon of 1e-6, and megatron-core
+  with `rms_norm_eps`.
+- transformers 4.57 omits the softmax factor of `mscale_all_dim` for `deepseek_v2` with YaRN, and
+  takes 7 for gpt-oss's `swiglu_limit`.
 """
 
 from __future__ import annotations
