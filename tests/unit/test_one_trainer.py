@@ -1,4 +1,4 @@
-"""Only the page about migrating speaks of the training loop that everstep used to have."""
+"""Only the section about migrating speaks of the training loop that everstep used to have."""
 
 import re
 from pathlib import Path
@@ -14,11 +14,8 @@ LOOPS = re.compile(
 )
 
 
-@pytest.mark.parametrize(
-    "page",
-    [page for page in PAGES if page.name != "migration.md"],
-    ids=lambda page: str(page.relative_to(ROOT)),
-)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_manual_never_mentions_a_second_loop(page):
-    paragraphs = (" ".join(each.split()) for each in re.split(r"\n[\n|]", page.read_text()))
+    text = page.read_text().partition("## Migrate a run of the frozen loop")[0]
+    paragraphs = (" ".join(each.split()) for each in re.split(r"\n[\n|]", text))
     assert [each for each in paragraphs if LOOPS.search(each)] == []

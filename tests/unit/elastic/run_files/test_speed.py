@@ -108,7 +108,7 @@ def test_a_scaled_job_counts_the_gpus_of_its_new_size():
     assert [gpus_of(load(DEMO, []), plan) for plan in sizes] == [8, 12]
 
 
-def test_the_page_has_the_table_of_peaks():
-    page = (ROOT / "docs/throughput.md").read_text()
-    rows = re.findall(r"^\| ([^|]+) \| (\d+) \| ?(\d*) \| ?(\d*) \|$", page, re.MULTILINE)
-    assert {name: tuple(int(n or 0) for n in peaks) for name, *peaks in rows} == PEAK_TFLOPS
+def test_the_manual_names_the_gpus_with_a_known_peak():
+    page = (ROOT / "docs/monitoring.md").read_text()
+    listed = re.search(r"knows the dense peak of the (.*?) in the job", page, re.DOTALL)[1]
+    assert set(re.findall(r"[A-Z]\w+", listed)) == {name.split()[0] for name in PEAK_TFLOPS}
