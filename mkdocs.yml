@@ -39,67 +39,44 @@ nav:
       - Introduction: index.md
       - quickstart.md
       - failures.md
-      - slurm.md
-      - kubernetes.md
-  - Evaluate everstep:
-      - Comparison with other tools: comparison.md
-      - simulate.md
-      - gpus.md
-      - examples.md
-      - example-megatron_script.md
-      - example-smollm2.md
+      - benchmarks.md
+      - tested.md
   - Your script:
       - install.md
       - torchrun.md
-      - verify.md
-      - configuration.md
-      - workloads.md
-      - forks.md
-      - fine-tuning.md
       - launchers.md
-  - More on clusters:
+      - forks.md
+      - workloads.md
+      - examples.md
+      - example-megatron_script.md
+      - example-smollm2.md
+  - Your cluster:
+      - slurm.md
+      - kubernetes.md
       - multi-node.md
-      - storage.md
       - security.md
-  - Operate a job:
+  - Operate a run:
+      - on-call.md
       - monitoring.md
-      - throughput.md
-      - faults.md
-      - numerics.md
-      - silent-corruption.md
-      - updates.md
-      - scaling.md
       - resume.md
-      - data.md
       - hugging-face.md
-  - Diagnose a problem:
-      - troubleshooting.md
-      - runbook.md
-      - bad-nodes.md
+      - run-directory.md
   - How recovery works:
-      - snapshots.md
-      - in-place.md
-      - fewer-replicas.md
-      - parallelism.md
-      - reduced-tp.md
-      - hardware.md
-  - Reference:
       - recovery.md
+      - reduced-tp.md
+      - numerics.md
+  - Reference:
       - Commands: commands.md
       - Settings: settings.md
       - Python API: api.md
       - Metrics: metrics.md
+      - runbook.md
       - Journal: journal.md
       - Fault kinds: fault-kinds.md
-      - run-directory.md
+      - differences.md
+      - decisions.md
       - slurm-reference.md
-      - kubernetes-reference.md
-      - families.md
-      - benchmarks.md
-      - tested.md
-      - glossary.md
       - changelog.md
-      - migration.md
   - Contribute:
       - contributing.md
       - architecture.md

@@ -92,8 +92,8 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The job cannot continue by itself." + FINAL_INCIDENT + FINAL_ADVICE,
         """
         The job has given up, and stays down until you act. Find the cause in [the table of
-        causes](runbook.md#what-to-do), remove it, and [launch the job
-        again](runbook.md#launch-a-job-again). `everstep logs RUN_DIR --error` prints the traceback.
+        causes](on-call.md#what-to-do), remove it, and [launch the job
+        again](on-call.md#launch-a-job-again). `everstep logs RUN_DIR --error` prints the traceback.
         Slurm may requeue the job once by itself, so look at `squeue` first.
         """,
     )
@@ -112,7 +112,7 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         The job has not ended, but finishes no iterations.
 
         - If an error repeats or the job waits for GPUs, follow [the table of
-          causes](runbook.md#what-to-do).
+          causes](on-call.md#what-to-do).
         - If it is `recovering` or still loading, see [EverstepRecoverySlow](#eversteprecoveryslow).
         - If it is `silent`, ask the scheduler whether it still runs, and launch it again if not. If
           Megatron's log still shows new iterations, repair the storage of the run directory, or
@@ -141,10 +141,10 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         - If the job is queued, it resumes by itself. Silence the alert, or raise the job's
           priority.
         - If its next start was refused, the status shows the error. Correct that, and [launch it
-          again](runbook.md#launch-a-job-again).
+          again](on-call.md#launch-a-job-again).
         - If it is simply gone, launch it again, unless its owner has run `scancel`.
         - If it trains, it has moved to nodes that Prometheus does not scrape. Use the run's [list
-          of targets](monitoring.md#prometheus-and-grafana).
+          of targets](on-call.md#prometheus-and-grafana).
 
         The alert ends a day after the job's last metrics.
         """,
@@ -180,7 +180,7 @@ def _not_starting(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         The alert or the status gives the cause, if everstep knows it:
 
         - If the job was refused for a flag, a path or a setting, correct it, and [launch the job
-          again](runbook.md#launch-a-job-again).
+          again](on-call.md#launch-a-job-again).
         - If pods do not run, as for `ImagePullBackOff` or `Insufficient nvidia.com/gpu`, correct
           the image or free some nodes. The job then starts by itself.
         - If some nodes have joined, read the output of the others, and start or replace them.
@@ -212,10 +212,10 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         "{{ $labels.job }} had a hang" + on_host,
         description,
         """
-        everstep [restarts the ranks](recovery.md#a-rank-hangs) by itself, so follow [the table of
-        causes](runbook.md#what-to-do). If hangs move between hosts, suspect the network (`everstep
-        health check --network`) or the script, whose stacks are in the journal's `hang` event.
-        """,
+        everstep [restarts the ranks](recovery.md#hangs-stragglers-and-broken-links) by itself, so
+        follow [the table of causes](on-call.md#what-to-do). If hangs move between hosts, suspect
+        the network (`everstep health check --network`) or the script, whose stacks are in the
+        journal's `hang` event. """,
     )
     yield Alert(
         "EverstepFailure",
@@ -226,7 +226,7 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         description,
         """
         This alert reports each incident a minute later, and ends after ten minutes even if the
-        hardware is still broken. Follow [the table of causes](runbook.md#what-to-do).
+        hardware is still broken. Follow [the table of causes](on-call.md#what-to-do).
         """,
     )
 
@@ -242,7 +242,7 @@ def _control_plane(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         """
         Without a leading controller, training continues until the next failure. Check that the
         leader is being scraped, and look for etcd errors in the controllers' logs. No controller
-        can take over while the run directory [hangs](storage.md#storage-that-hangs). If etcd and
+        can take over while the run directory [hangs](multi-node.md#storage-that-hangs). If etcd and
         the storage are healthy, restart the controllers one by one, which loses no state. Their
         tracebacks are in `logs/errors.log`.
         """,
@@ -306,7 +306,7 @@ def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         """
         If the storage hangs on most nodes, check the file servers, and otherwise those nodes'
         mounts and `dmesg`. Leave the job running, as it [waits for the storage or does without the
-        nodes](storage.md#storage-that-hangs).
+        nodes](multi-node.md#storage-that-hangs).
         """,
     )
     failures = jobs.value("everstep_checkpoint_failures", 'tier="shared"')
@@ -350,7 +350,7 @@ def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         The run directory is full, read-only or unresponsive. Meanwhile, job metrics freeze, so
         `EverstepNotStepping` follows even if the job trains. Repair the storage, and leave the job
         running. It then writes [what it has
-        buffered](run-directory.md#full-disks-and-clock-changes).
+        buffered](run-directory.md#what-everstep-writes-and-deletes).
         """,
     )
 
@@ -381,7 +381,7 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The job retries, and halts if the error lasts." + INCIDENT + ADVICE,
         """
         The status shows the error, and [how long the job keeps
-        trying](recovery.md#when-a-failure-repeats). Most often, storage or the network is down. If
+        trying](decisions.md#when-a-failure-repeats). Most often, storage or the network is down. If
         you repair it in time, the job continues.
         """,
     )
@@ -420,7 +420,7 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         - For missing GPUs (`degraded`), replace them or add spares.
         - For `validation`, validate less often, or on fewer samples.
         - For `slow` iterations, look for stragglers, slow data loading or a slow network. If the
-          [slowdown](monitoring.md#full-speed-and-slowdowns) began with an allocation, suspect its
+          [slowdown](monitoring.md#goodput) began with an allocation, suspect its
           nodes or its container.
         - For repeated work (`redo`) or recoveries, find the component that keeps failing.
         """,
@@ -466,8 +466,8 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         """
         GPUs have been missing for hours, and `everstep status` lists them. Repair or replace the
         nodes, and the job takes them back [when that
-        pays](recovery.md#when-a-repaired-node-returns). If the journal has `guests_refused`, the
-        job is also [without reduced TP](reduced-tp.md#when-a-replica-is-dropped-instead).
+        pays](recovery.md#how-the-layout-is-chosen). If the journal has `guests_refused`, the
+        job is also [without reduced TP](reduced-tp.md#guests-and-reduced-tp).
         """,
     )
     spare = 'state="spare"'
@@ -493,10 +493,9 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.device }} keeps failing",
         'The GPU failed {{ $value | printf "%.0f" }} times within six hours.',
         """
-        One GPU fails repeatedly, and may be [quarantined](recovery.md#bans). Drain its node and run
-        `everstep health check` there. Replace the GPU, and take the node off the [list of bad
-        nodes](bad-nodes.md).
-        """,
+        One GPU fails repeatedly, and may be [quarantined](decisions.md#bans). Drain its node and
+        run `everstep health check` there. Replace the GPU, and take the node off the [list of bad
+        nodes](on-call.md#remember-bad-nodes). """,
     )
     yield Alert(
         "EverstepSuspectGpusTrain",
@@ -508,7 +507,7 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "They keep failing or computing wrong results, but the job cannot do without them."
         + ADVICE,
         """
-        The GPUs that the alert names are [banned](recovery.md#bans), but the job cannot train
+        The GPUs that the alert names are [banned](decisions.md#bans), but the job cannot train
         without them. Often only one of them is faulty. Give the job a spare node, which replaces
         them at once, and run `everstep health check` on theirs.
         """,
@@ -521,9 +520,9 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.device }} is slow",
         "The GPU takes {{ $value }} times as long as its peers.",
         """
-        A GPU has been a [straggler](hardware.md) for five minutes. `everstep status` shows any
-        hardware cause. Add a spare, and have the GPU inspected.
-        """,
+        A GPU has been a [straggler](recovery.md#hardware-errors-xid-ecc-and-nvlink) for five
+        minutes. `everstep status` shows any hardware cause. Add a spare, and have the GPU
+        inspected. """,
     )
 
 
@@ -581,10 +580,10 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         """
         Copying a snapshot to another node takes longer than an iteration, so the job skips some.
         Check that the copies are not on [a slow management
-        network](multi-node.md#the-network-for-snapshots), and look for a node with a slow link.
+        network](multi-node.md#network-interface), and look for a node with a slow link.
 
         If `everstep status --verbose` says that host memory is short, [give the nodes
-        more](snapshots.md#host-memory-for-snapshots).
+        more](recovery.md#host-memory-for-snapshots).
         """,
     )
 
@@ -630,7 +629,7 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         """
         The loss or the gradient norm [jumped](numerics.md). Most spikes end by themselves, and the
         status shows whether this one has. If they recur, look for a common source among [their
-        documents](data.md#the-documents-of-an-iteration).
+        documents](hugging-face.md#find-the-documents-of-an-iteration).
         """,
     )
     yield Alert(
@@ -641,9 +640,9 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "A GPU of {{ $labels.job }} has computed a wrong result",
         "Run `everstep status` to see the GPU, the values and the doubtful iterations.",
         """
-        A GPU is [proven](silent-corruption.md) to have computed a wrong result, and the status
-        names it. After a second proof, the job removes it by itself. Have it replaced even if it
-        passes `everstep health check`, as many such GPUs do.
+        A GPU is [proven](numerics.md#silent-data-corruption) to have computed a wrong result, and
+        the status names it. After a second proof, the job removes it by itself. Have it replaced
+        even if it passes `everstep health check`, as many such GPUs do.
 
         The status then also lists the doubtful iterations and the checkpoint before them. Any gross
         error in them would have shown as a spike, so most jobs can train on. To discard them, run
@@ -663,7 +662,6 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         """
         The job left out data after a spike or a NaN, or because somebody ran `everstep rollback`.
         `everstep report` lists the batches and the reasons. If the alert keeps firing, [find the
-        bad data set](data.md#the-documents-of-an-iteration) and take it out of the blend, because
-        too many skips or rollbacks halt the job.
-        """,
+        bad data set](hugging-face.md#find-the-documents-of-an-iteration) and take it out of the
+        blend, because too many skips or rollbacks halt the job. """,
     )

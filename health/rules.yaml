@@ -1,6 +1,6 @@
 # The default rules that decide how everstep reacts to each hardware error. To override rules, set
 # health.policy to a file in this format. Each rule in that file replaces the whole rule with the
-# same key here. See docs/hardware.md for their effects.
+# same key here. See docs/recovery.md#hardware-errors-xid-ecc-and-nvlink for their effects.
 #
 # Fields of a rule:
 #   name       The description of the error in reports.

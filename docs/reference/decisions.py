@@ -25,7 +25,7 @@ job that is killed while it waits resumes from there.
 ### Bans
 
 `everstep status` lists each ban with its reason and remedy. A new start forgets those of the table
-above, and an [update](updates.md) lifts those of layouts.
+above, and an [update](resume.md#change-flags-or-code-while-the-job-runs) lifts those of layouts.
 
 | What is banned | How long |
 | --- | --- |
@@ -40,8 +40,8 @@ the first row. |
 | A straggler | Ten times `health.straggler_seconds`, and twice as long each time |
 | Reduced TP, after a guest failed in its first iteration or ran out of memory | A day |
 
-A ban is a suspicion, so it records no [bad node](bad-nodes.md), and a job that cannot train without
-banned GPUs uses them.
+A ban is a suspicion, so it records no [bad node](on-call.md#remember-bad-nodes), and a job that
+cannot train without banned GPUs uses them.
 """
 LAUNCHES = """
 ## What a run resumes from

@@ -6,8 +6,9 @@ from tests.gpu.conformance.intended import INTENDED
 INTRODUCTION = """
 # Differences from torchrun
 
-A [conformance suite](development.md#the-conformance-suite) takes the same jobs through failures,
-stops and edits under both launchers. It allows only these differences, so please report any other.
+A [conformance suite](../tests/README.md#the-conformance-suite) takes the same jobs through
+failures, stops and edits under both launchers. It allows only these differences, so please report
+any other.
 """
 
 

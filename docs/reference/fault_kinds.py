@@ -10,14 +10,14 @@ INTRODUCTION = """
 # Fault kinds
 
 An injected fault has a `kind`, which says what happens, and may have a `phase`, which says when it
-happens. [Inject faults](faults.md) explains the faults file, `everstep inject` and
-`everstep chaos`.
+happens. [Inject faults](failures.md#rehearse-a-failure) explains the faults file, `everstep inject`
+and `everstep chaos`.
 
 The arguments in the tables go into the fault's `args`. A fault of a worker process also accepts
 `run: 2`, which makes it fire when the process runs the iteration's passes for the second time,
 as in the first [replay](numerics.md#replays) of a NaN or a loss spike.
 
-A job with a [guest](reduced-tp.md#guests) has no replays.
+A job with a [guest](reduced-tp.md#guests-and-reduced-tp) has no replays.
 """
 
 

@@ -19,7 +19,7 @@ seconds since the epoch, and `event`, one of the names on this page.
 Steps are numbered from 0, so step 99 is Megatron's iteration 100. A GPU is named like `node1/2`,
 and a worker like `node1/2#3`, where the last number tells the processes on that GPU apart. A
 generation is a period in which the job trains with one set of workers and one plan. The
-[glossary](glossary.md) explains the other terms.
+[page on failures](failures.md#terms) explains the other terms.
 
 An optional field is absent where it does not apply, or if an older version wrote the entry. Later
 versions may add events and fields, so a program that reads the journal should ignore those that it

@@ -9,9 +9,9 @@ from docs.reference.text import blocks
 INTRODUCTION = """
 # Alert runbook
 
-A `critical` [alert](monitoring.md#alerts) needs you now, while a `warning` or an `info` can wait
-for working hours. Begin with [the job's status](monitoring.md#status), whose `action` row is newer
-than the alert.
+A `critical` [alert](on-call.md#prometheus-and-grafana) needs you now, while a `warning` or an
+`info` can wait for working hours. Begin with [the job's status](on-call.md#read-the-status), whose
+`action` row is newer than the alert.
 """
 
 

@@ -18,7 +18,8 @@ INTRODUCTION = """
 # Settings
 
 Your script's flags define the training, and these settings how everstep protects it. Give them
-[with `--set` or in a job file](configuration.md). An alias is accepted wherever the name is.
+[with `--set` or in a job file](torchrun.md#settings-and-job-files). An alias is accepted wherever
+the name is.
 """
 FILLED_IN = f"""
 ## {RECORDED}

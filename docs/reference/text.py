@@ -20,12 +20,12 @@ def blocks(*parts: str) -> str:
 def prose(text: str) -> str:
     """A docstring as Markdown: code spans stay, markup is escaped, and named pages become links."""
     paragraphs = (" ".join(each.split()) for each in text.replace("``", "`").split("\n\n"))
-    return re.sub(r"`[^`]*`|docs/([\w/-]+\.md)|[*<\[]", _as_markdown, blocks(*paragraphs))
+    return re.sub(r"`[^`]*`|docs/([\w/-]+\.md)(#[\w-]+)?|[*<\[]", _as_markdown, blocks(*paragraphs))
 
 
 def _as_markdown(found: re.Match[str]) -> str:
     if page := found[1]:
-        return f"[{page}]({page})" if (DOCS / page).exists() else found[0]
+        return f"[{page}]({page}{found[2] or ''})" if (DOCS / page).exists() else found[0]
     return {"*": r"\*", "<": "&lt;", "[": r"\["}.get(found[0], found[0])
 
 

@@ -292,7 +292,7 @@ class SlurmJob:
         return requeues.horizon(until_limit, until_done, run.shape.workers, self.limit.used)
 
     def _with_site_file(self, record: RequeueRecord, run: RunSpec) -> RequeueRecord:
-        """Add the nodes on which any job has found a bad GPU (docs/bad-nodes.md)."""
+        """Add the nodes on which any job has found a bad GPU (docs/on-call.md)."""
         listed = {}
         if path := find_file(run.health.bad_nodes_file):
             with suppress(OSError, LimitExceeded):

@@ -18,7 +18,7 @@ MARGIN_SECONDS = 30.0
 MIN_NOTICE_SECONDS = 120.0
 UNKNOWN = (
     "The time limit is unknown, so the job saves before it only on a signal. Export "
-    f"{END_TIME} in the batch script ({MANUAL}/slurm-reference.md#the-batch-script)."
+    f"{END_TIME} in the batch script ({MANUAL}/slurm.md#the-batch-script)."
 )
 
 

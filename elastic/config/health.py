@@ -63,7 +63,7 @@ class HealthConfig(Settings):
     """Lower bound of the hang timeout, in seconds. Each phase of a step, such as the forward pass,
     may always take this long, not counting waits for other workers. All workers may also wait for
     each other this long before the wait is aborted. A rank that reads data, writes files or
-    compiles gets longer (docs/hardware.md)."""
+    compiles gets longer (docs/recovery.md)."""
     progress_factor: float = Field(default=5.0, ge=1, le=1000)
     """Multiplier of the hang timeout. Each phase of a step may take this many times its longest
     recent duration. A wait for other workers within the phase may take this many times its longest
@@ -73,10 +73,10 @@ class HealthConfig(Settings):
     """Hang timeout, in seconds, for a phase whose duration has not been measured yet. It applies
     during each reconfiguration and the first step after it, to saves, and to kernel compilation. It
     also applies to the start, the first two steps, the first evaluation and CUDA graph capture, but
-    a collective still ends at its own timeout (docs/hardware.md)."""
+    a collective still ends at its own timeout (docs/recovery.md)."""
     data_timeout_seconds: Seconds = 600.0
     """Seconds that a rank may wait for its data loader. It is killed after this time plus
-    health.progress_floor_seconds, unless a file system hangs (docs/hardware.md)."""
+    health.progress_floor_seconds, unless a file system hangs (docs/recovery.md)."""
     spawn_attempts: int = Field(default=3, ge=1, le=1000)
     """Number of consecutive worker processes that may fail to start on a GPU before the job stops
     waiting for it. The GPU is then tried again after pauses that double from 2 s to 10 minutes."""
@@ -156,10 +156,10 @@ class HealthConfig(Settings):
     """Seconds that a hardware reading may take before the driver counts as unresponsive. Other
     probes continue in the meantime."""
     policy: Text | None = None
-    """File whose rows override the built-in rules for hardware errors (docs/hardware.md). The file
+    """File whose rows override the built-in rules for hardware errors (docs/recovery.md). The file
     must exist on every node. An unknown name or severity is rejected before the job starts."""
     bad_nodes_file: Text | None = None
-    """File in which jobs record the nodes whose hardware failed (docs/bad-nodes.md). Later jobs
+    """File in which jobs record the nodes whose hardware failed (docs/on-call.md). Later jobs
     keep these nodes as spares. If null, the variable EVERSTEP_BAD_NODES may name the file."""
     extra_checks: tuple[Text, ...] = ()
     """Your own node health checks, each as `package.module:callable`. The module must exist on

@@ -1,6 +1,6 @@
 """Where the installed package has the manual, so that a message can name a page by its path.
 
-Text that is also published, such as a command's help, says docs/PAGE.md and ends with `WHERE`.
+Text that is also published, such as a command's help, names a page in docs/ and ends with `WHERE`.
 """
 
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The file in which a site's jobs remember their bad nodes (docs/bad-nodes.md).
+"""The file in which a site's jobs remember their bad nodes (docs/on-call.md).
 
 It has a line for each failure, and is only ever appended to, so that jobs never undo each other's
 changes or a person's.

@@ -1,4 +1,4 @@
-"""Throughput and MFU, defined once for everything that shows them (docs/throughput.md).
+"""Throughput and MFU, defined once for everything that shows them (docs/monitoring.md).
 
 Per-GPU rates divide by all GPUs of the job's current size, including lost ones. Those are still
 paid for, so a failure must lower the rates. Spares do not count.

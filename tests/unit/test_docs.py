@@ -16,6 +16,7 @@ from docs.reference.pages import PAGES, generate
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
     *sorted(ROOT.glob("*.md")),
+    ROOT / "tests/README.md",
     ROOT / "tests/emulator/README.md",
     ROOT / "tests/stub_gpus/README.md",
     *sorted((ROOT / "docs").rglob("*.md")),

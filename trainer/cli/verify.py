@@ -80,7 +80,7 @@ def verify(
     A job that is not deterministic still fails if its state is not restored bit for bit, or if its
     metrics leave the tolerances and differ ten times as much as between the two torchrun jobs.
 
-    It only reads `--load`, and never writes to `--save`, TensorBoard or W&B (docs/verify.md). It
+    It only reads `--load`, and never writes to `--save`, TensorBoard or W&B (docs/install.md). It
     saves synchronously, and ignores the `--exit-*` limits. If the script does not use Megatron's
     flags, write `@SCRATCH@` in place of its checkpoint directory. Such a script must save within
     six iterations and resume when it starts again, and its real job needs `--max-restarts`.

@@ -70,8 +70,8 @@ def export(
     optimizer: Annotated[
         bool,
         typer.Option(
-            help="Not needed. The export of an earlier release's run (docs/migration.md) always "
-            "has the optimizer's state, and no other export has it."
+            help="Not needed. The export of an earlier release's run (docs/run-directory.md) "
+            "always has the optimizer's state, and no other export has it."
         ),
     ] = False,
     base: Annotated[
@@ -176,7 +176,7 @@ def _refuse_frozen(where: str, step: int | None, then: str) -> NoReturn:
     chosen = "" if step is None else f" --step {step}"
     refuse(
         f"{where} was saved by everstep's own training loop, and must be converted first "
-        f"({MANUAL}/migration.md):\n"
+        f"({MANUAL}/run-directory.md#migrate-a-run-of-the-frozen-loop):\n"
         f"  everstep checkpoint export {quote(where)} OUT --to torch_dist{chosen}\n"
         f"  everstep {then}"
     )

@@ -1,6 +1,6 @@
 """Reads the job files and the config.yaml that earlier releases wrote.
 
-Up to 0.9, everstep also had a training loop of its own, the frozen loop (docs/migration.md).
+Up to 0.9, everstep also had a training loop of its own, the frozen loop (docs/run-directory.md).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def needs_migration(subject: str, run: object = "RUN") -> str:
     """Return the refusal of what only the frozen loop could train. `subject` is a clause."""
     return (
         f"{subject}, but everstep no longer has a training loop of its own. To continue a run in "
-        f"Megatron ({MANUAL}/migration.md):\n"
+        f"Megatron ({MANUAL}/run-directory.md#migrate-a-run-of-the-frozen-loop):\n"
         f"  everstep checkpoint export {shlex.quote(str(run))} OUT --to torch_dist\n"
         "  everstep megatron pretrain_gpt.py YOUR_FLAGS $(cat OUT/megatron_flags.txt) --load OUT "
         "--save NEW"

@@ -197,7 +197,7 @@ class ModuleConfig(Settings):
 
 
 class MegatronConfig(Settings):
-    """How a job is protected (docs/fewer-replicas.md).
+    """How a job is protected (docs/reduced-tp.md).
 
     You may set those up to `network_gbps`. `everstep megatron` derives the others from the script.
     """
@@ -217,11 +217,11 @@ class MegatronConfig(Settings):
     their name once they are complete. If several match and none is complete, the command does not
     start. A restart that finds none warns, and runs the command unchanged."""
     recovery: Literal["auto", "restart"] = "auto"
-    """What happens to healthy ranks in a recovery (docs/in-place.md). With `auto`, they keep their
+    """What happens to healthy ranks in a recovery (docs/recovery.md). With `auto`, they keep their
     processes, compiled kernels and intact communicators where they can, and spares warm up. With
     `restart`, every rank gets a new process."""
     warm_up: Literal["model", "imports", "script"] = "model"
-    """How a process warms up before it joins the job (docs/in-place.md). With `model`, it builds
+    """How a process warms up before it joins the job (docs/recovery.md). With `model`, it builds
     the job's model from Megatron's flags and runs one iteration, without any of your code. With
     `imports`, it only loads the script's libraries. With `script`, it runs your script for one
     iteration, and so do the ranks when a job starts, so that pipeline stages compile side by side.

@@ -86,7 +86,7 @@ def _check_comment(comment: str) -> None:
 
 
 class ScriptConfig(Settings):
-    """The training script, as `everstep megatron --dry-run` writes it (docs/configuration.md)."""
+    """The training script, as `everstep megatron --dry-run` writes it (docs/torchrun.md)."""
 
     path: Text
     """The script's Python file or, with script.is_program, the program. The path must be the same

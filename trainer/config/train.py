@@ -17,7 +17,7 @@ class ModelConfig(Settings):
 
     peak_flops: float | None = Field(default=None, ge=1e6, le=1e18)
     """Dense peak FLOP/s of one GPU in the job's precision, from which MFU is computed. If null, the
-    value is looked up by the GPU's name (docs/throughput.md), and unknown GPUs report no MFU.
+    value is looked up by the GPU's name (docs/monitoring.md), and unknown GPUs report no MFU.
     An FP8 or FP4 job is measured against that precision's peak. Data sheets often quote the sparse
     peak, which is twice the dense one.
 

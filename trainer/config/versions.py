@@ -79,7 +79,8 @@ def untested_megatron() -> str | None:
         return None
     return (
         f"megatron-core {found} is newer than {NEWEST_MEGATRON}, the newest that this everstep was "
-        f"tested with. Check your command with `everstep verify` ({MANUAL}/verify.md)."
+        "tested with. Check your command with `everstep verify` "
+        f"({MANUAL}/install.md#verify-your-script)."
     )
 
 

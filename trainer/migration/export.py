@@ -99,7 +99,8 @@ def export(where: str | Path, out: Path, step: int | None = None) -> None:
             notes = [
                 f"WARNING: Megatron-LM cannot load this model, because {why_not}. Its tensors keep "
                 "their own names, under which torch.distributed.checkpoint reads them. Only "
-                f"everstep 0.9.0 can export it --to hf ({MANUAL}/migration.md)."
+                "everstep 0.9.0 can export it --to hf "
+                f"({MANUAL}/run-directory.md#migrate-a-run-of-the-frozen-loop)."
             ]
         else:
             # Only Megatron Bridge's models have a seq_length, among many fields without flags.

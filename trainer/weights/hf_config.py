@@ -111,11 +111,14 @@ def hf_config(
             if not unlike[kind]:
                 return config
     if not unlike:
-        raise ValueError(f"No config.json can describe the model (see {MANUAL}/families.md).")
+        raise ValueError(
+            f"No config.json can describe the model (see {MANUAL}/hugging-face.md#model-families)."
+        )
     nearest = min(unlike, key=lambda kind: len(unlike[kind]))
     raise ValueError(
-        f"The model matches no family that --to hf can export (see {MANUAL}/families.md). The "
-        f"closest is {nearest}, but the model has {', and '.join(unlike[nearest])}."
+        "The model matches no family that --to hf can export (see "
+        f"{MANUAL}/hugging-face.md#model-families). The closest is {nearest}, but the model has "
+        f"{', and '.join(unlike[nearest])}."
     )
 
 

@@ -75,8 +75,8 @@ def hf_config_of(settings: Mapping[str, Any], vocabulary: int) -> dict[str, Any]
     if own:
         listed = ", and ".join(f"{name} {settings[name]}" for name in own)
         raise ValueError(
-            f"The model matches no family that --to hf can export (see {MANUAL}/families.md), "
-            f"because it has {listed}."
+            "The model matches no family that --to hf can export (see "
+            f"{MANUAL}/hugging-face.md#model-families), because it has {listed}."
         )
     length = settings.get("max_position_embeddings") or settings["seq_length"]
     return hf_config({**settings, "vocab_size": vocabulary}, length)

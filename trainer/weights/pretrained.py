@@ -73,8 +73,9 @@ def _fields(model: str, config: dict[str, Any]) -> Ours:
     if (kind := family_of(config)) not in FAMILIES:
         raise ValueError(
             f"{model} cannot be exported for Megatron-LM, because everstep does not know the "
-            f"model_type {shown(kind)}. Choose one of the families in {MANUAL}/families.md, or "
-            f"import it with Megatron Bridge ({MANUAL}/fine-tuning.md)."
+            f"model_type {shown(kind)}. Choose one of the families in "
+            f"{MANUAL}/hugging-face.md#model-families, or import it with Megatron Bridge "
+            f"({MANUAL}/workloads.md#megatron-bridge-lora-and-distillation)."
         )
     try:
         return fields_of(config)

@@ -541,14 +541,16 @@ class Row(NamedTuple):
 
 TABLE: Final = (
     Row(
-        "A [recovery in place](in-place.md) failed, or a rank hung while it aborted NCCL.",
+        "A [recovery in place](recovery.md#recovery-in-place) failed, or a rank hung while it "
+        "aborted NCCL.",
         f"Give all ranks new processes for one recovery, next time for {GROWTH}, and so on up to "
         f"{MAX_RECOVERIES}. The first such hang replaces only that rank. Neither counts as a "
         "repeated error.",
         _use_new_processes,
     ),
     Row(
-        "The job failed while it was trying an [update](updates.md).",
+        "The job failed while it was trying an "
+        "[update](resume.md#change-flags-or-code-while-the-job-runs).",
         "Go back to the old command, and forget the failure.",
         _revert_update,
     ),
@@ -572,7 +574,7 @@ TABLE: Final = (
     ),
     Row(
         "The script ignores `RANK` or `WORLD_SIZE`, or its "
-        "[inputs were edited](updates.md#edits-without-an-update) and cannot be put back.",
+        "[inputs were edited](resume.md#edits-without-an-update) and cannot be put back.",
         "Save and halt.",
         _halt_if_refused,
     ),
@@ -582,7 +584,8 @@ TABLE: Final = (
         _halt_at_limit,
     ),
     Row(
-        "The job was [resized](scaling.md), and failed before it committed an iteration.",
+        "The job was [resized](resume.md#scale-up-or-down), and failed before it committed an "
+        "iteration.",
         f"After {SIZE_ATTEMPTS} attempts, go back to the old size, and forget the failures.",
         _revert_size,
     ),
@@ -592,8 +595,8 @@ TABLE: Final = (
         _avoid_bug,
     ),
     Row(
-        "The [pair test](recovery.md#a-link-is-broken) has found bad nodes, and the job can "
-        "train without them.",
+        "The [pair test](recovery.md#hangs-stragglers-and-broken-links) has found bad nodes, and "
+        "the job can train without them.",
         "Continue without them.",
         _leave_bad_nodes,
     ),
@@ -604,7 +607,8 @@ TABLE: Final = (
         _halt_for_setup,
     ),
     Row(
-        "A shrunken pipeline ran out of memory with [larger microbatch groups](fewer-replicas.md).",
+        "A shrunken pipeline ran out of memory with [larger microbatch "
+        "groups](reduced-tp.md#fewer-replicas).",
         "Keep the script's group size for a day.",
         _ban_microbatch_group,
     ),
@@ -633,7 +637,7 @@ TABLE: Final = (
         _ban_gpus,
     ),
     Row(
-        "The ranks failed to [load a snapshot](recovery.md#a-snapshot-does-not-load) "
+        "The ranks failed to [load a snapshot](recovery.md#storage-fails) "
         f"{LOAD_ATTEMPTS} times, or twice with the same exception or crash, and no outage "
         "explains it.",
         "Set it aside, and load the newest checkpoint. Without one, halt after `--max-restarts` "
@@ -643,7 +647,7 @@ TABLE: Final = (
     Row(
         "The run has trained, hangs or lost connections keep coming back, and the pair test passes "
         "or cannot run.",
-        "Train [without the suspects in turn](recovery.md#a-link-fails-now-and-then).",
+        "Train [without the suspects in turn](recovery.md#hangs-stragglers-and-broken-links).",
         _try_without_nodes,
     ),
     Row(

@@ -34,16 +34,16 @@ NOT_RUN = {
     r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
     r"everstep (controller|agent|stop|drain|profile)": "needs an etcd, or a running job",
     r"python -m deploy": "needs a checkout: tests/e2e/monitoring checks the rules",
-    r"everstep rollback": "needs a running job: tests/megatron",
+    r"everstep (rollback|checkpoint save)": "needs a running job: tests/megatron",
     r".*(hf:HuggingFaceTB|data/chat)": "needs the Hub; the tests of the examples do the same",
     r"(srun .*)?everstep health": "depends on the devices of the host",
 }
 WHOLE = (
     "README.md",
-    "checkpoints.md",
-    "faults.md",
+    "failures.md",
     "monitoring.md",
     "multi-node.md",
+    "on-call.md",
     "resume.md",
 )
 """All blocks of these pages are checked, and not only the first."""

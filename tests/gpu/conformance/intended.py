@@ -36,7 +36,7 @@ def own_files(it):
 
 def more_is_saved(it):
     """**Fewer iterations are lost.** A recovery continues from memory, and a job that is stopped or
-    gives up [saves first](resume.md#saving-when-a-job-ends), so it has one more checkpoint and
+    gives up [saves first](resume.md#stop-a-job), so it has one more checkpoint and
     resumes from there."""
     is_at_a_stop = it.number in it.saved_at_stops
     if it.kind == "checkpoint":
@@ -95,8 +95,9 @@ def _is_of_further_iterations(it):
 
 
 def fewer_gpus(it):
-    """**A job [continues without a lost GPU](fewer-replicas.md)**, on the same samples. Rounding
-    and dropout may then differ, its checkpoints have fewer files, and fewer ranks end it."""
+    """**A job [continues without a lost GPU](reduced-tp.md#fewer-replicas)**, on the same samples.
+    Rounding and dropout may then differ, its checkpoints have fewer files, and fewer ranks end
+    it."""
     if it.kind == "handler":
         is_of_lost_rank = it.name.endswith(f" on rank {it.scenario.ranks - 1}")
         return it.start.loses_a_gpu and is_of_lost_rank and it.ours is None
@@ -116,7 +117,7 @@ def curves_are_trimmed(it):
 
 
 def sigterm_saves_first(it):
-    """**After SIGTERM, the running iteration is [saved](resume.md#saving-when-a-job-ends) first**,
+    """**After SIGTERM, the running iteration is [saved](resume.md#stop-a-job) first**,
     or a later one if iterations are short. everstep then passes the signal on to the script's own
     handler, which gets one more iteration to act if all ranks have one. everstep waits for a
     save, but only 10 s for an iteration."""
@@ -169,7 +170,7 @@ def exit_code_18(it):
 
 def exit_codes_of_failures(it):
     """**A job that fails exits with 2 if it cannot start, or else with 3**, where torchrun exits
-    with 1. It [may try more often](recovery.md#when-a-failure-repeats) before that."""
+    with 1. It [may try more often](decisions.md#when-a-failure-repeats) before that."""
     return it.kind == "exit code" and it.theirs == 1 and it.ours in (2, 3) and it.start.fails
 
 
@@ -203,20 +204,21 @@ def newer_state_moves_aside(it):
 
 
 def edits_wait(_):
-    """**A recovery adopts no edits** of the code, flags or data sets. They take effect at the next
-    start or [update](updates.md)."""
+    """**A recovery keeps the job's code, flags and data blend**, with
+    [a few exceptions](resume.md#edits-without-an-update). Edits take effect at the next start or
+    [update](resume.md#change-flags-or-code-while-the-job-runs)."""
 
 
 def refusals(_):
     """**A job that would do harm is refused**, with the remedy: one that would
-    [overwrite another run's checkpoints, or has lost its own](resume.md#what-a-run-resumes-from),
-    or whose script ignores `RANK` and `WORLD_SIZE`."""
+    [overwrite another run's checkpoints, or has lost its
+    own](decisions.md#what-a-run-resumes-from), or whose script ignores `RANK` and `WORLD_SIZE`."""
 
 
 def more_starts(it):
     """**The script starts more often.** It is [read](torchrun.md#how-everstep-reads-a-script)
     before the job starts. It starts again to [rerun a NaN](numerics.md#a-nan-that-remains), to
-    [save after a failure](resume.md#saving-when-a-job-ends), and at once if it
+    [save after a failure](resume.md#stop-a-job), and at once if it
     [sets a variable for each rank](forks.md#patching-megatron) before it imports Megatron.
     `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
     return it.number > 1 and it.kind == "handler" and it.name.startswith("the preparation")

@@ -31,7 +31,7 @@ from everstep.trainer.config.run import RunConfig
 
 LOOK_SECONDS = 5.0
 WITH_THE_OPTION = (
-    f"With --slurm and the batch script of {MANUAL}/slurm-reference.md, this job would also "
+    f"With --slurm and the batch script of {MANUAL}/slurm.md#the-batch-script, this job would also "
     "requeue itself, replace lost or broken nodes, and leave those that Slurm drains."
 )
 

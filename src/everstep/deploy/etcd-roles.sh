@@ -1,0 +1,1 @@
+../../../deploy/etcd-roles.sh
