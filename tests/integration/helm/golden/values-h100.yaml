@@ -29,7 +29,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: dc73cb19b0c5da33f971190141eccae9f6ae61ab568df3cc2d33f29fe4f8c3c8
+    everstep/pods: 7d141f5bd09017e5453733794f9e6a82284355599a835172178bc5f5f44dd6fe
 spec:
   replicatedJobs:
     - name: nodes
@@ -674,7 +674,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-09de05de
+  name: run1-upgrade-de6439ab
   labels:
     helm.sh/chart: everstep-0.10.0
     app.kubernetes.io/version: "0.10.0"
@@ -717,7 +717,7 @@ spec:
         - --image=$(EVERSTEP_IMAGE)
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        - --checksum=d1be2310edbf4f578d4918c582cc9076cdde693f8a11bb02e6d47359e67a885e
+        - --checksum=17b6a8675845cec26eb57264865c766e25f648672282d00b8232edc88ea8d6ad
         command:
         - everstep
         - upgrade

@@ -439,7 +439,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable.
-  name: run1-etcd-setup-9d4b4953
+  name: run1-etcd-setup-8ad22cd8
   labels:
     helm.sh/chart: everstep-0.10.0
     app.kubernetes.io/version: "0.10.0"
@@ -1084,7 +1084,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-eb59ab60
+  name: run1-upgrade-7ec80f92
   labels:
     helm.sh/chart: everstep-0.10.0
     app.kubernetes.io/version: "0.10.0"
@@ -1128,7 +1128,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=7055685d0200a0ec5bfdf06cd1442df65a6655a5b89a2995c1edd484d408ff78
+        - --checksum=c0bc1b7d4fb0bb83a9f6ff0408c9a0deaf0a2993a93856970859b7d7c1181268
         command:
         - everstep
         - upgrade

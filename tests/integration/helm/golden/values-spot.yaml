@@ -30,7 +30,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: fb5c9003808868b8d5e4ddb63a58741ddfc070a033c6a126648708bbc74f9bdf
+    everstep/pods: d28d18f98ba369b7324cb003353be9ed1efb06b012edfd3a3c80785fa283dcf7
 spec:
   completionMode: Indexed
   completions: 17
@@ -431,7 +431,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable.
-  name: run1-etcd-setup-9d4b4953
+  name: run1-etcd-setup-8ad22cd8
   labels:
     helm.sh/chart: everstep-0.10.0
     app.kubernetes.io/version: "0.10.0"
@@ -1106,7 +1106,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-7322bd5f
+  name: run1-upgrade-1c1957f3
   labels:
     helm.sh/chart: everstep-0.10.0
     app.kubernetes.io/version: "0.10.0"
@@ -1149,7 +1149,7 @@ spec:
         - --image=$(EVERSTEP_IMAGE)
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        - --checksum=67ba7859a2009169c86943b0aba0c4987ae82911d06ecac22bdd9312cc4becdf
+        - --checksum=79be0e0f046c74998de14ba3a1f93eadda70973b23721706a825fdbcf5c61286
         command:
         - everstep
         - upgrade

@@ -31,7 +31,7 @@ def test_by_default_only_the_common_settings_are_described() -> None:
     described = [line.partition(":")[0] for line in output().splitlines() if line[:1].isalpha()]
     assert len(described) == 15 and {"notify.command", "cluster.spare_devices"} < {*described}
     assert "everstep config --all" in describe_common(80)
-    assert "health.lease_seconds" not in describe_common(80)
+    assert "health.heartbeat_seconds" not in describe_common(80)
 
 
 def test_grep_finds_the_name_of_any_setting_without_all() -> None:
