@@ -27,6 +27,7 @@ from everstep.trainer.cli.logs import logs
 from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import (
     JOB_COMMANDS,
+    RUN_OR_SAVE,
     TORCHRUN,
     ExistingRun,
     Loop,
@@ -104,10 +105,15 @@ app.command(**_LIKE_TORCHRUN)(verify)
 
 @app.command()
 def compare(
-    run_a: ExistingRun,
-    run_b: Annotated[
+    run_a: Annotated[
         Path,
-        typer.Argument(callback=find_run, help="The directory of another run of the same job."),
+        typer.Argument(
+            callback=find_run,
+            help=f"{RUN_OR_SAVE}, a file with Megatron's output, or a TensorBoard folder.",
+        ),
+    ],
+    run_b: Annotated[
+        Path, typer.Argument(callback=find_run, help="Any of these, of another run of the job.")
     ],
     tolerance: Annotated[
         float,
@@ -118,6 +124,12 @@ def compare(
 
     A run that started from a checkpoint is compared from its first step.
 
+    Either side may be torchrun's log, which must have the last rank's output, or a TensorBoard
+    folder. The losses and the numbers of consumed samples are then compared where both sides have
+    them, and a row says what that leaves out. A log has seven digits, and means over
+    --log-interval iterations, so the other side is averaged and rounded likewise. Of iterations
+    that a restart has repeated, the last counts.
+
     With train.batch_tolerance, the runs' batches can differ in size. Each step is then compared
     with the other run's step that trained on the sample in the middle of its batch, and the samples
     are checked for gaps. Different batches need a larger `--tolerance`.
@@ -125,10 +137,11 @@ def compare(
     The exit code is 1 if losses differ by more than `--tolerance`, or if the samples or the numbers
     of steps differ.
     """
-    from everstep.trainer.views.compare import compare_runs, render
+    from everstep.trainer.views.compare import compare as compare_paths
+    from everstep.trainer.views.compare import render
 
     with refusing(ValueError):
-        comparison = compare_runs(run_a, run_b, tolerance)
+        comparison = compare_paths(run_a, run_b, tolerance)
     console().print(render(comparison))
     raise typer.Exit(ExitCode.COMPLETED if comparison.equal else ExitCode.DIFFERENT)
 
@@ -140,7 +153,9 @@ def report(
     compare: Annotated[
         Path | None,
         typer.Option(
-            callback=find_run, help="The directory of another run of the job, to add to the charts."
+            callback=find_run,
+            help="Another run of the job, to add to the charts: its directory, or for the loss "
+            "also a file with Megatron's output or a TensorBoard folder.",
         ),
     ] = None,
 ) -> None:

@@ -23,7 +23,7 @@ GROUPS: Final = {
         "status": "Show a job's state, or what many runs have lost, and where.",
         "logs": "Print Megatron's log across recoveries, or the last error.",
         "report": "Write an HTML report of loss, goodput and failures.",
-        "compare": "Compare the losses and samples of two runs.",
+        "compare": "Compare the losses of two runs, logs or TensorBoard folders.",
         "profile": "Record a torch profiler trace of the next iterations.",
     },
     "Change a running job": {

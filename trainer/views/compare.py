@@ -16,14 +16,18 @@ A run may start from a checkpoint of any iteration, and is compared from its fir
 
 steps.jsonl has each step once, even after a rollback, so a file that repeats a step is damaged. A
 run without committed steps is rejected, so that it is never called equal without evidence.
+
+Megatron's log and TensorBoard have less (`trainer.views.curves`). If a side is one of these, the
+iterations that both have are compared, and the result says what that leaves out.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -32,10 +36,14 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.config.differences import differing
+from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
+from everstep.elastic.run_files.lines import DamagedFile, parse
 from everstep.elastic.run_files.redaction import secrets_of_config, without_secrets
-from everstep.health.formatting import step_name
+from everstep.health.formatting import counted, step_name
+from everstep.trainer.views.curves.curve import UNNAMED, Curve
+from everstep.trainer.views.curves.means import Loss, difference_at, loss_difference
+from everstep.trainer.views.curves.sources import Step, is_run, read_curve, read_steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +78,9 @@ class Comparison:
     """The first step whose batch starts at a different sample or has a different size."""
     from_step: int | None = None
     """The first step of the run that started later, if earlier steps were not compared."""
+    compared: str = ""
+    """What was compared, if a side is a log or TensorBoard. These have no outcome or settings."""
+    not_compared: tuple[str, ...] = ()
 
     @property
     def equal(self) -> bool:
@@ -83,18 +94,16 @@ class Comparison:
         return all(step is None for step in differences)
 
 
-class _Step(msgspec.Struct, frozen=True):
-    """The compared fields of a line of steps.jsonl. Null stands for NaN, which JSON lacks."""
-
-    step: int
-    loss: int | float | None
-    sample_digest: str | int
-    samples: int | None = None
-    first_sample: int | None = None
-
-
 class _Summary(msgspec.Struct, frozen=True):
     outcome: str
+
+
+def compare(a: Path, b: Path, tolerance: float) -> Comparison:
+    """Compare two runs, logs or TensorBoard folders. Raises ValueError if that is impossible."""
+    if is_run(a) and is_run(b):
+        return compare_runs(a, b, tolerance)
+    _check(tolerance)
+    return compare_curves(read_curve(a), read_curve(b), tolerance)
 
 
 def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
@@ -103,10 +112,9 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     Raises DamagedFile if a file is missing, is damaged or has no committed step. Raises ValueError
     if the tolerance is negative or NaN.
     """
-    if not tolerance >= 0:
-        raise ValueError(f"The tolerance is {tolerance}, but it must be a number of at least 0.")
-    steps_a = _read_steps(a / "steps.jsonl")
-    steps_b = _read_steps(b / "steps.jsonl")
+    _check(tolerance)
+    steps_a = read_steps(a / "steps.jsonl")
+    steps_b = read_steps(b / "steps.jsonl")
     config_a = read_config(a)
     config_b = read_config(b)
     common = sorted(steps_a.keys() & steps_b.keys())
@@ -127,19 +135,13 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
             and _follows(spans_b, step)
             for step, same in same_samples.items()
         }
-    losses = {step: _loss_difference(x.loss, y.loss) for step, (x, y) in pairs.items()}
-    finite = {step: value for step, value in losses.items() if not math.isnan(value)}
-    # max keeps the first of equal values, and the steps are in order.
-    worst = max(finite, key=finite.__getitem__, default=None)
+    losses = {step: loss_difference(x.loss, y.loss) for step, (x, y) in pairs.items()}
     return Comparison(
         tolerance=tolerance,
         steps_a=len(steps_a),
         steps_b=len(steps_b),
         first_missing_step=min(missing, default=None),
-        max_loss_difference=0.0 if worst is None else finite[worst],
-        max_loss_step=worst,
-        first_loss_step=_first({step: value <= tolerance for step, value in finite.items()}),
-        first_nan_step=_first({step: not math.isnan(value) for step, value in losses.items()}),
+        **_loss_fields(losses, tolerance),
         first_sample_step=_first(same_samples),
         outcome_a=_read_outcome(a / "summary.json"),
         outcome_b=_read_outcome(b / "summary.json"),
@@ -149,7 +151,122 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     )
 
 
-def _spans(run: Path, steps: Mapping[int, _Step], config: Any) -> dict[int, range]:
+def compare_curves(a: Curve, b: Curve, tolerance: float) -> Comparison:
+    """Compare the iterations that two curves share. Raises ValueError if there is nothing to."""
+    common = [iteration for iteration in a.readings if iteration in b.readings]
+    pairs = _loss_pairs(a, b)
+    losses: dict[int, float] = {}
+    for before, iteration in pairwise([0, *common]):
+        found = (difference_at(x, y, iteration, before + 1) for x, y in pairs)
+        if known := [difference for difference in found if difference is not None]:
+            losses[iteration - 1] = max(known, key=lambda it: (math.isnan(it), it))
+    if not losses:
+        raise ValueError(_why_incomparable(a, b, has_common=bool(common)))
+    counts = {it - 1: (a.readings[it].consumed, b.readings[it].consumed) for it in common}
+    same_samples = {step: x == y for step, (x, y) in counts.items() if None not in (x, y)}
+    ends = max(a.readings), max(b.readings)
+    # A curve has its last reading up to an interval before the end of its job.
+    due = min(end + curve.interval for end, curve in zip(ends, (a, b), strict=True))
+    starts = min(a.readings), min(b.readings)
+    names = ", ".join(x.name or y.name for x, y in pairs)
+    precision = ", to a log's 7 digits" if a.is_log or b.is_log else ""
+    interval = max(curve.interval if curve.is_log else 1 for curve in (a, b))
+    precision += f" and as means of {interval} iterations" if interval > 1 else ""
+    return Comparison(
+        tolerance=tolerance,
+        steps_a=ends[0],
+        steps_b=ends[1],
+        first_missing_step=due - 1 if due <= max(ends) else None,
+        **_loss_fields(losses, tolerance),
+        first_sample_step=_first(same_samples),
+        outcome_a="",
+        outcome_b="",
+        settings=None,
+        from_step=common[0] - 1
+        if max(starts) - min(starts) >= max(a.interval, b.interval)
+        else None,
+        compared=f"{names} at {counted(len(losses), 'iteration')}{precision}",
+        not_compared=(
+            *_iterations_left_out(a, b, common, losses),
+            *_losses_left_out(a, b, pairs),
+            "which samples were used, beyond their number" if same_samples else "the samples",
+            "the settings and the outcome",
+        ),
+    )
+
+
+def _loss_pairs(a: Curve, b: Curve) -> list[tuple[Loss, Loss]]:
+    """Pair the losses by name. That of a run's main loss follows from the other curve."""
+    names = [(name, name) for name in a.names if name in b.names]
+    for run, other in (a, b), (b, a):
+        rest = [name for name in (other.main, *other.names) if name not in run.names]
+        if UNNAMED in run.names and rest:
+            names.insert(0, (UNNAMED, rest[0]) if run is a else (rest[0], UNNAMED))
+    if not names:
+        raise ValueError(
+            f"One side has the losses {', '.join(few(a.names))} and the other "
+            f"{', '.join(few(b.names))}, so there is nothing to compare."
+        )
+    return [(Loss(a, ours), Loss(b, theirs)) for ours, theirs in names]
+
+
+def _why_incomparable(a: Curve, b: Curve, *, has_common: bool) -> str:
+    ours, theirs = (
+        f"{min(it.readings)} to {max(it.readings)}, every {it.interval}" for it in (a, b)
+    )
+    sides = f"One side has the iterations {ours}, and the other {theirs}."
+    if not has_common:
+        return f"{sides} They share none, so there is nothing to compare."
+    return (
+        f"{sides} A log has means without the skipped iterations, and none of them can be computed "
+        "from the other side. Compare two logs, or two TensorBoard folders."
+    )
+
+
+def _iterations_left_out(
+    a: Curve, b: Curve, common: Sequence[int], losses: Mapping[int, float]
+) -> Iterator[str]:
+    if unknown := [str(iteration) for iteration in common if iteration - 1 not in losses]:
+        yield (
+            f"the loss at iteration {', '.join(few(unknown))} (only skipped iterations, a negative "
+            "loss, or a mean of iterations that one side lacks)"
+        )
+    interval = math.lcm(a.interval, b.interval)
+    gaps = ((x + 1, y - 1) for x, y in pairwise(common) if y - x > interval)
+    end = max(*a.readings, *b.readings)
+    lacking = [*gaps, *([(common[-1] + 1, end)] if end > common[-1] else [])]
+    if ranges := [f"{x}-{y}" if y > x else str(x) for x, y in lacking]:
+        noun = "iteration" if sum(y + 1 - x for x, y in lacking) == 1 else "iterations"
+        yield f"{noun} {', '.join(few(ranges))}, which only one side has"
+    if sparse := max((curve.interval for curve in (a, b) if not curve.is_log), default=1) - 1:
+        yield f"{sparse} of every {sparse + 1} iterations, which TensorBoard lacks"
+
+
+def _losses_left_out(a: Curve, b: Curve, pairs: Sequence[tuple[Loss, Loss]]) -> Iterator[str]:
+    paired = {UNNAMED, *(loss.name for pair in pairs for loss in pair)}
+    if names := [name for name in (*a.names, *b.names) if name not in paired]:
+        yield f"{', '.join(few(names))}, which only one side has"
+
+
+def _check(tolerance: float) -> None:
+    if not tolerance >= 0:
+        raise ValueError(f"The tolerance is {tolerance}, but it must be a number of at least 0.")
+
+
+def _loss_fields(losses: Mapping[int, float], tolerance: float) -> dict[str, Any]:
+    """Return the fields of a `Comparison` that follow from the difference at each step."""
+    finite = {step: value for step, value in losses.items() if not math.isnan(value)}
+    # max keeps the first of equal values, and the steps are in order.
+    worst = max(finite, key=finite.__getitem__, default=None)
+    return {
+        "max_loss_difference": 0.0 if worst is None else finite[worst],
+        "max_loss_step": worst,
+        "first_loss_step": _first({step: value <= tolerance for step, value in finite.items()}),
+        "first_nan_step": _first({step: not math.isnan(value) for step, value in losses.items()}),
+    }
+
+
+def _spans(run: Path, steps: Mapping[int, Step], config: Any) -> dict[int, range]:
     """Return the range of sample indices that each step consumed."""
     spans = {}
     end = 0
@@ -193,8 +310,10 @@ def render(found: Comparison) -> Table:
         counts += f", compared from {step_name(found.from_step)}, where one run began"
     if found.first_missing_step is not None:
         counts += f", only one run has {step_name(found.first_missing_step)}"
-    table.add_row("committed iterations", counts, "yes")
-    table.add_row("samples", _since(found.first_sample_step), "yes")
+    table.add_row("last iteration" if found.compared else "committed iterations", counts, "yes")
+    table.add_row(
+        "consumed samples" if found.compared else "samples", _since(found.first_sample_step), "yes"
+    )
     if found.first_batch_step is not None:
         paired = "so iterations are matched by their samples"
         table.add_row("batches", f"{_since(found.first_batch_step)}, {paired}", "no")
@@ -206,8 +325,13 @@ def render(found: Comparison) -> Table:
     if found.first_loss_step is not None:
         loss += f", first above {found.tolerance:.3g} at {step_name(found.first_loss_step)}"
     if found.first_nan_step is not None:
-        loss += f", NaN in only one run at {step_name(found.first_nan_step)}"
+        what = "NaN or a skipped update" if found.compared else "NaN"
+        loss += f", {what} in only one run at {step_name(found.first_nan_step)}"
     table.add_row("loss", loss, "yes")
+    if found.compared:
+        table.add_row("compared", Text(found.compared), "")
+        table.add_row("not compared", Text("\n".join(found.not_compared)), "")
+        return table
     table.add_row("outcome", f"{found.outcome_a} and {found.outcome_b}", "no")
     changed = "\n".join(f"{name}: {a} and {b}" for name, (a, b) in (found.settings or {}).items())
     settings = "a config.yaml is missing" if found.settings is None else changed or "the same"
@@ -229,32 +353,6 @@ def _since(step: int | None) -> str:
 def _first(agreement: Mapping[int, bool]) -> int | None:
     """Return the first step on which the runs disagree, or None."""
     return min((step for step, agrees in agreement.items() if not agrees), default=None)
-
-
-def _loss_difference(a: float | None, b: float | None) -> float:
-    """Return the absolute difference of two losses.
-
-    The result is 0 for two NaNs or equal infinities, and NaN if only one loss is NaN.
-    """
-    a, b = (math.nan if loss is None else loss for loss in (a, b))
-    if a == b or (math.isnan(a) and math.isnan(b)):
-        return 0.0
-    return abs(a - b)
-
-
-def _read_steps(path: Path) -> dict[int, _Step]:
-    steps: dict[int, _Step] = {}
-    try:
-        for number, taken in read_lines(path, _Step):
-            if taken.step in steps:
-                raise DamagedFile(f"{path}, line {number}: Step {taken.step} appears twice.")
-            steps[taken.step] = taken
-    except OSError as error:
-        raise DamagedFile(f"{path} cannot be read: {error}") from None
-    if not steps:
-        problem = "has no committed step" if path.exists() else "does not exist"
-        raise DamagedFile(f"{path} {problem}, so there is nothing to compare.")
-    return steps
 
 
 def _read_outcome(path: Path) -> str:

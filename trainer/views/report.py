@@ -48,6 +48,7 @@ from everstep.health.formatting import (
 )
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop, upgraded
 from everstep.trainer.views.charts import Band, LaunchSlots, Mark, Series, slot_chart, step_chart
+from everstep.trainer.views.curves.sources import is_run, read_curve
 from everstep.trainer.views.progress_text import (
     first_layout_of,
     guest_of,
@@ -207,11 +208,11 @@ class _Run:
 def report(run_dir: Path, other: Path | None = None) -> str:
     """Return the HTML report of the run in `run_dir`.
 
-    The curves of the run in `other` are drawn for comparison. Raises ValueError if a directory has
-    no run.
+    The curves of the run, log or TensorBoard folder `other` are drawn for comparison. Raises
+    ValueError if either has no run.
     """
     run = _read(run_dir)
-    beneath = _read(other) if other is not None else _Run()
+    beneath = _read_other(other) if other is not None else _Run()
     stats = run.stats
     status = status_now(stats, run_dir)
     incidents = stats.history.incidents
@@ -243,7 +244,11 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Loss", _wide(losses), f"{layout} {compared}".strip()),
         _section("Changes of flags and code", _table(("from iteration", "change"), (0,), changes)),
         _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies)),
-        _section("Throughput", _wide(rates), f"{_mean_speed(run)} {compared}"),
+        _section(
+            "Throughput",
+            _wide(rates),
+            f"{_mean_speed(run)} {compared if beneath.rates.steps else ''}",
+        ),
         _section("Time breakdown", _time(status), GOODPUT),
         _section("Ranks", _wide(ranks)),
         _section("Slowest GPUs", _table(("GPU", "relative compute time", ""), (1,), slowest)),
@@ -286,6 +291,18 @@ def _read(run_dir: Path) -> _Run:
         run.stats.add_batch(batch, now=float("inf"))
     run.launches[-1].ended_at = run.stats.last_at
     run.torn = reader.torn
+    return run
+
+
+def _read_other(path: Path) -> _Run:
+    if is_run(path):
+        return _read(path)
+    run = _Run()
+    curve = read_curve(path)
+    for iteration, reading in curve.readings.items():
+        # A log has 0 as the mean of iterations that were all skipped.
+        if (loss := reading.loss(curve.main)) or not reading.skipped:
+            run.losses.add(iteration, loss)
     return run
 
 

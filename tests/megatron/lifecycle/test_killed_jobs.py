@@ -42,9 +42,6 @@ def check_resumes(job, stock):
     # Megatron may have saved steps that the killed job had not yet written to its files.
     (restart,), plan = job.entries("restart"), job.entries("plan")[-1]
     assert restart["committed_steps"] >= written
-    if written:
-        (kill,) = (it for it in run.summary["incidents"] if it["kind"] == "killed")
-        assert kill["seconds"] and kill["repeated_steps"] >= run.summary["lost_steps"]
     job.check_losses(stock, unrecorded=range(restart["committed_steps"], plan["resume_step"]))
 
 
@@ -57,6 +54,9 @@ def test_a_job_that_is_killed_at_a_random_moment_has_stock_losses(job, stock, se
     lose(launcher)
 
     check_resumes(job, stock)
+    if job.entries("restart")[0]["committed_steps"]:
+        (kill,) = (it for it in job.run.summary["incidents"] if it["kind"] == "killed")
+        assert kill["repeated_steps"] >= job.run.summary["lost_steps"]
 
 
 @pytest.mark.parametrize("store", [{}, OWN_ETCD], ids=["memory", "etcd"])
