@@ -91,7 +91,7 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.job }} stopped before its last iteration",
         "The job cannot continue by itself." + FINAL_INCIDENT + FINAL_ADVICE,
         """
-        The job has given up, and stays down until you act. Find the cause in [the table of
+        The job has given up, and stays down until you act. Find the cause in [the list of
         causes](on-call.md#what-to-do), remove it, and [launch the job
         again](on-call.md#launch-a-job-again). `everstep logs RUN_DIR --error` prints the traceback.
         Slurm may requeue the job once by itself, so look at `squeue` first.
@@ -111,7 +111,7 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         """
         The job has not ended, but finishes no iterations.
 
-        - If an error repeats or the job waits for GPUs, follow [the table of
+        - If an error repeats or the job waits for GPUs, follow [the list of
           causes](on-call.md#what-to-do).
         - If it is `recovering` or still loading, see [EverstepRecoverySlow](#eversteprecoveryslow).
         - If it is `silent`, ask the scheduler whether it still runs, and launch it again if not. If
@@ -213,7 +213,7 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         description,
         """
         everstep [restarts the ranks](recovery.md#hangs-stragglers-and-broken-links) by itself, so
-        follow [the table of causes](on-call.md#what-to-do). If hangs move between hosts, suspect
+        follow [the list of causes](on-call.md#what-to-do). If hangs move between hosts, suspect
         the network (`everstep health check --network`) or the script, whose stacks are in the
         journal's `hang` event. """,
     )
@@ -226,7 +226,7 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         description,
         """
         This alert reports each incident a minute later, and ends after ten minutes even if the
-        hardware is still broken. Follow [the table of causes](on-call.md#what-to-do).
+        hardware is still broken. Follow [the list of causes](on-call.md#what-to-do).
         """,
     )
 
@@ -434,7 +434,8 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "The level of protection of {{ $labels.job }} has dropped",
         "The next failure will cost more. Run `everstep status -v` for the reason and the remedy.",
         """
-        `everstep status --verbose` says why the [level of protection](forks.md) has dropped, and
+        `everstep status --verbose` says why the [level of
+        protection](forks.md#levels-of-protection) has dropped, and
         gives the remedy. At the level `restarts`, save more often until you have fixed the cause.
         """,
     )
@@ -520,7 +521,7 @@ def _hardware(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.device }} is slow",
         "The GPU takes {{ $value }} times as long as its peers.",
         """
-        A GPU has been a [straggler](recovery.md#hardware-errors-xid-ecc-and-nvlink) for five
+        A GPU has been a [straggler](recovery.md#hangs-stragglers-and-broken-links) for five
         minutes. `everstep status` shows any hardware cause. Add a spare, and have the GPU
         inspected. """,
     )

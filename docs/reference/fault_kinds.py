@@ -10,8 +10,8 @@ INTRODUCTION = """
 # Fault kinds
 
 An injected fault has a `kind`, which says what happens, and may have a `phase`, which says when it
-happens. [Inject faults](failures.md#rehearse-a-failure) explains the faults file, `everstep inject`
-and `everstep chaos`.
+happens. [Rehearse a failure](failures.md#rehearse-a-failure) explains the faults file,
+`everstep inject` and `everstep chaos`.
 
 The arguments in the tables go into the fault's `args`. A fault of a worker process also accepts
 `run: 2`, which makes it fire when the process runs the iteration's passes for the second time,

@@ -35,8 +35,8 @@ INTRODUCTION = """
 # Metrics
 
 This page lists the Prometheus metrics that controllers and agents serve.
-[Monitor a job](monitoring.md) explains how to scrape them, and the [alert runbook](runbook.md)
-explains the alerts that use them.
+[On call](on-call.md#prometheus-and-grafana) explains how to scrape them, and the
+[alert runbook](runbook.md) explains the alerts that use them.
 
 Only the leading controller serves the job's metrics, and a standby controller serves only
 `everstep_leader`. After a change of leader, the counters continue from the files of the run. A

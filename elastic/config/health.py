@@ -121,13 +121,13 @@ class HealthConfig(Settings):
     Collectives are limited by `--distributed-timeout-minutes` instead."""
     max_restarts: int = Field(default=0, ge=0, le=1_000_000)
     """Number of restarts that any error gets before it may halt the job, which `--max-restarts`
-    sets. Many errors get more (docs/failures.md)."""
+    sets. Many errors get more (docs/decisions.md)."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)
     """Number of recoveries that a job may have after its start. One more halts it."""
     max_fruitless_recoveries: int = Field(default=20, ge=1, le=1_000_000)
     """Number of consecutive recoveries that may pass without completing (committing) a training
     step. One more halts the job, because the failure would most likely repeat. Errors of storage
-    and the network are first waited out (docs/failures.md)."""
+    and the network are first waited out (docs/decisions.md)."""
     flap_window_seconds: Seconds = 600.0
     """A GPU that fails again within this many seconds of its return, or of the end of its
     quarantine, is quarantined (kept out of the job for a while). If it stays healthy for this long,

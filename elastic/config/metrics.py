@@ -30,12 +30,13 @@ class MetricsConfig(Settings):
     """Address on which the metrics endpoints listen. Use 127.0.0.1 to accept only local
     connections."""
     cert: Path | None = None
-    """PEM file of the server certificate. If it is set, the metrics endpoints use TLS."""
+    """PEM file of the server certificate. If it is set, the metrics endpoints use TLS. You can
+    replace the file while the job runs."""
     key: Path | None = None
     """PEM file of the private key of metrics.cert."""
     client_ca: Path | None = None
     """PEM file of the certificate authority whose clients may read the metrics. If null, anyone may
-    read them."""
+    read them. A change of the file takes effect only after a restart."""
 
     @model_validator(mode="after")
     def _settings_fit_together(self) -> Self:
