@@ -123,9 +123,19 @@ class _Judge:
         return self._awaits_response or not is_over
 
     def _blame_for_end(self, turn: Turn) -> Blame | None:
-        if turn.cause in (Cause.FAILURES, Cause.QUEUE) and self._is_recovering(turn.at):
+        if turn.cause is Cause.FAILURES and self._is_recovering(turn.at):
+            return self.blame
+        # A job that has found a plan does not leave for lack of GPUs, but because its time is up.
+        if turn.cause is Cause.QUEUE and self._lacks_plan():
             return self.blame
         return Blame(turn.cause) if turn.cause else None
+
+    def _lacks_plan(self) -> bool:
+        """Return whether no plan has followed the latest failure of the incident with the blame."""
+        if self._awaits_response or self.blame is None or self.blame.incident is None:
+            return self._awaits_response
+        incident = self._incidents[self.blame.incident]
+        return incident.stopped_training and (incident.failed_at or 0.0) > self._last.at
 
     def _blame_for_plan(self, turn: Turn) -> Blame:
         if self.blame and self._awaits_response:

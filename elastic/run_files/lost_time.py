@@ -13,13 +13,16 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from everstep.elastic.run_files.blame import Blame, Stretch, stretches
-from everstep.elastic.run_files.incident import Incident
+from everstep.elastic.run_files.incident import KILLED, Incident
 from everstep.elastic.run_files.job_stats import HOUR, JobStats
 from everstep.elastic.run_files.timeline import Period
 from everstep.elastic.run_files.turns import Cause, Turn, TurnKind
+
+ABANDONED_SECONDS: Final = 24 * HOUR
+"""The time after which a run that has ended stops losing time, unless it is launched again."""
 
 
 class IncidentCost(NamedTuple):
@@ -43,6 +46,9 @@ def lost_time(stats: JobStats, since: float, now: float, *, is_silent: bool) -> 
     turns = list(stats.turns.all)
     incidents = stats.history.incidents
     if turns and is_silent:
+        # The journal has the kill only once the run is launched again.
+        kill = Incident(at=stats.last_at, kind=KILLED, cause="the job has stopped reporting")
+        incidents = [*incidents, kill]
         turns.append(Turn(stats.last_at, TurnKind.VANISH, Cause.FAILURES))
     lost = _by_blame(stats, turns, incidents, Period(since, now)) if turns else {}
     by_cause = dict.fromkeys(Cause, 0.0)
@@ -61,6 +67,8 @@ def _by_blame(
     stats: JobStats, turns: Sequence[Turn], incidents: Sequence[Incident], window: Period
 ) -> dict[Blame, float]:
     timeline = stats.time_breakdown.timeline
+    if turns[-1].kind is not TurnKind.PLAN:
+        window = Period(window.start, min(window.end, turns[-1].at + ABANDONED_SECONDS))
     pauses = stats.time_breakdown.pauses(window.end)
     ledger = _Ledger(list(stretches(turns, incidents, pauses)), window)
     for period in (*pauses, *_stops(turns, incidents, window.end)):

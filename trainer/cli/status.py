@@ -100,15 +100,18 @@ def status(
 
     - **failures**: recoveries, rollbacks that the job chose itself, and training without the
     failed GPUs, including the pause in which they return. After a halt or a kill, it also has the
-    time until the job trains again, or until now.
+    time until the job trains again.
 
-    - **queue**: the time from a time limit or a preemption until the job trains again, or until
-    now, and any iterations that were not saved. It also has the cost of nodes that the scheduler
-    has drained, added or not provided.
+    - **queue**: the time from a time limit or a preemption until the job trains again, and any
+    iterations that were not saved. It also has the cost of nodes that the scheduler has drained,
+    added or not provided.
 
     - **own changes**: `everstep update`, `rollback`, `scale` and `drain`, and the time from
     `everstep stop` or Ctrl-C until the job trains again, once it has been launched again. A size
     that you have asked for is no loss.
+
+    A run that has not come back may have been given up, so at most a day of its present wait
+    counts.
 
     Below come the hosts whose GPUs or nodes have failed, with their part of the failures. Hosts
     that fail together share the cost equally. Injected faults and incidents that point to no host

@@ -95,6 +95,28 @@ def test_a_failure_that_ends_the_launch_costs_the_time_until_the_next(run, outco
     assert by_host(run) == {"b": INTERRUPTED + 10 + 600 + START}
 
 
+def test_a_time_limit_just_after_a_recovery_is_not_charged_to_the_host(run):
+    run.fail(1).ready(1).recover().finish("saved").wait(6000).launch().train(3)
+    failures, queue, _ = lost(run).gpu_hours.values()
+    assert failures <= INTERRUPTED + RECOVERY + 1 and queue >= 6000
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_run_that_was_given_up_loses_at_most_a_day(run, is_silent):
+    day = 86400
+    if not is_silent:
+        run.fail(1).finish("halted")
+    run.wait(60 * day)
+    assert columns(run, is_silent=is_silent) == (day, 0, 0)
+    last_week = lost(run, run.at - 7 * day, is_silent=is_silent)
+    assert not any(last_week.gpu_hours.values()) and not last_week.incidents
+
+
+def test_a_kill_counts_before_the_run_is_launched_again(run):
+    (cost,) = lost(run.wait(600), is_silent=True).incidents
+    assert (cost.incident.kind, cost.gpu_hours) == ("killed", about(600))
+
+
 def test_an_own_stop_counts_only_once_the_run_is_launched_again(run):
     assert columns(run.finish("interrupted", "command").wait(600)) == (0, 0, 0)
     assert columns(run.launch(resume_step=15).train(10)) == (0, 0, 50 + 600 + START)
