@@ -43,8 +43,7 @@ class Release:
 
     def printed_status(self):
         command = "kubectl exec deploy/run1-controller -- everstep status /data/everstep/run1"
-        # The exit code is 1 while a GPU is missing.
-        return json.loads(self.run(command, "--json", exit_codes=(0, 1)))
+        return json.loads(self.run(command, "--json", exit_codes=(0, 1, 3)))
 
     def status(self):
         """The same status without the cost of a process."""
