@@ -91,8 +91,9 @@ class LiveStatus:
         """Return the job at the time `now`. Other threads may use its status."""
         stats = self._stats
         status = job_status(stats, max(now, stats.last_at), self._steps)
-        if status.condition is Condition.SILENT and now - stats.last_at < LONGEST_RECOVERY:
-            # The leader lives and has found no hang, so this is probably an evaluation or a save.
+        is_overdue = status.missing_workers and now - stats.last_at >= LONGEST_RECOVERY
+        if status.condition is Condition.SILENT and not is_overdue:
+            # The leader lives and has found no hang, so this is a start, an evaluation or a save.
             status = replace(
                 status, condition=stats.condition, since=stats.since, reason=stats.reason
             )

@@ -29,6 +29,11 @@ BURST = 4
 BURST_SECONDS = 3600.0
 PAUSE_SECONDS = 1800.0
 """After `BURST` messages within `BURST_SECONDS`, the time until the next that raises no urgency."""
+RETRIES = 2
+RETRY_SECONDS = 60.0
+LAST_RETRY_SECONDS = 3.0
+"""The pause before a retry once the job has ended, so that all fit into the shortest wait."""
+WAITING_CHECKPOINTS = 3
 SUMMARY_CHARACTERS = 200
 _RANK = tuple(Urgency).index
 
@@ -65,6 +70,13 @@ def for_launch(earlier: Notified | None, sight: Sight) -> Notified:
         is_closed=False,
         problem="",
     )
+
+
+def is_due(message: Message, now: float, *, has_ended: bool) -> bool:
+    """Return whether the command for a message may start at the time `now`."""
+    if message.failures:
+        return now >= message.at + (LAST_RETRY_SECONDS if has_ended else RETRY_SECONDS)
+    return has_ended or now >= message.at
 
 
 class News:
@@ -116,11 +128,15 @@ class News:
         untold = self._untold(sight)
         urgency = sight.attention.urgency
         is_unfinished = sight.status.condition in (Condition.SAVED, Condition.INTERRUPTED)
-        is_known = urgency is not Urgency.NOW and _RANK(urgency) <= _RANK(self.record.urgency)
+        told = self.record.urgency
+        is_known = urgency is not Urgency.NOW and _RANK(urgency) <= _RANK(told)
         is_routine = is_unfinished and is_known and not untold
         iteration = waiting[-1].iteration if waiting else None
         summary = _summary(sight, urgency, ())
         self._tell(Message(now, Event.END, urgency, summary, is_routine, iteration), sight)
+        if is_unfinished and urgency is Urgency.SOON and not sight.status.lost_gpus:
+            # The job only needs its next launch, which then has nothing to call off.
+            self.record = replace(self.record, urgency=told)
 
     def add_checkpoints(self, sight: Sight, now: float) -> None:
         """Add a message for each new checkpoint. It is due later, in case the job is ending."""
@@ -137,10 +153,21 @@ class News:
                     outbox=(*record.outbox, message),
                 )
 
-    def finish(self, message: Message, problem: str, now: float) -> None:
+    def surplus(self) -> list[Message]:
+        """Return the checkpoints to skip: all but the first, which may run, and the newest few."""
+        checkpoints = [it for it in self.record.outbox if it.event is Event.CHECKPOINT]
+        return checkpoints[1:-WAITING_CHECKPOINTS]
+
+    def finish(self, message: Message, problem: str, now: float, *, retry: bool = True) -> None:
         """Note that the command for a message has ended, with a `problem` if it has failed."""
         record = self.record
-        record = replace(record, outbox=tuple(it for it in record.outbox if it is not message))
+        outbox = [it for it in record.outbox if it is not message]
+        # An alarm must not arrive after the message that calls it off.
+        is_newest = message in record.outbox and all(at <= message.at for at in record.sent_at)
+        deserves_retry = is_newest and not message.is_routine and message.failures < RETRIES
+        if problem and retry and deserves_retry:
+            outbox.append(replace(message, at=now, failures=message.failures + 1))
+        record = replace(record, outbox=tuple(outbox))
         # A pager's command may do nothing for a checkpoint, which does not show that it works.
         has_broken_pager = bool(record.problem) and not record.is_problem_routine
         is_same_kind = message.is_routine == record.is_problem_routine
@@ -186,7 +213,9 @@ class News:
         )
         if not message.is_routine:
             sent_at = (*record.sent_at, message.at)[-BURST:]
-            record = replace(record, urgency=message.urgency, sent_at=sent_at)
+            # This message has the whole status, so it takes the place of those that have failed.
+            outbox = tuple(it for it in record.outbox if not it.failures)
+            record = replace(record, urgency=message.urgency, sent_at=sent_at, outbox=outbox)
         self.record = record
 
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.leader.live_status import LiveStatus, read_history
-from everstep.elastic.leader.news import News, Sight, for_launch
+from everstep.elastic.leader.news import News, Sight, for_launch, is_due
 from everstep.elastic.leader.notify_command import run_command, without_place_in_job
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -32,7 +32,7 @@ from everstep.elastic.protocol.journal.job import FinishEntry, NotifyFailedEntry
 from everstep.elastic.protocol.keys import notified_key
 from everstep.elastic.run_files.attention import Attention
 from everstep.elastic.run_files.cached_stats import CachedStats
-from everstep.elastic.run_files.job_stats import ENDED
+from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.notified import (
     Event,
     Message,
@@ -55,8 +55,8 @@ HISTORY_SECONDS = 60.0
 FILE_SECONDS = 3.0
 """The time for which a job that has ended waits for each read or write of its files."""
 HURRY_SECONDS = 12.0
-"""The wait for the last commands after a signal. Launchers give a controller 20 s then."""
-GRACE_SECONDS = 2.0
+"""The wait for the last commands after a stop. Launchers give a controller 20 s after a signal."""
+GRACE_SECONDS = 3.0
 """The time that it may take to start a command, and to kill it."""
 
 Report = Callable[[NotifyFailedEntry], None]
@@ -207,7 +207,7 @@ class _Messenger:
         self._copied: Notified | None = None
         self._copying: asyncio.Future[None] | None = None
         self._commands: dict[Message, tuple[asyncio.Future[str], float]] = {}
-        """The result of each command that runs, and the time after which it is given up."""
+        """The result of each command that runs, and the time at which it has started."""
         self._is_cut_off = threading.Event()
         self._wakes = asyncio.Event()
         self._finish: Finish | None = None
@@ -229,7 +229,7 @@ class _Messenger:
 
     async def _run(self) -> None:
         news = None
-        while not (self._finish and self._is_out_of_time()):
+        while not (self._finish and self._is_out_of_time(self._finish)):
             # An error in here must cost neither the job nor the later messages.
             try:
                 news = news or await self._begin()
@@ -282,6 +282,9 @@ class _Messenger:
             news.add_checkpoints(sight, self._now())
         else:
             news.look(sight, self._now())
+        for message in news.surplus():
+            problem = "it was skipped, because checkpoints come faster than the command ends"
+            news.finish(message, self._fail(message, problem), self._now())
         await self._save(news.record)
         self._start_due(news.record, sight, has_ended=finish is not None)
         return finish is not None and not news.record.outbox
@@ -296,16 +299,15 @@ class _Messenger:
         return self._live.sight(self._now())
 
     def _start_due(self, record: Notified, sight: Sight, *, has_ended: bool) -> None:
+        now = self._now()
         for message in record.outbox:
             is_busy = any(it.event is Event.CHECKPOINT for it in self._commands)
-            is_early = message.at > self._now() and not has_ended
-            if message.event is Event.CHECKPOINT and (is_busy or is_early):
+            if message.event is Event.CHECKPOINT and is_busy:
                 continue
-            if message not in self._commands:
-                result = in_thread(self._deliver, message, sight, self._now())
+            if message not in self._commands and is_due(message, now, has_ended=has_ended):
+                result = in_thread(self._deliver, message, sight, now)
                 result.add_done_callback(lambda _: self._wakes.set())
-                deadline = self._now() + self._spec.timeout_seconds + GRACE_SECONDS
-                self._commands[message] = result, deadline
+                self._commands[message] = result, now
 
     def _deliver(self, message: Message, sight: Sight, now: float) -> str:
         """Run the command, and return how it has failed. This runs in a thread."""
@@ -328,16 +330,20 @@ class _Messenger:
         return gist(without_quotes_of(spec.command, redacted(problem, spec.secrets)))
 
     def _collect(self, news: News) -> None:
-        for message, (result, deadline) in list(self._commands.items()):
+        now = self._now()
+        for message, (result, began_at) in list(self._commands.items()):
+            deadline = began_at + self._spec.timeout_seconds
             if result.done():
                 error = result.exception()
                 problem = one_line(error) if error else result.result()
-            elif self._now() > deadline:
+            elif now > deadline + GRACE_SECONDS:
                 problem = "it hangs and cannot be killed, as on storage that does not answer"
             else:
                 continue
             del self._commands[message]
-            news.finish(message, problem and self._fail(message, problem), self._now())
+            line = problem and self._fail(message, problem)
+            # A command that has timed out may have delivered its message.
+            news.finish(message, line, now, retry=now < deadline)
 
     def _fail(self, message: Message, problem: str) -> str:
         """Report a problem, and return its line for the status."""
@@ -357,9 +363,11 @@ class _Messenger:
             self._copied = record
             self._copying = in_thread(write_notified, self._spec.run_dir, record)
 
-    def _is_out_of_time(self) -> bool:
+    def _is_out_of_time(self, finish: Finish) -> bool:
         seconds = self._spec.timeout_seconds + FILE_SECONDS + 2 * GRACE_SECONDS
-        if self._is_in_a_hurry() or (self._finish and self._finish.relaunch):
+        # Only a user's stop has `stopped_by`. A scheduler's signal shows in the outcome.
+        is_stopped = finish.stopped_by or finish.outcome in (Condition.SAVED, Condition.INTERRUPTED)
+        if is_stopped or finish.relaunch or self._is_in_a_hurry():
             seconds = min(seconds, HURRY_SECONDS)
         return self._now() - self._ended_at > seconds
 
@@ -367,6 +375,9 @@ class _Messenger:
         """Give up the commands that are left, and keep the record for the next launch."""
         self._collect(news)
         self._is_cut_off.set()
+        if results := [result for result, _ in self._commands.values()]:
+            # They need a moment to clean up, before the job's processes are ended.
+            await asyncio.wait(results, timeout=GRACE_SECONDS)
         if left := news.record.outbox:
             problem = (
                 f"the job has ended before it finished for {counted(len(left), 'message')}. "

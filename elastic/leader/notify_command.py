@@ -20,8 +20,16 @@ LOOK_SECONDS = 0.05
 READ_SECONDS = 0.002
 """The pause after each read, so that a flood of output takes no time from the controller."""
 TAIL_BYTES = 4096
-_GUARD = "trap '' HUP INT TERM USR1 USR2; echo; read -r _ || kill -9 0"
-"""The leader of the command's process group, which kills that group if the controller dies."""
+CLEANUP_SECONDS = 1
+"""The time between SIGTERM and SIGKILL, in which an export removes its unfinished folder."""
+_GUARD = (
+    "trap '' HUP INT TERM USR1 USR2; echo; "
+    f"read -r _ || {{ kill -TERM 0; sleep {CLEANUP_SECONDS}; kill -9 0; }}"
+)
+"""The leader of the command's process group. It ends that group if its input closes without a line,
+as when the controller dies."""
+_DRAIN = "exec 3<&0; cat <&3 >/dev/null 2>&1 &"
+"""Discards the output of background work, which would otherwise die of SIGPIPE."""
 _OF_THE_JOB = re.compile(
     r"(LOCAL_|GROUP_|ROLE_|NODE_)?(RANK|WORLD_SIZE)$|ROLE_NAME$|MASTER_(ADDR|PORT)$"
     r"|(TORCHELASTIC|PET|PMIX?|OMPI_COMM_WORLD|SRUN|SLURMD|_EVERSTEP)_|JOB_COMPLETION_INDEX$"
@@ -45,8 +53,8 @@ def run_command(
 ) -> str:
     """Run `command` with `text` as its input, and return how it has failed, or "".
 
-    Its process group is killed after `seconds`, or once it `is_cut_off`. What a command that has
-    exited leaves in the background keeps running.
+    Its process group is ended after `seconds`, or once it `is_cut_off`. What a command that has
+    exited leaves in the background keeps running, and its output is discarded.
     """
     try:
         status, output = _run(command, text, environment, seconds, is_cut_off)
@@ -106,15 +114,22 @@ def _run(
         while True:
             status = process.poll()
             wait = LOOK_SECONDS if status is None else 0.0
-            if _is_readable(process.stdout.fileno(), wait):
+            if _events(process.stdout.fileno(), wait):
                 more = os.read(process.stdout.fileno(), 1 << 16)
                 output = (output + more)[-TAIL_BYTES:]
                 time.sleep(READ_SECONDS if more else wait)
             if status is not None:
                 with suppress(BrokenPipeError):
                     guard.stdin.write(b"\n")
+                if not _events(process.stdout.fileno(), 0.0) & select.POLLHUP:
+                    subprocess.call(
+                        [SHELL, "-c", _DRAIN], stdin=process.stdout, cwd="/", process_group=0
+                    )
                 return status, output
             if is_cut_off.is_set() or time.monotonic() > deadline:
+                guard.stdin.close()
+                time.sleep(CLEANUP_SECONDS)
+                # The command may have stopped or killed its guard.
                 with suppress(ProcessLookupError):
                     os.killpg(guard.pid, signal.SIGKILL)
                 # It may have left the group.
@@ -122,8 +137,8 @@ def _run(
                 return None, output
 
 
-def _is_readable(descriptor: int, seconds: float) -> bool:
+def _events(descriptor: int, seconds: float) -> int:
     # A large job's controller has more descriptors than select() takes.
     polled = select.poll()
     polled.register(descriptor, select.POLLIN)
-    return bool(polled.poll(seconds * 1000))
+    return dict(polled.poll(seconds * 1000)).get(descriptor, 0)

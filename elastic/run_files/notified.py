@@ -30,7 +30,7 @@ class Event(StrEnum):
 
 
 class Message(msgspec.Struct, frozen=True):
-    """One run of the command, which is due at the time `at`."""
+    """One run of the command, which is due at the time `at`, or has last failed then."""
 
     at: float
     event: Event
@@ -39,6 +39,7 @@ class Message(msgspec.Struct, frozen=True):
     is_routine: bool = False
     iteration: int | None = None
     """The iteration of the checkpoint that this message hands over."""
+    failures: int = 0
 
 
 class Notified(msgspec.Struct, frozen=True):

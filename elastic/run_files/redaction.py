@@ -53,6 +53,7 @@ IN_QUERY = re.compile(r"""(?<=[?&])([\w.-]+)=[^\s&"'<>),]+""")
 BEARER = re.compile(r"(?<=Bearer )[\w.~+/=-]{16,}")
 URL_AFTER_SCHEME = re.compile(r"(?<=://)\S+")
 MAY_BE_TOKEN = re.compile(r"[^/$].{15,}")
+USER_AND_PASSWORD = re.compile(r"[^/:]+:([^/$].*)")
 PLAIN_WORDS = re.compile("[A-Za-z ]+")
 OF_LIBRARIES = re.compile(
     "(CUDA|CUBLAS|CUDNN|NCCL|OFI_NCCL|FI|UCX|GLOO|NVSHMEM|NVTE|TRITON|OMP|MKL|TOKENIZERS"
@@ -124,8 +125,11 @@ def notify_command_in(name: object, section: object) -> str | None:
 
 
 def without_quotes_of(command: str, output: str) -> str:
-    """Return a command's output without any URL, or any argument that may be a token."""
-    arguments = [it for it in re.split(r"""[\s"'=;|&()]+""", command) if MAY_BE_TOKEN.fullmatch(it)]
+    """Return a command's output without any URL, or any argument that may be a token or a login."""
+    words = re.split(r"""[\s"'=;|&()]+""", command)
+    arguments = [word for word in words if MAY_BE_TOKEN.fullmatch(word)]
+    for login in filter(None, map(USER_AND_PASSWORD.fullmatch, words)):
+        arguments += login[0], login[1]
     return without_secrets(URL_AFTER_SCHEME.sub(REDACTED, output), arguments)
 
 

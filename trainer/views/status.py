@@ -139,7 +139,8 @@ def _status_now(stats: JobStats, run_dir: Path, config: Mapping[str, Any]) -> Jo
     why = why_not_started(run_dir) if is_down else ""
     status = replace(status, fewest_replicas=groups * together, not_started=why or None)
     status = replace(status, name=run_name(status.job, run_dir, config))
-    status = replace(status, notify_problem=notify_problem(run_dir, HostClocks("").wall()))
+    if config.get("notify", {}).get("command"):
+        status = replace(status, notify_problem=notify_problem(run_dir, HostClocks("").wall()))
     status = replace(status, warnings=read_warnings(run_dir, HostClocks("").wall()))
     status = replace(status, flag_changes=tuple(stats.flags.changes(config)))
     return without_secrets(status, _secrets(stats, config))

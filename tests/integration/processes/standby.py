@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
 from builders import LIMITS, devices_of, job_clock, job_shape
 from journals import event_of
+from megatron_stage import MegatronStage
 
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.leader.agent_connections import AwaitRefusal, until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.notifier import Notifier, NotifySpec
+from everstep.elastic.protocol.keys import encode, key_of
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import OpenFile, open_file
 from everstep.elastic.store.memory import MemoryStore
@@ -78,3 +81,25 @@ class Standby:
 
 def journal(run_dir: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (run_dir / "journal.jsonl").open()]
+
+
+def running() -> MegatronStage:
+    return MegatronStage(SHAPE)
+
+
+async def store_of_running_job() -> MemoryStore:
+    store = MemoryStore()
+    for message in running()._stored.values():
+        await store.put(key_of("job", message), encode(message))
+    return store
+
+
+def plant_bug(monkeypatch, owner, name, times=sys.maxsize):
+    sound, left = getattr(owner, name), iter(range(times))
+
+    def buggy(*args, **kwargs):
+        if next(left, None) is not None:
+            raise RuntimeError("a bug")
+        return sound(*args, **kwargs)
+
+    monkeypatch.setattr(owner, name, buggy)

@@ -6,7 +6,6 @@ import asyncio
 import errno
 import json
 import os
-import sys
 import threading
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,7 +13,6 @@ from unittest.mock import Mock
 import pytest
 from builders import devices_of, failed, step_done
 from journals import complete
-from megatron_stage import MegatronStage
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.base.events import Finish
@@ -51,17 +49,21 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.user_requests import entry_of_request
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.events import DeviceId
-from tests.integration.processes.standby import SHAPE, TIMEOUT_SECONDS, Standby, journal
+from tests.integration.processes.standby import (
+    SHAPE,
+    TIMEOUT_SECONDS,
+    Standby,
+    journal,
+    plant_bug,
+    running,
+    store_of_running_job,
+)
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
     monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 0.001)
     monkeypatch.setattr(own_errors, "LONGEST_PAUSE_SECONDS", 0.001)
-
-
-def running() -> MegatronStage:
-    return MegatronStage(SHAPE)
 
 
 def test_faults_that_struck_while_nobody_led_are_written_once(tmp_path: Path) -> None:
@@ -183,13 +185,6 @@ def test_a_report_that_waits_for_others_outlives_the_leader_that_heard_it(tmp_pa
     assert (line["step"], line["generation"]) == (0, 1)
 
 
-async def store_of_running_job() -> MemoryStore:
-    store = MemoryStore()
-    for message in running()._stored.values():
-        await store.put(key_of("job", message), encode(message))
-    return store
-
-
 def unconnected(store: MemoryStore, run_dir: Path) -> Standby:
     return Standby(store, run_dir, agent_refuses=lambda *_: asyncio.Future())
 
@@ -212,17 +207,6 @@ def test_a_step_is_written_although_the_first_leader_fails_on_it_at_once(tmp_pat
 
     asyncio.run(main())
     assert [json.loads(line)["step"] for line in (tmp_path / "steps.jsonl").open()] == [0]
-
-
-def plant_bug(monkeypatch, owner, name, times=sys.maxsize):
-    sound, left = getattr(owner, name), iter(range(times))
-
-    def buggy(*args, **kwargs):
-        if next(left, None) is not None:
-            raise RuntimeError("a bug")
-        return sound(*args, **kwargs)
-
-    monkeypatch.setattr(owner, name, buggy)
 
 
 PLACES = {

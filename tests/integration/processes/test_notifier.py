@@ -11,6 +11,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
+from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.leader import background_writes, candidate, news, notifier
 from everstep.elastic.leader.live_status import LiveStatus, read_history
@@ -21,14 +22,17 @@ from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import StartEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice
 from everstep.elastic.protocol.messages import StopRequested
+from everstep.elastic.protocol.messages.requests import StoppedBy
+from everstep.elastic.run_files import own_errors
 from everstep.elastic.run_files.notified import notify_problem
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.views.status_text import status_text
 from tests.e2e.torchrun.jobs import until
-from tests.integration.processes.standby import TIMEOUT_SECONDS, Standby, journal
-from tests.integration.processes.test_candidate import (
+from tests.integration.processes.standby import (
+    TIMEOUT_SECONDS,
+    Standby,
+    journal,
     plant_bug,
-    short_pauses,  # noqa: F401
     store_of_running_job,
 )
 
@@ -39,9 +43,12 @@ HANG = "sleep 600 & echo $! > pid; wait"
 @pytest.fixture(autouse=True)
 def quick(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(own_errors, "LONGEST_PAUSE_SECONDS", 0.001)
     monkeypatch.setattr(notifier, "LOOK_SECONDS", 0.01)
     monkeypatch.setattr(news, "SETTLE_SECONDS", 0.0)
     monkeypatch.setattr(news, "HOLD_SECONDS", 0.0)
+    monkeypatch.setattr(news, "LAST_RETRY_SECONDS", 0.0)
 
 
 def spec(folder, command, seconds=600.0):
@@ -108,7 +115,7 @@ run_command({HANG!r}, "", os.environ, 600, threading.Event())"""
 
 def test_a_command_may_leave_work_in_the_background(tmp_path):
     os.mkfifo("go")
-    assert run("(cat go; echo done) > messages &") == ""
+    assert run("(cat go; head -c 500000 /dev/zero && echo done > messages) &") == ""
     (tmp_path / "go").write_text("")
     until(lambda: lines(tmp_path) == ["done"])
 
@@ -192,7 +199,9 @@ def test_the_end_is_told_although_the_run_directory_hangs(tmp_path, monkeypatch)
 
 
 def test_a_failure_of_the_last_command_is_journaled_without_its_secrets(tmp_path):
-    command = "echo refused slack://T0/B0/C0 and a-very-long-token-indeed; exit 1"
+    command = (
+        "echo refused slack://T0/B0/C0 and a-very-long-token-indeed bob:hunter2 hunter2; exit 1"
+    )
 
     async def main():
         standby, leading = await leader(await store_of_running_job(), tmp_path, command)
@@ -200,9 +209,9 @@ def test_a_failure_of_the_last_command_is_journaled_without_its_secrets(tmp_path
         return await asyncio.wait_for(leading, TIMEOUT_SECONDS)
 
     assert asyncio.run(main()).outcome == "interrupted"
-    (problem,) = (it["problem"] for it in journal(tmp_path) if it["event"] == "notify_failed")
+    (problem,) = {it["problem"] for it in journal(tmp_path) if it["event"] == "notify_failed"}
     assert problem.startswith("it exited with code 1: refused slack://[redacted] and ")
-    assert "token" not in problem
+    assert "token" not in problem and "hunter2" not in problem
     assert notify_problem(tmp_path, 0.0).endswith(problem)
 
 
@@ -232,3 +241,66 @@ def test_the_history_and_the_leaders_own_entries_count_once(tmp_path, written):
         live.add(entry)
     live.add_history(read_history(tmp_path, 5.0))
     assert [entry.step for entry in live.sight(5.0).checkpoints] == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("workers", "urgency"), [(0, "none"), (8, "now")])
+def test_a_long_silence_is_an_alarm_only_while_workers_are_missing(workers, urgency):
+    live = LiveStatus("llama", None, (), 1.0)
+    live._stats.workers = workers
+    assert live.sight(600.0).attention.urgency == "none"
+    assert live.sight(7200.0).attention.urgency == urgency
+
+
+def test_a_command_that_is_cut_off_may_clean_up_and_is_then_killed(tmp_path):
+    command = "trap 'echo clean > messages' TERM; echo $$ > pid; while :; do sleep 600 & wait; done"
+    is_cut_off = threading.Event()
+    thread = threading.Thread(target=run_command, args=(command, "", os.environ, 600, is_cut_off))
+    thread.start()
+    until(lambda: lines(tmp_path, "pid"))
+    is_cut_off.set()
+    thread.join()
+    assert lines(tmp_path) == ["clean"]
+    until_gone(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("rest", "seconds", "tries"),
+    [("false", 600, 3), ("[ -e up ] || ! touch up", 600, 2), ("sleep 600", 0.5, 1)],
+)
+def test_the_last_alarm_is_repeated_after_an_error_but_not_a_timeout(
+    tmp_path, rest, seconds, tries
+):
+    tell_of_failure(spec(tmp_path, f"{LOG}; {rest}", seconds), "etcd is gone", 1.0)
+    assert lines(tmp_path) == ["end now "] * tries
+
+
+@pytest.mark.parametrize(
+    "finish", [Finish("halted", "asked", StoppedBy.COMMAND), Finish("saved", "SIGUSR1")]
+)
+def test_a_stopped_job_does_not_wait_for_the_timeout(tmp_path, monkeypatch, finish):
+    monkeypatch.setattr(notifier, "HURRY_SECONDS", 0.1)
+
+    async def main():
+        own = Notifier(spec(tmp_path, HANG), MemoryStore(), "job", asyncio.get_running_loop().time)
+        async with own.leading(None, print):
+            await asyncio.wait_for(own.tell_end(finish, lambda: False), 60)
+
+    asyncio.run(main())
+
+
+def test_checkpoints_behind_a_hanging_command_are_skipped_and_reported(tmp_path):
+    reports = []
+
+    async def main():
+        now = asyncio.get_running_loop().time
+        own = Notifier(spec(tmp_path, HANG), MemoryStore(), "job", now)
+        async with own.leading(None, reports.append):
+            for step in range(6):
+                own.listen(CheckpointEntry(at=now() + 1 + step, step=step, generation=1, bytes=1))
+            await asyncio.to_thread(until, lambda: lines(tmp_path, "pid"))
+
+    asyncio.run(main())
+    assert [it.about for it in reports] == [
+        f"the checkpoint event with iteration {n}" for n in (2, 3)
+    ]
+    assert "skipped" in reports[0].problem

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from everstep.elastic.leader.news import HOLD_SECONDS, News, Sight, for_launch
+from everstep.elastic.leader.news import HOLD_SECONDS, News, Sight, for_launch, is_due
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.incident import KILLED, SAVE, Incident
@@ -210,7 +210,7 @@ def test_a_launch_tells_of_a_kill_but_of_nothing_older(job, has_record):
 
 def test_a_success_for_a_checkpoint_does_not_hide_a_broken_pager(job):
     lose_gpu(job)
-    job.news.finish(job.news.record.outbox[0], "no mail", job.now)
+    job.news.finish(job.news.record.outbox[0], "no mail", job.now, retry=False)
     job.saves(5)
     job.stays(20, Condition.DEGRADED)
     job.deliver()
@@ -225,3 +225,42 @@ def test_the_summary_is_one_short_line_whatever_the_job_says(job):
     job.stays(20, Condition.STEPPING)
     summary = job.news.record.outbox[0].summary
     assert summary.isprintable() and len(summary) == 200
+
+
+def test_a_failed_alarm_is_tried_twice_more_after_a_pause(job):
+    lose_gpu(job)
+    for _ in range(2):
+        job.news.finish(job.news.record.outbox[0], "no mail", job.now)
+        (again,) = job.news.record.outbox
+        assert not is_due(again, job.now + 59, has_ended=False)
+        assert is_due(again, job.now + 3, has_ended=True)
+        job.stays(60, Condition.DEGRADED)
+        assert is_due(again, job.now, has_ended=False)
+    job.news.finish(again, "no mail", job.now)
+    assert not job.deliver()
+
+
+@pytest.mark.parametrize("fails_late", [False, True])
+def test_a_failed_alarm_is_not_repeated_after_it_is_called_off(job, fails_late):
+    job.stays(20, Condition.STEPPING, failed_saves=1)
+    (alarm,) = job.news.record.outbox
+    job.stays(20 if fails_late else 0, Condition.STEPPING, failed_saves=0)
+    job.news.finish(alarm, "no mail", job.now)
+    job.stays(20, Condition.STEPPING)
+    assert job.deliver() == [("urgency", "none", False, None)]
+
+
+def test_a_failed_routine_message_is_not_repeated(job):
+    job.saves(5)
+    job.stays(20, Condition.STEPPING)
+    job.news.finish(job.news.record.outbox[0], "no space", job.now)
+    assert not job.deliver()
+
+
+def test_a_preemption_with_unsaved_steps_and_its_requeue_are_one_message(job):
+    job.stays(5, Condition.STEPPING, step=9)
+    job.ends(Condition.INTERRUPTED)
+    assert job.deliver() == [("end", "soon", False, None)]
+    job.launch(job.news.record)
+    job.stays(600, Condition.STEPPING)
+    assert not job.deliver()

@@ -5,12 +5,17 @@ from pathlib import Path
 import pytest
 import yaml
 
+from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.run_files.notified import Notified, write_notified
 from everstep.elastic.run_files.redaction import secrets_of_config
 from everstep.elastic.run_files.run_dir import write_missing
+from everstep.elastic.store.job_clock import HostClocks
 from everstep.trainer.config.file import ConfigError, load, load_settings
+from everstep.trainer.config.schema import with_entries
 from everstep.trainer.config.worker_settings import for_workers
 from everstep.trainer.launch.starting.prepare import _inputs, all_settings
 from everstep.trainer.verify.command import Command
+from everstep.trainer.views.status import status_now
 
 JOB = {
     "script": {"path": "/code/pretrain_gpt.py", "world_size": 1},
@@ -64,3 +69,16 @@ def test_only_the_user_and_the_controllers_can_read_the_command(tmp_path):
 def test_verify_runs_its_jobs_without_the_command():
     command = Command(["pretrain_gpt.py"], 1, overrides=[f"notify.command={SLACK}", "job=a"])
     assert [it for it in command.under_everstep(Path()) if "--set" in it] == ["--set=job=a"]
+
+
+def test_the_list_of_settings_allows_a_command_of_several_lines():
+    (setting,) = (it for it in with_entries() if it.name == "notify.command")
+    assert setting.allowed == "a shell command of one or more lines or null"
+
+
+@pytest.mark.parametrize(("command", "is_shown"), [("mail", True), ("null", False)])
+def test_the_status_shows_a_failure_only_while_the_run_has_a_command(tmp_path, command, is_shown):
+    config = configured(f"notify.command={command}")
+    write_missing(tmp_path, _inputs(all_settings(config), ()))
+    write_notified(tmp_path, Notified(problem="no mail", failed_at=HostClocks("").wall()))
+    assert bool(status_now(JobStats(), tmp_path).notify_problem) == is_shown
