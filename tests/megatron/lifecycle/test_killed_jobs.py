@@ -43,6 +43,7 @@ def check_resumes(job, stock):
     (restart,), plan = job.entries("restart"), job.entries("plan")[-1]
     assert restart["committed_steps"] >= written
     job.check_losses(stock, unrecorded=range(restart["committed_steps"], plan["resume_step"]))
+    return run.summary
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -53,10 +54,10 @@ def test_a_job_that_is_killed_at_a_random_moment_has_stock_losses(job, stock, se
 
     lose(launcher)
 
-    check_resumes(job, stock)
+    summary = check_resumes(job, stock)
     if job.entries("restart")[0]["committed_steps"]:
-        (kill,) = (it for it in job.run.summary["incidents"] if it["kind"] == "killed")
-        assert kill["repeated_steps"] >= job.run.summary["lost_steps"]
+        (kill,) = (it for it in summary["incidents"] if it["kind"] == "killed")
+        assert kill["repeated_steps"] >= summary["lost_steps"]
 
 
 @pytest.mark.parametrize("store", [{}, OWN_ETCD], ids=["memory", "etcd"])
