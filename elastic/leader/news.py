@@ -132,7 +132,7 @@ class News:
         is_known = urgency is not Urgency.NOW and _RANK(urgency) <= _RANK(told)
         is_routine = is_unfinished and is_known and not untold
         iteration = waiting[-1].iteration if waiting else None
-        summary = _summary(sight, urgency, ())
+        summary = _summary(sight, urgency, untold if is_unfinished else ())
         self._tell(Message(now, Event.END, urgency, summary, is_routine, iteration), sight)
         if is_unfinished and urgency is Urgency.SOON and not sight.status.lost_gpus:
             # The job only needs its next launch, which then has nothing to call off.
@@ -252,7 +252,7 @@ def _summary(sight: Sight, urgency: Urgency, closed: Sequence[Incident]) -> str:
     if status.condition in ENDED:
         state = status.condition.replace("_", " ")
         what = with_period(f"Reason: {gist(status.reason)}")
-    elif closed and not (urgency is Urgency.NOW and what):
+    if closed and not (urgency is Urgency.NOW and what):
         incident = max(reversed(closed), key=lambda it: it.stopped_training)
         host = f" on {incident.host}" if incident.host else ""
         what = with_period(f"Incident{host}: {incident.cause}")

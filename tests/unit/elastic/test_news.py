@@ -175,6 +175,7 @@ def test_a_requeue_is_routine_and_the_next_launch_repeats_nothing(job):
 def test_a_requeue_with_an_untold_incident_is_not_routine(job):
     job.fails()
     job.ends(Condition.SAVED)
+    assert job.news.record.outbox[0].summary.endswith("Incident: it broke.")
     assert job.deliver() == [("end", "none", False, None)]
 
 
