@@ -104,7 +104,8 @@ class Incident(msgspec.Struct, kw_only=True):
             sentences.append(f"Training had not resumed when it was killed {later} later{lost}.")
         elif self.seconds is not None:
             repeated = f", and repeated {steps}" if self.repeated_steps else ""
-            wait = " plus the time to detect the hang" if self.kind == FaultKind.HANG else ""
+            is_late = self.kind == FaultKind.HANG and self.fault is None
+            wait = " plus the time to detect the hang" if is_late else ""
             what = "Training resumed" if self.has_seen_step else "The command started again"
             sentences.append(f"{what} after {duration(self.seconds)}{wait}{repeated}.")
         return " ".join(sentences)
