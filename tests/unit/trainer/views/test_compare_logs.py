@@ -187,7 +187,7 @@ def test_the_later_event_file_wins_and_a_torn_one_is_read_up_to_its_end(tmp_path
         (b"", "is empty"),
         (b"\x89PNG\0\xff", "has none of Megatron's lines"),
         (b"using world size: 16\n", "Only the last rank prints them"),
-        (gzip.compress(b""), "is compressed"),
+        (gzip.compress(b"", mtime=0), "is compressed"),
         (re.sub(rb" \S+(?: loss)?: \d\.\d{6}E\+\d+ \|", b"", LINES[9].encode()), "have no loss"),
         (LINES[9].replace(" 10/", " 99/").encode(), "They share none"),
     ],
