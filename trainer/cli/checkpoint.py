@@ -34,6 +34,9 @@ def save_checkpoint(run: RunOrJobFile) -> None:
     `--save-retain-interval`, applies to it. Ctrl-C ends only the wait. The job needs `--save` and
     everstep's hooks, and you must be able to write its run directory.
 
+    If the script is known to write files of its own after its regular saves, an extra checkpoint
+    would lack them, so the command waits for the next regular one.
+
     The exit code is 0 if the checkpoint is complete, 2 if the request was refused, 4 if the save
     failed or the job ended first, and 6 if the job stopped answering.
     """

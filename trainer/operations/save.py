@@ -54,11 +54,14 @@ def save_on_demand(run_dir: Path) -> ExitCode:
     _say(f"Asking job {job.config.job} for a checkpoint. {_activity(job)}")
     job.request(request)
     began = time.monotonic()
+    hint = " A script that writes files of its own after its saves answers with its next one."
     while not job.wait(lambda: answers, PROGRESS_SECONDS):
         if why := _why_no_answer_comes(job):
             _say(f"No checkpoint: {why}. See `everstep status {run_dir}`.")
             return ExitCode.UNANSWERED
-        _say(f"Waiting for the checkpoint ({duration(time.monotonic() - began)}). {_activity(job)}")
+        waited = duration(time.monotonic() - began)
+        _say(f"Waiting for the checkpoint ({waited}). {_activity(job)}{hint}")
+        hint = ""
 
     answer = answers[0]
     if isinstance(answer, SaveRefusedEntry):

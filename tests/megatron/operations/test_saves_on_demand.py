@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.checkpoint.megatron_tracker import iterations
-from everstep.elastic.checkpoint.skipped import SKIPPED
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
 from tests.megatron.support.guests import degrees
@@ -80,8 +79,8 @@ def write_beside_saves():
 
 
 @pytest.mark.chaos
-def test_a_checkpoint_without_the_scripts_files_is_saved_where_no_resume_looks(tmp_path):
+def test_a_script_with_files_of_its_own_answers_with_its_next_regular_save(tmp_path):
     patches = [write_beside_saves]
     job, command = save_during_iteration_4(tmp_path, "--save-interval 3", gpus=1, patches=patches)
-    assert command.stdout == f"{tmp_path}/saved/{SKIPPED}/iter_0000005\n", job.run.output
+    assert command.stdout == f"{tmp_path}/saved/iter_0000006\n", job.run.output
     check_saves(job, failed=[], saved=[3, 6, 9, 10])

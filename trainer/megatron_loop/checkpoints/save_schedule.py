@@ -30,7 +30,6 @@ UNSAVED: Final = "unsaved iterations"
 """The key of `RankSaver.unsaved` among a snapshot's values."""
 BEING_SAVED: Final = "step being saved"
 """The key of the step whose asynchronous save was under way when a snapshot was taken."""
-LACKS_FILES: Final = "the script has not saved its own files with it"
 
 
 class Steps(Protocol):
@@ -257,16 +256,14 @@ class SaveSchedule:
 
     def _save_extra(self) -> None:
         """Save and keep a checkpoint, as far as the script's own files allow that."""
-        step = self._steps.done
         if not self._may_save_extra():
-            if self._is_on_demand():
-                self._saver.save_aside(step, self._save, LACKS_FILES)
             return
         self._save()
+        step = self._steps.done
         if self._may_save_extra():
             self._files.warn_of_missing_files(step + 1)
         else:
-            self._saver.take_back(step, LACKS_FILES)
+            self._saver.take_back(step, "the script has not saved its own files with it")
 
     def _may_save_extra(self) -> bool:
         return self._files.allows_extra_save() or self._must_save()
@@ -278,12 +275,6 @@ class SaveSchedule:
         must_save = sigterm.saves_at_stop.is_set() and (is_stopped or self._is_node_leaving)
         vote = self._steps.votes.cast("save at a stop", [SAVE] if must_save else [])
         return SAVE in vote.result().flags
-
-    def _is_on_demand(self) -> bool:
-        """Return whether any rank knows of a user who waits for a checkpoint."""
-        request = self.request
-        ballot = self.ballot() if request is not None and request.is_on_demand else []
-        return SAVE in self._steps.votes.cast("save on demand", ballot).result().flags
 
     def _save(self) -> None:
         self._is_extra = True

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
-from everstep.elastic.checkpoint.megatron_tracker import folder_of, tracked_iteration
+from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.controller.base.errors import ENDS_RANK
 from everstep.elastic.linux.file_systems import refresh_names
@@ -222,32 +222,6 @@ class RankSaver:
         yield
         self.has_failed(step)
         self._errors.is_trial = False
-
-    def save_aside(self, step: int, save: Callable[[], None], reason: str) -> None:
-        """Save a checkpoint that the job must not resume from, as `take_back` describes."""
-        location = self._assignment.config.checkpoint.location
-        before = None
-        with self._watch.during(Activity.SAVING):
-            if library.current().is_saving():
-                library.current().wait_for_saves()
-            with suppress(OSError):
-                before = tracked_iteration(location) if self._assignment.rank == 0 else None
-            self._agree(())
-        # As the substitute of a failed save, it would let Megatron delete the checkpoint before it.
-        unsaved = self.unsaved
-        self.unsaved = set()
-        save()
-        self.unsaved |= unsaved
-        if self.has_failed(step):
-            return
-        # A script's own retention may have left the job no other checkpoint to resume from.
-        with self._watch.during(Activity.SAVING):
-            is_gone = before and not os.path.lexists(folder_of(location, before))
-            has_replaced = self._agree([LOST] if is_gone else [])
-        if has_replaced:
-            self._say(f"WARNING: Iteration {step + 1} has replaced {before}, but {reason}.")
-        else:
-            self.take_back(step, reason)
 
     def take_back(self, step: int, reason: str) -> None:
         """Move the checkpoint of `step` aside, so that the tracker names the one before it."""

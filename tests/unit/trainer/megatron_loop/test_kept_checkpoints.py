@@ -265,22 +265,10 @@ def test_the_checkpoints_before_a_proven_error_outlast_later_saves(job):
     assert job.save(25) == [5, 7, 25]
 
 
-def test_a_save_that_is_moved_aside_stands_in_for_no_lost_one(job):
-    job.save(5, 10, 15)
-    job.begin(20)
-    job.resume_from_snapshot()
-    job.saves.save_aside(21, lambda: (job.begin(22), job.finish(22)), "it lacks files")
-    assert iterations(job.folder) == [10, 15] and (job.folder / TRACKER).read_text() == "15"
-    assert job.link.send.call_args.args[0].moved_to == str(folder_of(job.folder / SKIPPED, 22))
-    assert job.saves.unsaved == {20}
-
-
-def test_a_save_is_not_moved_aside_once_the_script_has_deleted_the_one_before(job):
-    def save_and_delete():
-        job.begin(7)
-        job.finish(7)
-        shutil.rmtree(folder_of(job.folder, 5))
-
+def test_a_save_that_is_taken_back_reports_its_new_folder(job):
     job.save(5)
-    job.saves.save_aside(6, save_and_delete, "it lacks files")
-    assert iterations(job.folder) == [7] and job.saves.unfinalized == [6]
+    job.begin(7)
+    job.finish(7)
+    job.saves.take_back(6, "it lacks files")
+    assert iterations(job.folder) == [5] and (job.folder / TRACKER).read_text() == "5"
+    assert job.link.send.call_args.args[0].moved_to == str(folder_of(job.folder / SKIPPED, 7))

@@ -72,12 +72,12 @@ def test_the_ranks_save_whenever_megatrons_handler_would(name, has_handler):
     assert not steps._saver.take_back.called
 
 
-def test_a_save_on_demand_that_lacks_the_scripts_files_is_moved_aside_and_not_left_out():
+def test_no_save_on_demand_is_written_without_the_scripts_files():
     steps = rank()
     steps._assignment.plan.generation, steps._saver.newest = 1, 3
     steps.receive(SaveRequested(1, 5, "", is_on_demand=True))
     steps._saves._save_extra()
-    assert steps._saver.save_aside.called
+    assert not steps._loop.save.called
 
 
 @pytest.mark.parametrize("is_on_demand", [False, True])
