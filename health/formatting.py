@@ -48,3 +48,8 @@ def gist(error: str) -> str:
         # Cut between words, because half an address would be worse than none.
         beginning = re.sub(r"\s\S*$", "", beginning)
     return f"{beginning} ..."
+
+
+def printable(line: str) -> str:
+    """Keep a folder's name or a rank's error from breaking the line or steering the terminal."""
+    return line if line.isprintable() else "".join(it if it.isprintable() else " " for it in line)

@@ -19,7 +19,7 @@ from everstep.elastic.run_files.incident_history import OF_PROCESSES
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.notified import Event, Message, Notified
 from everstep.elastic.run_files.status import JobStatus
-from everstep.health.formatting import gist, with_period
+from everstep.health.formatting import gist, printable, with_period
 
 SETTLE_SECONDS = 10.0
 """The time for which news waits for more of the same happening."""
@@ -261,5 +261,5 @@ def _summary(sight: Sight, urgency: Urgency, closed: Sequence[Incident]) -> str:
 
 
 def _one_line(text: str) -> str:
-    line = " ".join("".join(it if it.isprintable() else " " for it in text).split())
+    line = " ".join(printable(text).split())
     return line if len(line) <= SUMMARY_CHARACTERS else f"{line[: SUMMARY_CHARACTERS - 3]}..."

@@ -11,14 +11,14 @@ from collections.abc import Container, Iterator, Sequence
 from everstep.elastic.run_files.attention import Urgency
 from everstep.elastic.run_files.incident import time_of_day
 from everstep.elastic.run_files.turns import Cause
-from everstep.health.formatting import counted, with_period
+from everstep.health.formatting import counted, printable, with_period
 from everstep.trainer.views.run_table import Charge, HostRow, RunRow, RunTable, total
 
 
 def table_text(table: RunTable, *, verbose: bool = False) -> str:
     """Return the runs, what they need, and the hosts. `verbose` lists every incident."""
     parts = (_runs(table), _notes(table), _hosts(table.hosts, verbose), _rest(table, verbose))
-    return "\n\n".join(filter(None, ("\n".join(map(_printable, part)) for part in parts)))
+    return "\n\n".join(filter(None, ("\n".join(map(printable, part)) for part in parts)))
 
 
 def _runs(table: RunTable) -> Iterator[str]:
@@ -111,8 +111,3 @@ def _aligned(rows: Sequence[Sequence[str]], right: Container[int]) -> Iterator[s
             cell.rjust(width) if column in right else cell.ljust(width)
             for column, (cell, width) in enumerate(zip(row, widths, strict=True))
         )
-
-
-def _printable(line: str) -> str:
-    """Keep a folder's name or a rank's error from breaking the line or steering the terminal."""
-    return line if line.isprintable() else "".join(it if it.isprintable() else " " for it in line)
