@@ -153,10 +153,16 @@ class News:
                     outbox=(*record.outbox, message),
                 )
 
-    def surplus(self) -> list[Message]:
-        """Return the checkpoints to skip: all but the first, which may run, and the newest few."""
+    def surplus(self, running: Message, began_at: float, now: float) -> list[Message]:
+        """Return the checkpoints to skip, while a command has been `running` since `began_at`.
+
+        A command is too slow only if a checkpoint has become due while it ran. Those that are
+        not due yet, or that a new leader or launch has found all at once, do not show that.
+        """
         checkpoints = [it for it in self.record.outbox if it.event is Event.CHECKPOINT]
-        return checkpoints[1:-WAITING_CHECKPOINTS]
+        waiting = [it for it in checkpoints if it.at <= now and it is not running]
+        is_too_slow = any(it.at > began_at for it in waiting)
+        return waiting[:-WAITING_CHECKPOINTS] if is_too_slow else []
 
     def finish(self, message: Message, problem: str, now: float, *, retry: bool = True) -> None:
         """Note that the command for a message has ended, with a `problem` if it has failed."""

@@ -288,6 +288,26 @@ def test_a_stopped_job_does_not_wait_for_the_timeout(tmp_path, monkeypatch, fini
     asyncio.run(main())
 
 
+def hear_checkpoints(own, now, steps):
+    for step in steps:
+        own.listen(CheckpointEntry(at=now + 1 + step, step=step, generation=1, bytes=1))
+
+
+def test_a_quick_command_gets_each_of_many_checkpoints_that_come_at_once(tmp_path):
+    reports = []
+
+    async def main():
+        now = asyncio.get_running_loop().time
+        own = Notifier(spec(tmp_path, LOG), MemoryStore(), "job", now)
+        async with own.leading(None, reports.append):
+            hear_checkpoints(own, now(), range(8))
+            await asyncio.to_thread(until, lambda: reports or lines(tmp_path)[7:])
+
+    asyncio.run(main())
+    assert not reports
+    assert lines(tmp_path) == [f"checkpoint none {iteration}" for iteration in range(1, 9)]
+
+
 def test_checkpoints_behind_a_hanging_command_are_skipped_and_reported(tmp_path):
     reports = []
 
@@ -295,9 +315,10 @@ def test_checkpoints_behind_a_hanging_command_are_skipped_and_reported(tmp_path)
         now = asyncio.get_running_loop().time
         own = Notifier(spec(tmp_path, HANG), MemoryStore(), "job", now)
         async with own.leading(None, reports.append):
-            for step in range(6):
-                own.listen(CheckpointEntry(at=now() + 1 + step, step=step, generation=1, bytes=1))
+            hear_checkpoints(own, now(), [0])
             await asyncio.to_thread(until, lambda: lines(tmp_path, "pid"))
+            hear_checkpoints(own, now(), range(1, 6))
+            await asyncio.to_thread(until, lambda: reports[1:])
 
     asyncio.run(main())
     assert [it.about for it in reports] == [

@@ -5,6 +5,7 @@ import signal
 import pytest
 from typer.testing import CliRunner
 
+from everstep.elastic.run_files.notified import read_notified
 from everstep.trainer.cli.main import app
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.megatron.support.background import OWN_ETCD, PACED
@@ -35,8 +36,14 @@ def messages(job):
 
 
 def alarms(job):
-    assert all("timeout" in entry["problem"] for entry in job.entries("notify_failed"))
+    problems = [entry["problem"] for entry in job.entries("notify_failed")]
+    assert not [problem for problem in problems if "timeout" not in problem]
     return [(event, urgency) for event, urgency, routine, *_ in messages(job) if not routine]
+
+
+def has_delivered(job, urgency):
+    record = read_notified(job.run_dir)
+    return record.urgency == urgency and not record.outbox
 
 
 def everstep(command, job, words):
@@ -61,6 +68,8 @@ def test_a_lost_gpu_a_full_disk_and_a_halt_give_one_message_each(job):
     job.wait_for(lambda: alarms(job))
     everstep("inject", job, "disk_full --component checkpoints --arg seconds=600")
     job.wait_for(lambda: alarms(job)[1:])
+    # A successor repeats a command whose end its predecessor has not seen.
+    job.wait_for(lambda: has_delivered(job, "now"))
     everstep("inject", job, "sigkill --component controller")
     job.wait_for(lambda: job.entries("took_over"))
     everstep("inject", job, "heal")
