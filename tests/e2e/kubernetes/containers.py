@@ -161,6 +161,9 @@ class Container:
         found["KUBECONFIG"] = str(self._kubeconfig())
         # Inside a real cluster, the pod must not find that one.
         found.pop("KUBERNETES_SERVICE_HOST", None)
+        for source in self.spec.get("envFrom", ()):
+            secret = self._secret(source["secretRef"]["name"])
+            found |= {name: value.decode() for name, value in secret.items()}
         return found | {each["name"]: self._value(each) for each in self.spec.get("env", ())}
 
     def _kubeconfig(self):

@@ -21,6 +21,10 @@ from tests.e2e.monitoring.servers import scraping
 from tests.gpu.conftest import _gpus  # noqa: F401
 
 NODES = "a", "b", "c"
+NOTIFY = {
+    "command": 'echo "$TOKEN $EVERSTEP_SUMMARY" >> "$EVERSTEP_RUN_DIR/messages"',
+    "secret": "pager",
+}
 
 
 @pytest.fixture(scope="module")
@@ -33,10 +37,11 @@ def installed(cluster, drivers, tmp_path_factory):
     cluster.make_volumes(7)
     cluster.make_claim(VALUES["volume"]["claim"])
     cluster.kubectl("label", "ns", "default", "pod-security.kubernetes.io/enforce=restricted")
+    cluster.kubectl("create", "secret", "generic", "pager", "--from-literal=TOKEN=xoxb")
     files = tmp_path_factory.mktemp("megatron")
     kubelet = Kubelet(cluster, NODES, files, gpus=2, environment=drivers.environment)
     with kubelet.serving():
-        release = Release(cluster, kubelet, dict(VALUES))
+        release = Release(cluster, kubelet, VALUES | {"notify": NOTIFY})
         release.run(INSTALL)
         release.wait_for_steps(2, 2)
         yield release
@@ -109,6 +114,13 @@ def test_panels_metrics_log_and_report_agree_with_the_status(job, tmp_path):
     assert "continued at reduced TP. Training resumed after" in incident["line"]
     assert incident["line"] in job.kubelet.logs("run1-controller")
     assert incident["line"] in unescape(report(job.run_dir))
+
+
+def test_the_notify_command_gets_the_failure_and_the_token_of_its_secret(job):
+    messages = job.run_dir / "messages"
+    incident = job.printed_status()["incidents"][-1]
+    job.wait_until(lambda: messages.exists() and incident["cause"] in messages.read_text())
+    assert messages.read_text().startswith("xoxb run1: ")
 
 
 @pytest.mark.chaos

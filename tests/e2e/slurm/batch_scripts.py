@@ -40,12 +40,12 @@ def commands_of_the_manual():
     return commands
 
 
-def script_of_the_manual(nodes=2, spares=1):
+def script_of_the_manual(nodes=2, spares=1, settings=SETTINGS):
     """The batch script that the page links to, for nodes with one GPU each."""
     script = (SCRIPTS / "job.sh").read_text()
     for old, new in {
         "--nodes=32 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
-        "--nnodes 32": f"--nnodes {nodes} {SETTINGS}",
+        "--nnodes 32": f"--nnodes {nodes} {settings}",
         "runs/gpt": "run",
         "pretrain_gpt.py": str(Path(__file__).with_name("pretrain_gated.py")),
     }.items():

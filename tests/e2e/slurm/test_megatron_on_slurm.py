@@ -12,6 +12,7 @@ from everstep.elastic.run_files.not_started import why_not_started
 from everstep.trainer.emulator import reports
 from tests.e2e.slurm.batch_scripts import (
     FLAGS,
+    SETTINGS,
     STEPS,
     commands_of_the_manual,
     has_gpus,
@@ -27,6 +28,8 @@ from tests.support.launcher import EVERSTEP
 
 __all__ = ["_gpus", "has_gpus"]
 
+NOTIFY = """--set 'notify.command=echo "$EVERSTEP_ITERATION|$EVERSTEP_SUMMARY" >> messages'"""
+
 
 def test_a_job_ends_on_stock_bits_after_a_lost_node_and_a_requeue(slurm, tmp_path):
     stock = run_stock(tmp_path / "stock", *FLAGS, "--save checkpoints", ranks=2)
@@ -39,7 +42,8 @@ def test_a_job_ends_on_stock_bits_after_a_lost_node_and_a_requeue(slurm, tmp_pat
     }
     (tmp_path / "hold-4").touch()
     (tmp_path / "hold-7").touch()
-    number = slurm("sbatch", "--parsable", input=script_of_the_manual(), cwd=tmp_path)
+    script = script_of_the_manual(settings=f"{SETTINGS} {NOTIFY}")
+    number = slurm("sbatch", "--parsable", input=script, cwd=tmp_path)
     output = tmp_path / f"slurm-{number}.out"
 
     def wait_for(happened):
@@ -77,6 +81,11 @@ def test_a_job_ends_on_stock_bits_after_a_lost_node_and_a_requeue(slurm, tmp_pat
     assert not [name for name in ours if not ours[name].equal(theirs[name])]
     assert not reports_beyond(stock, reports.read_reports(reported))
     assert not re.search("WARNING: (The batch script|A shell|The time limit)", output.read_text())
+    messages = (tmp_path / "messages").read_text()
+    assert re.findall(r": (saved|completed),", messages) == ["saved", "completed"], messages
+    saved = [str(entry["step"] + 1) for entry in job.entries("checkpoint")]
+    assert re.findall(r"^(\d+)\|", messages, re.M) == saved, messages
+    assert messages.count("Incident") == 1, messages
 
 
 @pytest.mark.chaos
