@@ -171,15 +171,20 @@ def gpu_memory_warning(shape: JobShape, outcomes: Iterable[ForecastLayout | NoPl
         if not outcome.guests and whole_peak(shape, outcome.whole) <= before:
             return ""
         after, in_guest = _peaks(shape, outcome)
-        change = "as before" if amount(after) == amount(before) else f"instead of {amount(before)}"
         if in_guest > before:
             text = "WARNING: A guest may not fit its GPUs, which only a running job can measure."
-        text += f" With activations, a GPU needs about {amount(after)} {change}"
+        text += f" With activations, a GPU needs about {_changed(after, before)}"
         text += f", or {amount(in_guest)} in a guest." if in_guest else "."
     plain = plan_step(shape.with_megatron(keeps_microbatch_group=True), outcome.whole).throughput
     if plain < outcome.throughput:
         text += f" With little memory to spare, the throughput may fall to {plain:.0%}."
     return text
+
+
+def _changed(after: int, before: int) -> str:
+    if amount(after) == amount(before):
+        return f"{amount(after)} as before"
+    return f"{amount(after)} instead of {amount(before)}"
 
 
 def _peaks(shape: JobShape, outcome: ForecastLayout) -> tuple[int, int]:
@@ -208,7 +213,7 @@ def _gpu_state(shape: JobShape, outcome: ForecastLayout) -> Iterator[Row]:
     before = whole_bytes(shape, shape.replicas)
     if before and outcome.whole < shape.replicas:
         after = whole_bytes(shape, outcome.whole, len(outcome.guests))
-        text = f"a GPU of a full replica then holds {amount(after)} instead of {amount(before)}"
+        text = f"a GPU of a full replica then holds {_changed(after, before)}"
         if outcome.guests:
             largest = max(guest_bytes(shape, size) for size in outcome.guests)
             text += f", and a GPU of a guest holds {amount(largest)}"
