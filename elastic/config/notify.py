@@ -32,7 +32,7 @@ class NotifyConfig(Settings):
     for a requeue or a stop that brings no bad news, and is otherwise empty. EVERSTEP_SUMMARY is one
     line for a subject. EVERSTEP_RUN and EVERSTEP_RUN_DIR name the run. EVERSTEP_CHECKPOINT and
     EVERSTEP_ITERATION are empty except in one message for each checkpoint, which for the last one
-    may be `end`. Commands for checkpoints run one at a time. Only the newest three wait, and any
+    may be `end`. Commands for checkpoints run one at a time. Only the newest ten wait, and any
     others are skipped and reported. A job without hooks reports no checkpoints.
 
     What happens within 10 s makes one message, and a job that is recovering gets two minutes to

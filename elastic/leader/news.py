@@ -33,7 +33,8 @@ RETRIES = 2
 RETRY_SECONDS = 60.0
 LAST_RETRY_SECONDS = 3.0
 """The pause before a retry once the job has ended, so that all fit into the shortest wait."""
-WAITING_CHECKPOINTS = 3
+WAITING_CHECKPOINTS = 10
+"""Enough for those that a new leader finds at once, while a slow export does not lag for good."""
 SUMMARY_CHARACTERS = 200
 _RANK = tuple(Urgency).index
 
@@ -153,16 +154,10 @@ class News:
                     outbox=(*record.outbox, message),
                 )
 
-    def surplus(self, running: Message, began_at: float, now: float) -> list[Message]:
-        """Return the checkpoints to skip, while a command has been `running` since `began_at`.
-
-        A command is too slow only if a checkpoint has become due while it ran. Those that are
-        not due yet, or that a new leader or launch has found all at once, do not show that.
-        """
-        checkpoints = [it for it in self.record.outbox if it.event is Event.CHECKPOINT]
-        waiting = [it for it in checkpoints if it.at <= now and it is not running]
-        is_too_slow = any(it.at > began_at for it in waiting)
-        return waiting[:-WAITING_CHECKPOINTS] if is_too_slow else []
+    def surplus(self, now: float) -> list[Message]:
+        """Return the due checkpoints to skip: all but the first, which may run, and the newest."""
+        due = [it for it in self.record.outbox if it.event is Event.CHECKPOINT and it.at <= now]
+        return due[1:-WAITING_CHECKPOINTS]
 
     def finish(self, message: Message, problem: str, now: float, *, retry: bool = True) -> None:
         """Note that the command for a message has ended, with a `problem` if it has failed."""

@@ -282,7 +282,9 @@ class _Messenger:
             news.add_checkpoints(sight, self._now())
         else:
             news.look(sight, self._now())
-        self._skip_surplus(news)
+        for message in news.surplus(self._now()):
+            problem = "it was skipped, because checkpoints come faster than the command ends"
+            news.finish(message, self._fail(message, problem), self._now())
         await self._save(news.record)
         self._start_due(news.record, sight, has_ended=finish is not None)
         return finish is not None and not news.record.outbox
@@ -295,14 +297,6 @@ class _Messenger:
             with self._errors.contained("Reading the run's history for notify.command"):
                 self._live.add_history(history.result())
         return self._live.sight(self._now())
-
-    def _skip_surplus(self, news: News) -> None:
-        problem = "it was skipped, because checkpoints come faster than the command ends"
-        now = self._now()
-        for running, (_, began_at) in self._commands.items():
-            if running.event is Event.CHECKPOINT:
-                for message in news.surplus(running, began_at, now):
-                    news.finish(message, self._fail(message, problem), now)
 
     def _start_due(self, record: Notified, sight: Sight, *, has_ended: bool) -> None:
         now = self._now()

@@ -317,7 +317,7 @@ def test_checkpoints_behind_a_hanging_command_are_skipped_and_reported(tmp_path)
         async with own.leading(None, reports.append):
             hear_checkpoints(own, now(), [0])
             await asyncio.to_thread(until, lambda: lines(tmp_path, "pid"))
-            hear_checkpoints(own, now(), range(1, 6))
+            hear_checkpoints(own, now(), range(1, 13))
             await asyncio.to_thread(until, lambda: reports[1:])
 
     asyncio.run(main())

@@ -144,12 +144,11 @@ def test_each_checkpoint_is_in_one_message(job):
 
 
 def test_checkpoints_that_are_not_due_yet_are_never_skipped(job):
-    for iteration in range(1, 13):
+    for iteration in range(1, 14):
         job.saves(iteration)
         job.stays(1, Condition.STEPPING)
-    running, second, third, *_ = job.news.record.outbox
-    assert not job.news.surplus(running, running.at, job.now)
-    assert job.news.surplus(running, running.at, running.at + 5) == [second, third]
+    assert not job.news.surplus(job.now)
+    assert [message.iteration for message in job.news.surplus(job.now + 60)] == [2, 3]
 
 
 def test_a_checkpoint_that_a_new_leader_journals_again_is_not_repeated(job):
