@@ -227,10 +227,15 @@ class RankSaver:
         """Move the checkpoint of `step` aside, so that the tracker names the one before it."""
         if self.has_failed(step):
             return
-        self.unfinalized.remove(step)
-        self.is_newest_lost = True
         assignment = self._assignment
         with self._watch.during(Activity.SAVING):
+            # A script's own retention may have left the job no other checkpoint to resume from.
+            is_only = assignment.rank == 0 and self._kept.has_replaced_all(step + 1)
+            if self._agree([LOST] if is_only else []):
+                self._say(f"WARNING: Iteration {step + 1} is the only checkpoint, but {reason}.")
+                return
+            self.unfinalized.remove(step)
+            self.is_newest_lost = True
             if assignment.rank == 0:
                 moved_to = ""
                 try:

@@ -51,6 +51,8 @@ class KeptCheckpoints:
         """The checkpoints that this plan has completed, even if it could not write the tracker."""
         self._busy: set[int] = set()
         """The directories that Megatron is writing or deleting under this plan."""
+        self._had_one = False
+        """Whether the tracker named a checkpoint when the latest save began."""
 
     def was_interrupted(self, iteration: int) -> bool:
         """Return whether an earlier plan was writing or deleting this directory when it ended."""
@@ -69,6 +71,7 @@ class KeptCheckpoints:
             unsaved = set(unsaved) - self._written
             with suppress(OSError):
                 tracked = tracked_iteration(self._location) or 0
+                self._had_one = tracked > 0
                 # A save may have ended between the snapshot that lists it and the failure.
                 unsaved = [it for it in unsaved if it >= tracked and not self._is_whole(it)]
                 exists = stored_at(folder_of(self._location, iteration)).is_complete
@@ -96,6 +99,12 @@ class KeptCheckpoints:
             has_ended = self._stored is not None and iteration not in record.unfinished
             is_named = tracked_iteration(self._location) == iteration
             return has_ended and is_named and self._is_whole(iteration)
+        return False
+
+    def has_replaced_all(self, iteration: int) -> bool:
+        """Return whether the latest save, of `iteration`, has deleted all checkpoints before it."""
+        with suppress(OSError):
+            return self._had_one and all(each >= iteration for each in iterations(self._location))
         return False
 
     def save_failed(self, iteration: int) -> None:

@@ -272,3 +272,16 @@ def test_a_save_that_is_taken_back_reports_its_new_folder(job):
     job.saves.take_back(6, "it lacks files")
     assert iterations(job.folder) == [5] and (job.folder / TRACKER).read_text() == "5"
     assert job.link.send.call_args.args[0].moved_to == str(folder_of(job.folder / SKIPPED, 7))
+
+
+@pytest.mark.parametrize(("earlier", "kept"), [([5], [7]), ([], [])])
+def test_a_save_is_not_taken_back_if_it_has_replaced_the_only_checkpoint(job, earlier, kept):
+    job.flags.save_retain_interval = None
+    job.save(*earlier)
+    job.begin(7)
+    job.finish(7)
+    for iteration in earlier:
+        shutil.rmtree(folder_of(job.folder, iteration))
+    job.saves.take_back(6, "it lacks files")
+    assert iterations(job.folder) == kept == [step + 1 for step in job.saves.unfinalized]
+    assert (job.folder / TRACKER).exists() == bool(kept)
