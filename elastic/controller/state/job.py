@@ -656,7 +656,7 @@ class Job(ABC):
         served = self.serve_saves()
         if self.ending:
             return served
-        if self.on_demand.are_awaited:
+        if self.on_demand.are_awaited and not self.saves.are_scripts_only:
             # A worker keeps only one order, and this save stands in for a timed one.
             return served + self.on_demand.order(self.plans[self.generation], now)
         return served + self.saves.check(self.commits.newest, now)

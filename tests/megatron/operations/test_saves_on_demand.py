@@ -80,7 +80,8 @@ def write_beside_saves():
 
 @pytest.mark.chaos
 def test_a_script_with_files_of_its_own_answers_with_its_next_regular_save(tmp_path):
-    patches = [write_beside_saves]
-    job, command = save_during_iteration_4(tmp_path, "--save-interval 3", gpus=1, patches=patches)
+    job, command = save_during_iteration_4(
+        tmp_path, "--save-interval 3", gpus=1, patches=[write_beside_saves], is_ordered=False
+    )
     assert command.stdout == f"{tmp_path}/saved/iter_0000006\n", job.run.output
     check_saves(job, failed=[], saved=[3, 6, 9, 10])

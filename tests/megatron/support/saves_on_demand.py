@@ -16,8 +16,11 @@ from tests.megatron.support.updates import ENGINE, PATIENT
 SAVES = "--save saved --load saved --save-interval 8"
 
 
-def wait_for_order(step):
-    """A patch: the first ranks begin `step` only once they have an order to save."""
+def wait_for_request(step, is_ordered):
+    """A patch: the first ranks begin `step` only once the job has a request to save.
+
+    If the save `is_ordered`, they wait for the order to reach them.
+    """
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
@@ -25,13 +28,16 @@ def wait_for_order(step):
     def beginning(steps, number):
         if number == step and steps._assignment.plan.generation == 1:
             Path("waiting").touch()
-            until(lambda: steps._saves.request)
+            if is_ordered:
+                until(lambda: steps._saves.request)
+            else:
+                until(lambda: "save_accepted" in Path("run/journal.jsonl").read_text())
         begin(steps, number)
 
     StepCoordinator.step_begins = beginning
 
 
-def save_during_iteration_4(folder, *flags, settings=(), patches=(), **options):
+def save_during_iteration_4(folder, *flags, settings=(), patches=(), is_ordered=True, **options):
     """Run a job, and return it with the result of the command."""
     has_ended = threading.Event()
 
@@ -43,7 +49,7 @@ def save_during_iteration_4(folder, *flags, settings=(), patches=(), **options):
 
     options |= {
         "settings": [*PATIENT, *settings],
-        "patches": [partial(wait_for_order, 3), *patches],
+        "patches": [partial(wait_for_request, 3, is_ordered), *patches],
     }
     with ThreadPoolExecutor(1) as thread:
         asking = thread.submit(user)

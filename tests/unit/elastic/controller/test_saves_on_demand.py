@@ -5,7 +5,8 @@ from megatron_stage import MegatronStage, shape_of
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import SaveAcceptedEntry, SaveServedEntry
-from everstep.elastic.protocol.messages import CheckpointRequested, SaveRequested
+from everstep.elastic.protocol.messages import CheckpointRequested, OwnFilesObserved, SaveRequested
+from everstep.elastic.protocol.own_files import OwnFiles
 
 
 def test_the_next_start_of_a_killed_job_serves_only_the_open_requests():
@@ -30,3 +31,16 @@ def test_the_checkpoint_that_a_starting_job_loads_is_no_answer():
     stage.wait(1)
     assert not stage.entries("save_served")
     assert [order.after for order in stage.sent(SaveRequested)] == [9]
+
+
+def test_ranks_that_would_decline_get_no_order_and_their_next_save_answers():
+    stage = MegatronStage(shape_of().with_megatron(saved=CheckpointId(9, 0), first_step=10))
+    own = OwnFiles(files=("ema.pt",), why_no_snapshots="it was saved", lacks_in_extra_saves=True)
+    first = stage.ranks[0]
+    stage.report(first.device.node, OwnFilesObserved(stage.plan.generation, first, 10, own))
+    stage.handle(CheckpointRequested("patient"))
+    stage.wait(1)
+    assert not stage.sent(SaveRequested)
+    stage.commit(14)
+    stage.finalize(14)
+    assert [entry["step"] for entry in stage.entries("save_served")] == [14]
