@@ -56,6 +56,18 @@ WAIT_CODES = frozenset(
 logger = logging.getLogger(__name__)
 
 
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Drop gRPC's traceback about the result of a cancelled call whose event loop has ended.
+
+    Nothing can wait for that result, so the process's next loop may be the one to get it.
+    """
+    is_too_late = record.exc_info and str(record.exc_info[1]) == "Event loop is closed"
+    return not (is_too_late and "PollerCompletionQueue" in record.getMessage())
+
+
+logging.getLogger("asyncio").addFilter(_is_worth_logging)
+
+
 class HistoryCompacted(StoreRefused):
     """The requested revision was removed by etcd's compaction."""
 

@@ -100,3 +100,18 @@ def test_a_first_install_raises_an_alarm_only_if_etcd_is_late(
         monkeypatch.setenv(VARIABLE, f"localhost:{port}=a")
         assert says in asyncio.run(wait(port))
     assert not caplog.messages
+
+
+def test_a_call_that_was_given_up_leaves_no_traceback_for_the_next_event_loop(caplog):
+    stores = []
+
+    async def give_up(port):
+        stores.append(EtcdStore(read_access(StoreConfig(endpoints=(f"127.0.0.1:{port}",))), ""))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(stores[-1].get("/key"), 0.002)
+        await stores[-1].close()
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        for _ in range(500):
+            asyncio.run(give_up(silent.getsockname()[1]))
+    assert not caplog.messages
