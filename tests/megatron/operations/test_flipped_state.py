@@ -48,9 +48,38 @@ def test_the_job_recovers_from_the_snapshot_before_a_flip(stock, tmp_path):
 
     assert anomalies(job) == [(4, "transient", "rollback", "node0/1")], job.run.output
     assert "bit 0 of a float32 value in the optimizer's state changed on rank 1" in job.run.output
-    # The snapshot after iteration 4 was being copied when the bit flipped.
+    # Nothing shows whether the snapshot after iteration 4 was copied before the bit flipped.
     assert [step for _, step in resumed(job)] == [3]
     assert not job.entries("failure")
+    check_same_bits(job, stock(*TINY, ranks=2))
+
+
+def flip_at_snapshot():
+    """A patch: a bit flips on rank 1 just before the snapshot after iteration 4, which has it."""
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.megatron_loop.snapshots.snapshots import Snapshots
+
+    seen = []
+
+    def step_begins(steps, step, plain=StepCoordinator.step_begins):
+        seen[:] = [steps]
+        plain(steps, step)
+
+    def take(snapshots, step, *args, plain=Snapshots.take):
+        import torch
+
+        if step == 3 and (seen[0]._assignment.plan.generation, seen[0]._assignment.rank) == (1, 1):
+            tensors = seen[0]._state.optimizer.updated_tensors()
+            next(it for it in tensors if it.numel()).data.view(-1).view(torch.int32)[0] ^= 1 << 25
+        plain(snapshots, step, *args)
+
+    StepCoordinator.step_begins, Snapshots.take = step_begins, take
+
+
+@pytest.mark.chaos
+def test_no_snapshot_with_a_flip_is_loaded(stock, tmp_path):
+    job = run_job(tmp_path, *TINY, settings=[EVERY_STEP], patches=[flip_at_snapshot])
+    assert resumed(job) == [("peers", 3)], job.run.output
     check_same_bits(job, stock(*TINY, ranks=2))
 
 

@@ -117,7 +117,7 @@ class Generation(ABC):
         if assignment.plan.left_out:
             hooks.attach(Skips(assignment.plan.left_out))
         self._attach()
-        self._watch.attach()
+        self._watch.attach(self._await_snapshot_copy)
 
     @abstractmethod
     def running(self) -> AbstractContextManager[None]:
@@ -140,6 +140,9 @@ class Generation(ABC):
     @abstractmethod
     def _attach(self) -> None:
         """Attach the hooks for this rank's role."""
+
+    def _await_snapshot_copy(self) -> None:  # noqa: B027
+        """Make later kernels wait for the copy of a snapshot, if this rank takes any."""
 
     def _meet_guests(self, store: SignedStore) -> GuestRendezvous:
         if why := features.why_no_guests():
@@ -191,6 +194,10 @@ class _InFullReplica(Generation):
         if assignment.plan.resume_step >= assignment.config.train.steps:
             # Only the script's work after training is left.
             hooks.attach(FinishedData())
+
+    def _await_snapshot_copy(self) -> None:
+        if self._steps is not None:
+            self._steps.await_snapshot_copy()
 
     def _end_first_call(self, has_failed: bool) -> ScriptEnded:
         assert self._steps is not None

@@ -431,6 +431,11 @@ class StepCoordinator:
             self._snapshots.before_update()
         self._look_for_flips()
 
+    def await_snapshot_copy(self) -> None:
+        """Make later kernels wait until the newest snapshot has been copied to host memory."""
+        if self._snapshots is not None:
+            self._snapshots.before_update()
+
     def _look_for_flips(self) -> None:
         """Check the optimizer's state, and with it the newest snapshot, before the next vote."""
         if self._snapshots is not None:

@@ -201,9 +201,9 @@ class RankMonitor:
         self._activity = Activity.REBUILD
         self.show(Activity.REBUILD)
 
-    def attach(self) -> None:
+    def attach(self, await_snapshot_copy: Callable[[], None]) -> None:
         """Hook into Megatron for the current plan."""
-        self._fault_points = FaultPoints(self._faults, self.step)
+        self._fault_points = FaultPoints(self._faults, self.step, await_snapshot_copy)
         hooks.attach(self._fault_points, self._waits)
 
     def detach(self) -> None:

@@ -82,7 +82,7 @@ class Wrapper(torch.nn.Module):
 
 
 def forward_pass(fault, model, forward_step):
-    points = fault_points.FaultPoints(rank_with(fault), 3)
+    points = fault_points.FaultPoints(rank_with(fault), 3, lambda: None)
     schedule = points.in_schedule(lambda forward_step_func: forward_step_func(None, model), 3)
     return schedule(forward_step_func=forward_step)
 
@@ -121,7 +121,7 @@ def test_a_bitflip_with_a_probability_spoils_products_below_their_check(monkeypa
     seen, checked.kernel = [], lambda: [torch.ones(2, dtype=dtype)]
     extension = SimpleNamespace(generic_gemm=checked)
     monkeypatch.setitem(sys.modules, "transformer_engine_torch", extension)
-    points = fault_points.FaultPoints(rank_with(flips(probability=1)), 2)
+    points = fault_points.FaultPoints(rank_with(flips(probability=1)), 2, lambda: None)
     for step in 2, 3, 4:
         points.in_schedule(lambda forward_step_func: checked(), step)(forward_step_func=checked)
     checked()

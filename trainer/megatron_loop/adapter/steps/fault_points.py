@@ -58,8 +58,11 @@ class FaultInjector(Protocol):
 class FaultPoints:
     """The hooks that fire injected faults."""
 
-    def __init__(self, injector: FaultInjector, first_step: int) -> None:
+    def __init__(
+        self, injector: FaultInjector, first_step: int, await_snapshot_copy: Callable[[], None]
+    ) -> None:
         self._injector = injector
+        self._await_snapshot_copy = await_snapshot_copy
         self._step = first_step
         self._run = 0
         self._unfinalized: int | None = None
@@ -83,12 +86,19 @@ class FaultPoints:
         passes = self.in_schedule(given["forward_backward_func"], self._loop.iteration(call))
         if self._injector.is_idle:
             return call()
-        self._injector.flip_bit(self._step, partial(_master_weights, given["optimizer"]))
+        self._injector.flip_bit(self._step, partial(self._weights_to_flip, given["optimizer"]))
         given["forward_backward_func"] = passes
         result = call()
         self._run = 0
         self._fire(FaultPhase.OPTIMIZER)
         return result
+
+    def _weights_to_flip(self, optimizer: Any) -> Tensor:
+        """Return the first tensor that the optimizer updates on this rank."""
+        # Otherwise chance would decide whether the snapshot has the injected flip.
+        self._await_snapshot_copy()
+        weights: Tensor = next(p for group in optimizer.param_groups for p in group["params"])
+        return weights
 
     def _passes(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._run += 1
@@ -207,9 +217,3 @@ def _unwrapped(chunk: nn.Module) -> nn.Module:
     while isinstance(inner := getattr(chunk, "module", None), nn.Module):
         chunk = inner
     return chunk
-
-
-def _master_weights(optimizer: Any) -> Tensor:
-    """Return the first tensor that the optimizer updates on this rank."""
-    weights: Tensor = next(p for group in optimizer.param_groups for p in group["params"])
-    return weights
