@@ -68,6 +68,13 @@ def family_of(pid: int) -> Iterator[tuple[int, list[str]]]:
             yield from family_of(child)
 
 
+def has_ended(thread: str) -> bool:
+    """Return whether a thread that `family_of` has yielded is gone, or only waits to be reaped."""
+    with suppress(OSError, IndexError):
+        return _stat(thread)[0] in "ZX"
+    return True
+
+
 def _stat(folder: str) -> list[str]:
     return read_proc(f"{folder}/stat").rpartition(")")[2].split()
 

@@ -28,6 +28,7 @@ from everstep.trainer.megatron_loop.adapter.steps.saver_watch import (
     Patience,
     SaverWatch,
     family_of,
+    has_ended,
     signs_of,
 )
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -188,10 +189,16 @@ def _owes(caller: Any) -> bool:
 
 def _kill(process: Any) -> None:
     """End a saver with its writers, which must not touch a later save's files."""
-    for pid, _ in [*family_of(process.pid)] if process.is_alive() else ():
+    family = dict(family_of(process.pid)) if process.is_alive() else {}
+    for pid in family:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
+    deadline = time.monotonic() + KILL_SECONDS
     process.join(KILL_SECONDS)
+    # The writers are not this process's children, so it cannot join them.
+    threads = [thread for threads in family.values() for thread in threads]
+    while not all(map(has_ended, threads)) and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
 
 
 def _queues(caller: Any) -> list[Any]:
