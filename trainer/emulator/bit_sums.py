@@ -25,4 +25,5 @@ def launch(layout: Any, tensors: Sequence[Tensor], values: Tensor) -> None:
     for (number, start, length), row in zip(layout.chunks, values.unbind(), strict=True):
         words = tensors[number].view(_WORDS[tensors[number].itemsize])
         column = words.as_strided((length, 1), (1, 1), words.storage_offset() + start)
-        torch.sum(column * weights[:length], 0, out=row)
+        unsigned = column.long() & (1 << 8 * words.itemsize) - 1
+        torch.sum(unsigned * weights[:length], 0, out=row)

@@ -1,9 +1,9 @@
 """Sums the bits of many tensors on the GPU, and tells a flipped bit from an edit by those sums.
 
-The elements are read as integers, in chunks. Each chunk has a plain sum, and one in which each is
-weighted by the square of its position. A change of one element moves the second by a square times
-as much as the first, which an edit of several hardly ever does. A single bit moves the first by a
-power of two.
+The elements are read as unsigned integers, in chunks. Each chunk has a plain sum, and one in which
+each is weighted by the square of its position. A change of one element moves the second by a square
+times as much as the first, which an edit of several hardly ever does. A single bit moves the first
+by a power of two.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Layout:
 
         first = 0
         for size, table in self._tables:
-            kernel.launch(table, values[first:], size, CHUNK)
+            kernel.launch(table, values[first:], size)
             first += len(table)
 
 
