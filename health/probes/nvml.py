@@ -40,15 +40,14 @@ FIELDS = {
     "remap_failure": ("NVML_FI_DEV_REMAPPED_FAILURE", 1.0),
     "retired_pending": ("NVML_FI_DEV_RETIRED_PENDING", 1.0),
     "pcie_replays": ("NVML_FI_DEV_PCIE_REPLAY_COUNTER", 1.0),
-    "power_brake": ("NVML_FI_DEV_CLOCKS_EVENT_REASON_HW_POWER_BRAKE_SLOWDOWN", NANOSECONDS),
     "power_cap": ("NVML_FI_DEV_PERF_POLICY_POWER", NANOSECONDS),
 }
 """For each GPU health metric, its NVML field and the factor that converts the field's unit."""
 SM_CLOCK = 1
-THERMAL = (
-    "NVML_FI_DEV_CLOCKS_EVENT_REASON_SW_THERM_SLOWDOWN",
-    "NVML_FI_DEV_CLOCKS_EVENT_REASON_HW_THERM_SLOWDOWN",
-)
+THROTTLING = {"thermal_slowdown": 0x20 | 0x40, "power_brake": 0x80}
+"""The bits of NVML's clock event reasons whose seconds are counted. NVML has counters for them too,
+but NVIDIA has renumbered the fields from 251 on twice, so nvidia-ml-py and the driver may disagree.
+"""
 LINK_ERRORS = (
     "NVML_FI_DEV_NVLINK_ERROR_DL_REPLAY",
     "NVML_FI_DEV_NVLINK_ERROR_DL_RECOVERY",
@@ -180,6 +179,7 @@ class NvmlReadings:
         self._seconds = seconds_a_device
         self._next = 0
         self._times: Counter[DeviceId] = Counter()
+        self._throttled: Counter[tuple[DeviceId, str]] = Counter()
         self._actions: dict[DeviceId, int] = {}
         self._links_up: dict[DeviceId, set[int]] = {}
         self._lost: set[DeviceId] = set()
@@ -253,7 +253,7 @@ class NvmlReadings:
         session = self._session
         links = self._links_up.get(device, range(MAX_LINKS))
         wanted: list[tuple[str, int]] = [(name, 0) for name, _ in FIELDS.values()]
-        wanted += [(name, 0) for name in ("NVML_FI_DEV_GET_GPU_RECOVERY_ACTION", *THERMAL)]
+        wanted.append(("NVML_FI_DEV_GET_GPU_RECOVERY_ACTION", 0))
         reads_all = self._times[device] % SLOW_EVERY == 0
         self._times[device] += 1
         names = ("NVML_FI_DEV_NVLINK_GET_STATE", *(LINK_ERRORS if reads_all else ()))
@@ -274,9 +274,11 @@ class NvmlReadings:
         for reading, (field, unit) in FIELDS.items():
             if (value := values.get((field, 0))) is not None:
                 yield Reading(reading, device, value * unit)
-        thermal = [values[name, 0] for name in THERMAL if (name, 0) in values]
-        if thermal:
-            yield Reading("thermal_slowdown", device, max(thermal) * NANOSECONDS)
+        reasons = session.optional("nvmlDeviceGetCurrentClocksEventReasons", handle)
+        if reasons is not None:
+            for reading, bits in THROTTLING.items():
+                self._throttled[device, reading] += bool(reasons & bits)
+                yield Reading(reading, device, self._throttled[device, reading] * self._seconds)
         yield from self._read_links(device, values)
 
         margin = session.optional("nvmlDeviceGetMarginTemperature", handle)

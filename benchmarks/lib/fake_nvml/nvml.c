@@ -230,6 +230,14 @@ int nvmlDeviceGetMarginTemperature(void *device, Margin *margin) {
     return figure(&script, device, "margin", (unsigned int *)&margin->degrees);
 }
 
+int nvmlDeviceGetCurrentClocksEventReasons(void *device, unsigned long long *reasons) {
+    BEGIN(device)
+    unsigned int bits = 0;
+    result = figure(&script, device, "clock_reasons", &bits);
+    *reasons = bits;
+    return result;
+}
+
 int nvmlDeviceGetSramEccErrorStatus(void *device, SramErrors *errors) {
     BEGIN(device)
     if (errors->version != (sizeof *errors | 1 << 24)) return VERSION_MISMATCH;

@@ -98,6 +98,22 @@ def test_all_figures_of_a_device_are_read(driver: FakeDriver, session: Nvml) -> 
     }
 
 
+def test_throttling_is_timed_without_the_fields_that_nvidia_has_renumbered(driver, session):
+    probe = NvmlReadings(session, 5.0)
+    driver.write({"count": 1, **{f"field.0.{number}.0": 10**12 for number in range(251, 272)}})
+    found = []
+    for reasons in (
+        pynvml.nvmlClocksEventReasonSwPowerCap,
+        pynvml.nvmlClocksEventReasonSwThermalSlowdown,
+        pynvml.nvmlClocksEventReasonHwThermalSlowdown,
+        pynvml.nvmlClocksEventReasonHwPowerBrakeSlowdown,
+    ):
+        driver.write({"value.0.clock_reasons": reasons})
+        values = {each.name: each.value for each in read(probe)}
+        found.append((values["thermal_slowdown"], values["power_brake"]))
+    assert found == [(0, 0), (5, 0), (10, 0), (10, 5)]
+
+
 def test_a_link_that_was_up_is_missed(driver: FakeDriver, session: Nvml) -> None:
     probe = NvmlReadings(session, 5.0)
     driver.write({"count": 1, f"field.0.{LINK_STATE}.3": 1})
