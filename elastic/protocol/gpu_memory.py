@@ -33,7 +33,10 @@ class MemoryReading(msgspec.Struct, frozen=True, array_like=True):
     resting: int
     """What is allocated between two steps."""
     peak: int
-    """The most that was ever allocated. torch's cache is left out, because it yields on demand."""
+    """The most that was ever allocated."""
+    cached: int = 0
+    """How much more torch's allocator has reserved. It gives that back if memory runs short, except
+    for the gaps between live tensors, whose share nobody knows."""
 
     @property
     def free(self) -> int:
@@ -62,3 +65,5 @@ class MemoryProfile(msgspec.Struct, frozen=True, array_like=True):
     """The ratio of measured to estimated activations."""
     replicas: int | None = None
     """The number of full replicas that was measured, and so is known to fit."""
+    cached: float = 0.0
+    """The bytes that torch's allocator reserves beyond the peak."""

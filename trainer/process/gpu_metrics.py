@@ -109,4 +109,7 @@ class MemoryGauge:
         free, total = torch.cuda.mem_get_info(device)
         outside = max(0, total - free - torch.cuda.memory_reserved(device))
         resting = min(self._peak, torch.cuda.memory_allocated(device))
-        return MemoryReading(self._generation, self._samples, total, outside, resting, self._peak)
+        cached = max(0, torch.cuda.max_memory_reserved(device) - self._peak)
+        return MemoryReading(
+            self._generation, self._samples, total, outside, resting, self._peak, cached
+        )

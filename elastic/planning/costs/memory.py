@@ -37,8 +37,9 @@ LINK_BYTES = 2**30
 LINK_BYTES_PER_GUEST = 32 * 2**20
 """What NCCL may add for each guest: 4 MiB for each of two peers, directions and channels."""
 FRAGMENTATION = 0.03
-"""The fraction of a GPU that guests and larger microbatch groups must leave free. Fewer replicas
-may use it, because the alternative is not to train at all."""
+"""The fraction of a GPU that guests and larger microbatch groups must leave free, unless torch's
+allocator was seen to reserve more beyond its peak. Fewer replicas that cannot recompute may use
+all of that, because the alternative is not to train at all."""
 LARGEST_UNCHECKED = 2.0
 """The most state that a guest's rank may hold while neither limit is known, as a multiple of a full
 replica's. A guest that runs out of memory costs a restart, after which the job has no guests."""
@@ -162,7 +163,8 @@ def whole_recomputation(shape: JobShape, whole: int, guests: int) -> Recomputed:
     peak = partial(_peak_with, shape, whole, guests)
     if whole >= shape.replicas:
         return NOTHING
-    if not guests and (whole >= (profile.replicas or inf) or peak(NOTHING) <= profile.total):
+    is_measured = whole >= (profile.replicas or inf)
+    if not guests and (is_measured or peak(NOTHING) + profile.cached <= profile.total):
         return NOTHING
     return _least(_levels(shape), peak, profile.usable)
 
@@ -360,14 +362,16 @@ def profile_of(shape: JobShape, plan: Plan, reading: MemoryReading) -> MemoryPro
     weights, for_training = _whole_state(shape, whole, guests)
     trained = min(1.0, max(0.0, reading.resting - weights) / for_training) if for_training else 1.0
     schedule = _fullest_schedule(shape, plan, reading.samples)
+    margin = max(reading.cached, FRAGMENTATION * reading.total)
     return MemoryProfile(
         total=float(reading.total),
-        usable=float(reading.total - min(reading.free, FRAGMENTATION * reading.total)),
+        usable=float(reading.total - min(reading.free, margin)),
         outside=float(reading.outside - _link_bytes(guests)),
         other_state=reading.resting - weights - trained * for_training,
         trained=trained,
         activations=(reading.peak - reading.resting) / _activations(shape, schedule),
         replicas=None if schedule.recomputed else whole,
+        cached=float(reading.cached),
     )
 
 

@@ -37,8 +37,8 @@ STATE = whole_bytes(SHAPE, 4)
 INTERLEAVED = replace(SHAPE.with_megatron(microbatch_group=8), chunks=5)
 
 
-def measured(free, resting=STATE):
-    reading = MemoryReading(1, 128, 80 * GB, 4 * GB, resting, int((76 - free) * GB))
+def measured(free, resting=STATE, cached=0):
+    reading = MemoryReading(1, 128, 80 * GB, 4 * GB, resting, int((76 - free) * GB), cached * GB)
     plan = Cluster(SHAPE, per_node=8).plans[1]
     return SHAPE.with_megatron(memory=profile_of(SHAPE, plan, reading))
 
@@ -54,6 +54,23 @@ def measured(free, resting=STATE):
 )
 def test_the_free_memory_decides_the_layout(free, words):
     assert words in Cluster(measured(free), per_node=8).plan(0).reason
+
+
+def test_a_guest_must_leave_room_for_what_the_allocator_reserves():
+    reason = Cluster(measured(30, cached=25), per_node=8).plan(0).reason
+    assert "is not used: a guest of 1 x TP7 needs" in reason
+
+
+def test_fewer_replicas_recompute_to_leave_room_for_what_the_allocator_reserves():
+    def recomputed(cached):
+        shape = measured(5, cached=cached).with_megatron(why_no_recomputation="", guests=None)
+        return Cluster(shape, per_node=8).plan(0).megatron.recomputed
+
+    assert recomputed(5) and not recomputed(0)
+
+
+def test_reserved_memory_never_keeps_fewer_replicas_from_trying():
+    assert "is dropped" in Cluster(measured(2, cached=2), per_node=8).plan(0).reason
 
 
 def test_a_job_may_only_scale_down_as_far_as_its_measured_peak_allows():

@@ -9,6 +9,7 @@ def test_readings_become_rare_but_follow_a_growing_peak(monkeypatch):
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (100, 1000))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 850)
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 200)
+    monkeypatch.setattr(torch.cuda, "max_memory_reserved", lambda _: 850)
     gauge = MemoryGauge(1)
     # The script resets torch's statistics after each step.
     readings = {
@@ -17,3 +18,4 @@ def test_readings_become_rare_but_follow_a_growing_peak(monkeypatch):
     free = {step: reading.free for step, reading in readings.items() if reading}
     assert free == {2: 450, 4: 450, 8: 450, 11: 250, 16: 250}
     assert readings[16].samples == 9
+    assert (readings[2].cached, readings[16].cached) == (350, 150)
