@@ -5,15 +5,19 @@ It must come before `keeper.stop`, which ends the waits for the GPU and for the 
 
 from __future__ import annotations
 
+import ctypes
 import threading
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from everstep.trainer.megatron_loop.base.errors import Interrupted
 
 T = TypeVar("T")
+REVOKED: Final = ctypes.c_bool()
+"""Set without the GIL as the worker ends a blocked rank's collectives (`revocation`). The order to
+leave may then still be unread."""
 
 
 class Interruption:
@@ -21,11 +25,16 @@ class Interruption:
 
     def __init__(self) -> None:
         self._came: Future[Any] = Future()
-        self.has_come = False
+        self._is_set = False
+
+    @property
+    def has_come(self) -> bool:
+        """Whether the rank was interrupted."""
+        return self._is_set or REVOKED.value
 
     def set(self) -> None:
         """Interrupt the rank, unless that has been done."""
-        self.has_come = True
+        self._is_set = True
         with suppress(InvalidStateError):
             self._came.set_result(None)
 

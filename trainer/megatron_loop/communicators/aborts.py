@@ -8,6 +8,7 @@ from collections.abc import Callable
 import torch
 
 from everstep.elastic.run_files.debug_log import debug_log
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 
 
@@ -44,8 +45,7 @@ class Aborts:
             # Stack dumps identify a thread in this form.
             with debug_log.timed("abort of %s (thread %#018x)", what, threading.get_ident()):
                 if torch.cuda.is_initialized():
-                    # A new thread starts on GPU 0, where NCCL would create a CUDA context.
-                    torch.cuda.set_device(self._gpu())
+                    use_gpu(self._gpu())
                 abort()
         except Exception as error:
             self._failure = describe(error).splitlines()[0]

@@ -148,10 +148,25 @@ def end_kernels(backend: Any) -> None:
     while it waits for the GPU, whose kernels may wait for the next abort. So this calls NCCL
     directly, with the function that torch too calls before an abort if it may reconfigure a group.
     """
-    if (handle := getattr(backend, "comm_ptr", None)) and backend.name() == "nccl2":
-        # Without it, as before NCCL 2.28, the worker's deadline ends such a deadlock.
-        with suppress(OSError, AttributeError):
-            ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD).ncclCommRevoke(ctypes.c_void_p(handle), 0)
+    handle = getattr(backend, "comm_ptr", None)
+    # Without the function, the worker's deadline ends such a deadlock.
+    if handle and backend.name() == "nccl2" and (nccl := revoking_nccl()):
+        nccl.ncclCommRevoke(ctypes.c_void_p(handle), 0)
+
+
+def handle_of(backend: Any) -> int:
+    """Return the `ncclComm_t` of a backend's collectives on the current GPU, or 0."""
+    with suppress(AttributeError, RuntimeError):
+        return int(getattr(backend, "comm_ptr", None) or backend._comm_ptr())
+    return 0
+
+
+def revoking_nccl() -> ctypes.CDLL | None:
+    """Return the NCCL library that torch has loaded, if it has `ncclCommRevoke`."""
+    with suppress(OSError):
+        nccl = ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD)
+        return nccl if hasattr(nccl, "ncclCommRevoke") else None
+    return None
 
 
 def backend_of(group: Any, device: str = "cuda") -> Any:

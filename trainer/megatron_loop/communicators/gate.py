@@ -13,6 +13,7 @@ import torch
 from everstep.health.error_causes import OF_NCCL
 from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.errors import Interrupted
+from everstep.trainer.megatron_loop.base.interruption import REVOKED
 from everstep.trainer.megatron_loop.communicators.c10d import (
     END_BATCH,
     SAME_SIZE,
@@ -20,6 +21,7 @@ from everstep.trainer.megatron_loop.communicators.c10d import (
     START_BATCH,
 )
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
+from everstep.trainer.megatron_loop.communicators.revocation import Revocation
 
 T = TypeVar("T")
 _CREATE: Final = "create"
@@ -35,6 +37,7 @@ class Gate:
 
     def __init__(self, communicators: dict[Any, Communicator]) -> None:
         self.is_closed = False
+        self.revocation = Revocation()
         self._communicators = communicators
         self._inside: list[Communicator | None] = []
         """An entry for each launch that is under way, and for each open batch. None stands for a
@@ -56,7 +59,7 @@ class Gate:
         batches = self._batches.groups
         # Entering comes before the check, so whoever closes the gate sees all that got through.
         self._inside.append(communicator)
-        if self.is_closed and not batches:
+        if (self.is_closed or REVOKED.value) and not batches:
             self._leave(communicator)
             unwinding.leave(Interrupted())
         try:
@@ -65,10 +68,14 @@ class Gate:
                 batches.append(group)
                 return self._inside.append(communicator)
             if name == END_BATCH:
-                return self._end_batch(group, communicator, partial(method, group, *args, **kwargs))
-            if communicator is not None:
-                communicator.count(name, args, is_batched=bool(batches))
-            return method(group, *args, **kwargs)
+                work = self._end_batch(group, communicator, partial(method, group, *args, **kwargs))
+            else:
+                if communicator is not None:
+                    communicator.count(name, args, is_batched=bool(batches))
+                work = method(group, *args, **kwargs)
+            if communicator is not None and not batches:
+                self.revocation.add(communicator)
+            return work
         except BaseException as error:
             if communicator is not None:
                 communicator.is_in_doubt = True
@@ -130,6 +137,8 @@ class Gate:
         communicator = self._communicators.get(group)
         # The last of the groups that share a backend ends it.
         if sum(it is communicator for it in self._communicators.values()) <= 1:
+            if communicator:
+                self.revocation.remove(communicator)
             method(group)
             if communicator:
                 communicator.release_streams()

@@ -35,8 +35,9 @@ from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import STDERR
 from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
-from everstep.trainer.megatron_loop.base.interruption import in_background
+from everstep.trainer.megatron_loop.base.interruption import REVOKED, in_background
 from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d
 from everstep.trainer.megatron_loop.communicators.aborts import Aborts
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
@@ -58,6 +59,7 @@ MAX_MEMBERS: Final = 512
 
 OUT_OF_STEP: Final = "the members of some communicators had stopped at different operations"
 STUCK_CONNECTING: Final = "it was connecting to another rank, which cannot be aborted"
+BLOCKED: Final = "a rank was blocked in a kernel launch"
 IN_CAPTURE: Final = "it was capturing a CUDA graph"
 OPEN_GROUP: Final = "torch cannot use NCCL again after a failed message or all-to-all"
 
@@ -104,6 +106,7 @@ class Teardown:
             self._close_gate()
         with debug_log.timed("wait for the GPU and the other members"):
             self._drain()
+        groups.gate.revocation.remove(*groups.distinct())
         if groups.gate.has_open_group:
             self._give_up(OPEN_GROUP)
         for communicator, group in groups.distinct().items():
@@ -123,8 +126,12 @@ class Teardown:
         if groups.has_reached_steps:
             pool.remember_uses(groups.distinct())
         c10d.destroy_all_groups()
+        REVOKED.value = False
 
     def _keep_or_abort(self, group: object, communicator: Communicator) -> None:
+        if REVOKED.value:
+            self._abort(communicator, BLOCKED)
+            return
         if communicator in self._groups.private or not communicator.connected:
             self._abort(communicator, "some communicators had not been used yet")
             return
@@ -167,7 +174,7 @@ class Teardown:
         # `_drain` reports a ruined context.
         with suppress(RuntimeError):
             if graphs.exist:
-                torch.cuda.set_device(self._gpu())
+                use_gpu(self._gpu())
                 graphs.destroy()
 
     def _disconnect(self) -> None:
@@ -185,6 +192,8 @@ class Teardown:
                 continue
             if not lost.isdisjoint(communicator.key.members):
                 self._abort(communicator, NEW_MEMBER)
+            elif REVOKED.value:
+                self._abort(communicator, BLOCKED)
             elif quiesce.abort_all or communicator in self._groups.private:
                 self._abort(communicator, "any communicator may have been stuck")
             elif communicator.size > MAX_MEMBERS:
@@ -222,6 +231,7 @@ class Teardown:
     def _abort(self, communicator: Communicator, why: str) -> None:
         def abort() -> None:
             self._groups.gate.wait_until_unused(communicator)
+            self._groups.gate.revocation.remove(communicator)
             communicator.abort()
 
         if not (communicator.can_abort_kernels or self._is_drained.is_set()):
@@ -239,8 +249,7 @@ class Teardown:
 
     def _synchronize(self) -> None:
         if torch.cuda.is_initialized():
-            # A new thread starts on GPU 0.
-            torch.cuda.set_device(self._gpu())
+            use_gpu(self._gpu())
             torch.cuda.synchronize()
 
     def _drain(self) -> None:

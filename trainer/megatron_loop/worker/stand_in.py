@@ -18,6 +18,7 @@ from everstep.health.heartbeat import Heartbeat
 
 MIN_CPU_SHARE: Final = 0.1
 """The smallest fraction of a core that a busy rank uses. Waiting for the GIL uses about 0.01."""
+LATE_SECONDS: Final = 1.5
 PLACE: Final = "a call that holds Python's lock"
 
 
@@ -37,6 +38,10 @@ class StandIn:
     def heard(self, heartbeat: Heartbeat, now: float) -> None:
         """Record a heartbeat that the rank has sent."""
         self._heard = heartbeat, now
+
+    def is_blocked(self, now: float) -> bool:
+        """Return whether the rank's heartbeat is so late that some thread must hold the GIL."""
+        return self._heard is not None and now - self._heard[1] > self._interval + LATE_SECONDS
 
     def heartbeat(self, now: float, cpu_seconds: float) -> Heartbeat | None:
         """Return a substitute heartbeat if the rank is silent but still uses the CPU, or None.

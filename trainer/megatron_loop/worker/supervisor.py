@@ -36,6 +36,7 @@ from everstep.elastic.linux.spool import own_output_size
 from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.linux.threads import Threads
+from everstep.elastic.linux.tripwire import trip
 from everstep.elastic.protocol.bans import STANDBY_CONTEXTS
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -202,6 +203,7 @@ class Supervisor:
             if (now := time.monotonic()) >= beat_at:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
+                self._free_blocked_rank(now)
                 self._check_store()
                 self._standby.check()
                 self._reap_dying()
@@ -529,6 +531,13 @@ class Supervisor:
             store.kill()
             store.join()
         self._store = self._next_store = None
+
+    def _free_blocked_rank(self, now: float) -> None:
+        """End the collectives of a rank that is to leave its step, and cannot (`revocation`)."""
+        is_leaving = self._restarts.stage is restarts.Stage.LEAVING
+        if is_leaving and self._rank is not None and self._stand_in.is_blocked(now):
+            debug_log.debug("the rank is silent, so its communicators are revoked")
+            trip(self._rank.pid)
 
     def _check_store(self) -> None:
         """Report the end of the TCPStore, for which starting ranks would wait forever."""
