@@ -22,6 +22,9 @@ def install_device() -> None:
     _install_after("torch", "torch_python")
     _install_after("torch", "nccl.c10d")
     _install_after("torch", "graphs")
+    # A kernel runs as it is launched, so this GPU would always seem to wait for its host.
+    timing = "everstep.trainer.megatron_loop.watch.own_time"
+    after_import(timing, lambda it: vars(it).update(has_begun=lambda _: False))
 
 
 def install_stand_ins() -> None:

@@ -63,9 +63,7 @@ class SlowDevices:
     def add(self, report: StepDone, plan: Plan, now: float) -> list[Effect]:
         """Add a rank's report of a step. `plan` is the latest plan."""
         is_warm = report.generation == plan.generation and report.step > plan.resume_step
-        # A guest may have no microbatch of a small batch, and the others are judged without it.
-        is_timed = report.own_seconds or plan.guests
-        if not is_warm or not is_timed or report.step % self._every:
+        if not is_warm or report.step % self._every:
             return []
         entries: list[Effect] = []
         if self._generation != plan.generation:
@@ -84,7 +82,8 @@ class SlowDevices:
         if len(seconds) < len(self._works):
             return entries
         self._steps = {step: times for step, times in self._steps.items() if step > report.step}
-        if not any(seconds.values()) and plan.guests:
+        # A rank may have no timing in a step, and the others are judged without it.
+        if not any(seconds.values()):
             return entries
         self._observed_at = report.at
         changed = self._found.observe({d: own for d, own in seconds.items() if own}, self._works)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from functools import cache
 
 import torch
 from torch import Tensor
 
-POLL_SECONDS = 0.002
 COPY_PRIORITY = -2
 """torch has a pool of 32 streams for each priority, and neither NCCL nor Megatron takes from this
 one. The priority itself has no effect on copies to the host."""
@@ -36,13 +34,13 @@ class HostCopies:
                 self._copies[name] = tensor.detach().to("cpu", non_blocking=True, copy=True)
         finally:
             torch.cuda.set_stream(computing)
-        self._done = stream.record_event()
+        self._done = marker(stream)
         computing.wait_event(self._done)
 
     def result(self) -> dict[str, Tensor]:
         """Wait for the copies and return them. Call this from a background thread."""
         if self._copies:
-            wait_for(self._done)
+            self._done.synchronize()
         return self._copies
 
 
@@ -64,7 +62,12 @@ def current_stream() -> torch.cuda.Stream:
     return _streams[key]
 
 
-def wait_for(event: torch.cuda.Event) -> None:
-    """Poll until the GPU has reached `event`. `Event.synchronize` would keep a CPU core busy."""
-    while not event.query():
-        time.sleep(POLL_SECONDS)
+def marker(stream: torch.cuda.Stream | None = None, *, is_timed: bool = False) -> torch.cuda.Event:
+    """Record an event on `stream`, or on the current one, for which a background thread can wait.
+
+    Its `synchronize` sleeps without the GIL. That of a plain event keeps a CPU core busy, and
+    polling would not do either, because `query` holds the GIL while it waits for the driver's lock.
+    """
+    event = torch.cuda.Event(enable_timing=is_timed, blocking=True)
+    event.record(stream or current_stream())
+    return event

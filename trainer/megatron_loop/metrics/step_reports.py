@@ -24,6 +24,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
 from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.metrics import loss_history
 from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
@@ -67,7 +68,7 @@ class StepReports:
 
     @cached_property
     def _thread(self) -> ThreadPoolExecutor:
-        return ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (self._device.index,))
+        return ThreadPoolExecutor(1, "figures", use_gpu, (self._device.index,))
 
     @property
     def unreported(self) -> list[Future[StepDone]]:

@@ -19,6 +19,7 @@ import torch
 from everstep.elastic.linux import numa_nodes
 from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.buffers import NAME_PREFIX, Buffers
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.state.snapshot_layout import SEGMENT_BYTES
 
 PIECE_BYTES = 4 * SEGMENT_BYTES
@@ -93,7 +94,7 @@ class PinnedBuffers(Buffers):
             self._give_up(f"raised {error!r}")
 
     def _register(self, gpu: int, buffers: list[mmap.mmap]) -> None:
-        torch.cuda.set_device(gpu)
+        use_gpu(gpu)
         for memory in buffers:
             address = _address(memory)
             for start in range(self._pinned[memory], len(memory), PIECE_BYTES):

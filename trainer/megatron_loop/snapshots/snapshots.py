@@ -31,14 +31,15 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.snapshots.checksums import MAX_INDEX_BYTES
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.host_copies import (
     HostCopies,
     current_stream,
     stream_for,
-    wait_for,
 )
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers
+from everstep.trainer.megatron_loop.snapshots.paced_copy import copy_pieces
 from everstep.trainer.megatron_loop.snapshots.weight_check import (
     WeightCheck,
     is_checked,
@@ -57,9 +58,6 @@ from everstep.trainer.megatron_loop.state.snapshot_layout import (
 )
 from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
 
-PIECE_SECONDS = 0.001
-"""The interval at which the copy thread checks whether part of a snapshot has reached host memory.
-"""
 FINISHING_SECONDS = 0.25
 """The time that a rank which leaves its plan still gives a snapshot that is in host memory."""
 
@@ -179,7 +177,7 @@ class Snapshots:
         self._interruption = interruption
         self._stream = stream_for("snapshots")
         self._small_stream = stream_for("small state")
-        on_this_gpu = (torch.cuda.set_device, (torch.cuda.current_device(),))
+        on_this_gpu = (use_gpu, (torch.cuda.current_device(),))
         self._copier = ThreadPoolExecutor(1, "snapshot-copy", *on_this_gpu)
         self._sender = ThreadPoolExecutor(1, "snapshot-send", *on_this_gpu)
         self._allocator = ThreadPoolExecutor(1, "snapshot-allocate", *on_this_gpu)
@@ -352,15 +350,8 @@ class Snapshots:
         slot = self._slot(number)
         # This thread uses no other stream, so it need not switch back.
         torch.cuda.set_stream(self._stream)
-        with torch.no_grad():
-            self._stream.wait_event(updated)
-            for targets, sources in zip(slot.pieces, self._pieces, strict=True):
-                # Training's small copies would wait for everything queued on the same copy engine.
-                while not self._stream.query() and not self._is_awaited.wait(PIECE_SECONDS):
-                    pass
-                self._interruption.check()
-                torch._foreach_copy_(targets, sources, non_blocking=True)
-            event: torch.cuda.Event = self._stream.record_event()
+        self._stream.wait_event(updated)
+        event = copy_pieces(slot.pieces, self._pieces, self._is_awaited, self._interruption)
         debug_log.debug("snapshot in buffer %d: copies launched, %d bytes", number, self._size)
         return event
 
@@ -397,7 +388,7 @@ class Snapshots:
     def _await_copies(
         self, number: int, launched: Future[torch.cuda.Event], copies: HostCopies
     ) -> tuple[WeightCheck, bytes, dict[str, Tensor], list[Entry]]:
-        wait_for(launched.result())
+        launched.result().synchronize()
         tensors = copies.result()
         # An aborted all-gather of the next step may have written into what was being copied.
         self._interruption.check()

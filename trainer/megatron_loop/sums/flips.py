@@ -23,7 +23,6 @@ from contextlib import contextmanager
 from functools import cache
 from typing import Final
 
-import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -35,7 +34,8 @@ from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.sums.bit_sums import Changes, Flip
 from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS, OptimizerSums
 from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.host_copies import POLL_SECONDS, current_stream
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
+from everstep.trainer.megatron_loop.base.host_copies import marker
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.script import code_archive
@@ -102,14 +102,13 @@ class Flips:
         if (summed := self._sums.again()) is None:
             return
         difference, before, after = summed
-        gpu = difference.device
+        gpu = difference.device.index
         on_host = difference.to("cpu", non_blocking=True)
-        copied = current_stream().record_event()
+        copied = marker()
 
         def judge() -> None:
-            torch.cuda.set_device(gpu)
-            while not (self._interruption.has_come or copied.query()):
-                self._interruption.wait(seconds=POLL_SECONDS)
+            use_gpu(gpu)
+            copied.synchronize()
             self._interruption.check()
             flip = self._changes.flip_in(on_host, before, after, step)
             if flip and not self._has_recurred:

@@ -18,7 +18,8 @@ from functools import partial
 import torch
 
 from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.host_copies import POLL_SECONDS, current_stream
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
+from everstep.trainer.megatron_loop.base.host_copies import marker
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 
@@ -45,15 +46,13 @@ class Soundness:
     def of_launched_work(self) -> Callable[[], None]:
         """Return a function that waits until this rank can vouch for all it has launched so far.
 
-        Another thread may call it. It raises Interrupted if the interruption comes first.
+        Another thread may call it. It raises Interrupted if the interruption came first.
         """
         if not self._is_needed:
             return lambda: None
         keys = self._unvouched
         self._unvouched = []
-        return partial(
-            self._vouch, torch.cuda.current_device(), current_stream().record_event(), keys
-        )
+        return partial(self._vouch, torch.cuda.current_device(), marker(), keys)
 
     def vouch_as_guest(self) -> None:
         """Wait until this guest's newest gradients have left, and tell the voters."""
@@ -69,10 +68,8 @@ class Soundness:
             self._unvouched += [_key(self._guests_steps, rank) for rank in self._guests]
 
     def _vouch(self, gpu: int, launched: torch.cuda.Event, keys: list[str]) -> None:
-        # A new thread is on GPU 0, which may be the one that has failed.
-        torch.cuda.set_device(gpu)
-        while not (self._interruption.has_come or launched.query()):
-            self._interruption.wait(seconds=POLL_SECONDS)
+        use_gpu(gpu)
+        launched.synchronize()
         self._interruption.check()
         for key in keys:
             self._store.get(key)

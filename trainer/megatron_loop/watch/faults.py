@@ -91,6 +91,10 @@ class RankFaults:
                     self._announce(fault, step, phase)
         self._hook.fire(self._assignment.place, step, phase, self._now(), moment, run)
 
+    def slows(self, step: int) -> bool:
+        """Return whether an injected fault slows this GPU down in `step`."""
+        return next(self._lasts(step, FaultInjection.SLOW), None) is not None
+
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
         """Run `work`, and then keep the GPU busy for the extra time that a slow GPU would need."""
         fault = next(self._lasts(step, FaultInjection.SLOW), None)

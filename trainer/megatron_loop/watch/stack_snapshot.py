@@ -22,6 +22,7 @@ from everstep.elastic.worker.stack_frames import FRAMES, training_frames
 from everstep.health.hangs import StackSnapshot
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.communicators import status
 from everstep.trainer.megatron_loop.watch.collective_timer import CollectiveTimer
 from everstep.trainer.megatron_loop.watch.host_work import HostWork
@@ -87,7 +88,7 @@ class Locator:
         self._frames: list[str] = []
         self._begun: dict[str, int] = {}
         self._host_work = HostWork()
-        self._thread = ThreadPoolExecutor(1, "gpu-idle", lambda: torch.cuda.set_device(gpu()))
+        self._thread = ThreadPoolExecutor(1, "gpu-idle", lambda: use_gpu(gpu()))
         self._drained: Future[None] | None = None
         self._asking = threading.Lock()
         self._is_capturing = False

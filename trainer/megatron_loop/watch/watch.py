@@ -230,9 +230,10 @@ class RankMonitor:
 
         def timed(work: Callable[[], Any], amount: int) -> Any:
             self._computed_at = time.monotonic()
-            if not self._faults.is_idle:
-                work = partial(self._faults.slowed, self.step, work)
-            return self._own_time.timed(work, amount)
+            if self._faults.is_idle:
+                return self._own_time.timed(work, amount)
+            work = partial(self._faults.slowed, self.step, work)
+            return self._own_time.timed(work, amount, is_slowed=self._faults.slows(self.step))
 
         self._stand_in = time_attention(chunks, timed)
 

@@ -37,6 +37,18 @@ def test_a_straggler_is_left_out_and_returns_after_its_rest():
     assert stage.sent(Quiesce)[-1].cause == "node1/0 can join the job"
 
 
+def test_a_rank_without_timings_does_not_hide_a_straggler():
+    stage = MegatronStage(shape_of(tensor=2), limits=limits(straggler_seconds=None))
+    stage.run()
+    untimed = next(member for member in stage.ranks if member.device != SLOW)
+    for step in range(20):
+        for member in stage.ranks:
+            seconds = 0.0 if member == untimed else 3.0 if member.device == SLOW else 1.0
+            done = step_done(1, member, step, stage.now, own_seconds=seconds)
+            stage.report(member.device.node, done)
+    assert [entry["device"] for entry in stage.entries("straggler")] == [str(SLOW)]
+
+
 def test_a_straggler_stays_if_the_job_would_be_slower_without_it():
     stage = MegatronStage(shape_of(tensor=1), limits=limits(straggler_seconds=10))
     assert train_until_a_pause(stage, 1.4) is None

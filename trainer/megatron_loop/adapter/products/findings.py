@@ -15,7 +15,7 @@ from torch import Tensor
 from everstep.elastic.protocol.proofs import ENOUGH_PROOFS, Proof, ProofKind
 from everstep.trainer.megatron_loop.adapter.products.elements import worst_of
 from everstep.trainer.megatron_loop.adapter.products.kernels import Product
-from everstep.trainer.megatron_loop.base.host_copies import current_stream, wait_for
+from everstep.trainer.megatron_loop.base.host_copies import current_stream
 from everstep.trainer.numerics.product_proof import OUTPUTS, Accumulator, excess
 
 _MOST_KEPT: Final = 32
@@ -78,7 +78,7 @@ class Findings:
         while self._copies and (waits or self._copies[0].done.query()):
             step, kind, elements, done = self._copies.popleft()
             if waits:
-                wait_for(done)
+                done.synchronize()
             for element in elements:
                 values = element.numpy().astype("float64")
                 found, terms = float(values[0]), values[1:]

@@ -70,7 +70,7 @@ def _is_captured(config: Any) -> bool:
 
 def _time_stand_in(timer: Timer, width: int) -> None:
     matrix = torch.ones(width, width, dtype=torch.bfloat16, device="cuda")
-    # The first keeps the GPU busy, so that the time of the second lacks the host's launch.
+    # If the GPU was idle, only the second counts.
     for _ in range(2):
         timer(partial(torch.mm, matrix, matrix.T), 1)
 
