@@ -10,6 +10,7 @@ import enum
 import sys
 import threading
 import time
+import traceback
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Self
@@ -18,11 +19,29 @@ import torch._C as _C
 
 from everstep.trainer.emulator import hardware, memory, start_costs
 from everstep.trainer.emulator.library import Hold, library
+from everstep.trainer.emulator.reports import report
 
 CUDA = 1
 """torch's number for the device type."""
 CYCLES_PER_SECOND = 2e9
 NCCL_VERSION = (2, 28, 9)
+_IN_BETWEEN = (
+    "torch.",
+    "everstep.trainer.emulator.",
+    "everstep.trainer.megatron_loop.adapter.own_gpu",
+)
+
+
+def check_gil(call: str) -> None:
+    """Report a call in which one of everstep's threads would keep the GIL if the driver blocked."""
+    # Autograd's threads are the training thread's equals, and Python has not started them.
+    if type(threading.current_thread()) is not threading.Thread:
+        return
+    frames = traceback.walk_stack(sys._getframe())
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in frames)
+    caller = next((it for it in callers if not it.startswith(_IN_BETWEEN)), "")
+    if caller.startswith("everstep.") and not caller.endswith(".cuda_calls"):
+        report("GIL", f"a background thread of {caller} calls {call}, which keeps the GIL")
 
 
 class StreamBase(_C.Stream):
@@ -32,6 +51,10 @@ class StreamBase(_C.Stream):
         if existing:
             return super().__new__(cls, **existing)
         return super().__new__(cls, _C.device("cuda", library.get_device()))
+
+    def query(self) -> bool:
+        check_gil("Stream.query")
+        return super().query()
 
     @property
     def cuda_stream(self) -> int:
@@ -55,12 +78,14 @@ class EventBase:
         self._event.wait(stream)
 
     def query(self) -> bool:
+        check_gil("Event.query")
         return self._event.query()
 
     def synchronize(self) -> None:
         self._event.synchronize()
 
     def elapsed_time(self, end: EventBase) -> float:
+        check_gil("Event.elapsed_time")
         return self._event.elapsed_time(end._event)
 
     @property
@@ -114,6 +139,7 @@ def set_device(device: int) -> None:
 
 def choose_device(device: int) -> None:
     """Since CUDA 12, `torch.cuda.set_device` creates the context."""
+    check_gil("torch.cuda.set_device")
     set_device(device)
     hardware.check_alive(device)
     memory.create_context()
@@ -187,6 +213,7 @@ def install() -> None:
         _cuda_memoryStats=memory_stats,
         _cuda_resetPeakMemoryStats=lambda _: library.reset_peak(),
         _cuda_emptyCache=memory.empty_cache,
+        _cuda_clearCublasWorkspaces=lambda: library.clear_workspaces(),
         _host_emptyCache=lambda: None,
         _accelerator_emptyHostCache=lambda: None,
         _cudart=SimpleNamespace(

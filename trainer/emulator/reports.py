@@ -23,7 +23,7 @@ HARMLESS = {
 
 @dataclass(frozen=True)
 class Report:
-    """One finding. Its `kind` is RACE, FREED, CONTEXT or MISMATCH."""
+    """One finding. Its `kind` is RACE, FREED, CONTEXT, GIL or MISMATCH."""
 
     kind: str
     text: str

@@ -1,9 +1,14 @@
 """Kernels that are launched after an unfinished collective wait for it, and the host does not."""
 
+import threading
+
 import pytest
 import torch
 
+from tests.e2e.torchrun.jobs import until
 from tests.emulator.forking import call
+
+QUEUE = 1024
 
 
 def hold_stream():
@@ -71,3 +76,22 @@ def index_out_of_range():
 
 def test_the_error_of_a_deferred_kernel_is_raised_by_every_later_synchronization():
     call(index_out_of_range)
+
+
+def launch_until_blocked():
+    value, hold, launched = torch.zeros(1, device="cuda"), hold_stream(), []
+
+    def launch():
+        launched.extend(value.add_(1) for _ in range(2 * QUEUE))
+
+    (thread := threading.Thread(target=launch)).start()
+    until(lambda: len(launched) >= QUEUE - 1)
+    thread.join(0.1)
+    ahead = len(launched)
+    hold.release()
+    thread.join()
+    return ahead, value.item()
+
+
+def test_a_launch_blocks_while_the_queue_is_full():
+    assert call(launch_until_blocked) == (QUEUE - 1, 2 * QUEUE)

@@ -7,6 +7,7 @@ import threading
 import pytest
 import torch
 
+from everstep.trainer.emulator.engine import WORKSPACE_SIZE
 from everstep.trainer.emulator.environment import EmulatorReported
 from tests.emulator.forking import call
 
@@ -181,3 +182,39 @@ def copy_deeply():
 
 def test_a_deep_copy_has_memory_of_its_own_on_the_gpu():
     assert call(copy_deeply) == ("cuda", [2.0, 3.0, 4.0, 5.0])
+
+
+def count_workspaces():
+    matrix, sizes = ones(2, 2), []
+    for step in (
+        lambda: matrix @ matrix,
+        lambda: matrix @ matrix,
+        lambda: torch.cuda.set_stream(torch.cuda.Stream()) or ones(2, 2) @ ones(2, 2),
+        torch._C._cuda_clearCublasWorkspaces,
+    ):
+        step()
+        sizes.append(torch.cuda.memory_allocated() >> 20)
+    return sizes
+
+
+def test_each_stream_that_multiplies_keeps_a_workspace_of_the_real_size(monkeypatch):
+    monkeypatch.setenv(WORKSPACE_SIZE, str(32 << 20))
+    assert call(count_workspaces) == [32, 32, 64, 0]
+
+
+def call_in_background(module, statement):
+    names = {
+        "__name__": module,
+        "torch": torch,
+        "event": torch.cuda.current_stream().record_event(),
+    }
+    thread = threading.Thread(target=exec, args=[statement, names])
+    thread.start()
+    thread.join()
+
+
+@pytest.mark.parametrize("statement", ["event.query()", "torch.cuda.set_device(0)"])
+def test_only_eversteps_background_threads_must_not_call_the_driver_with_the_gil(statement):
+    call(call_in_background, "megatron.loader", statement)
+    with pytest.raises(EmulatorReported, match="GIL: a background thread of everstep"):
+        call(call_in_background, "everstep.new", statement)

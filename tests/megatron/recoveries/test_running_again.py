@@ -2,6 +2,7 @@
 
 import pytest
 
+from everstep.trainer.emulator.engine import WORKSPACE_SIZE
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.jobs import check_in_place, kill, run_job
@@ -17,6 +18,25 @@ def test_a_script_that_wraps_its_loss_is_not_applied_twice(stock, tmp_path):
     check_in_place(job, stock(*FLAGS, ranks=2, **SCRIPT), kept=[1, 1])
     assert (tmp_path / f"exited-{job.processes[0][0]}").exists()
     assert not any("FileExists" in it.read_text() for it in job.run.directory.glob("logs/*.log"))
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    "more",
+    [
+        "",
+        "--fp8-format hybrid --fp8-amax-history-len 4",
+        "--num-experts 2 --moe-grouped-gemm --disable-bias-linear --moe-aux-loss-coeff 0.01",
+    ],
+)
+def test_workspaces_that_dwarf_the_model_do_not_cost_a_rank_its_process(
+    tmp_path, monkeypatch, more
+):
+    monkeypatch.setenv(WORKSPACE_SIZE, str(32 << 20))
+    faults = [kill(3, "backward", 1, heal_at_step=0)]
+    job = run_job(tmp_path, *FLAGS, more, faults=faults, transformer_engine=True)
+    assert job.run.summary["outcome"] == "completed" and not job.reports
+    assert [it["kept_ranks"] for it in job.entries("ranks_kept")] == [1]
 
 
 @pytest.mark.chaos

@@ -19,6 +19,7 @@ from typing import Any
 
 from everstep.trainer.emulator.imports import after_import
 
+WORKSPACE_SIZE = "EMULATED_WORKSPACE_BYTES"
 _TRITON = "transformer_engine.common.triton"
 
 
@@ -27,7 +28,7 @@ def install() -> None:
     os.environ["NVTE_PROJECT_BUILDING"] = "1"  # It then loads none of CUDA's libraries.
     os.environ["NVTE_TORCH_COMPILE"] = "0"
     after_import("transformer_engine.common", _replace_kernels)
-    after_import("transformer_engine.pytorch.cpp_extensions.gemm", _shrink_workspaces)
+    after_import("transformer_engine.pytorch.cpp_extensions.gemm", _size_workspaces)
     after_import("transformer_engine.pytorch.triton.permutation", _replace_permutations)
     after_import("transformer_engine.pytorch.triton.pad", _replace_padding)
     after_import("transformer_engine.pytorch.quantization", _allow_block_scaling)
@@ -63,9 +64,9 @@ def _load_extension(framework: str) -> None:
         sys.modules[name] = _own("absent").module(name)
 
 
-def _shrink_workspaces(gemm: Any) -> None:
-    """Nothing uses cuBLAS's workspaces here, and they are larger than a tiny model."""
-    gemm.get_cublas_workspace_size_bytes = lambda: 1024
+def _size_workspaces(gemm: Any) -> None:
+    if WORKSPACE_SIZE in os.environ:
+        gemm.get_cublas_workspace_size_bytes = lambda: int(os.environ[WORKSPACE_SIZE])
 
 
 def _allow_block_scaling(quantization: Any) -> None:

@@ -81,6 +81,7 @@ class Call {
   Values run() {
     int64_t stream = current_stream(device_);
     if (!is_kernel()) return run_on_host(stream);
+    if (uses_cublas()) use_workspace(stream);
     if (must_synchronize()) synchronize(clock_of(stream), /*is_traced=*/false);
     if (!is_idle(stream))
       if (auto results = rehearse()) return finish(*results, enqueue(stream, replay(*results)));
@@ -159,10 +160,14 @@ class Call {
     return storages_.emplace_back(storage, on_host(storage)).second;
   }
 
+  bool uses_cublas() const {
+    return is_among(name_, {"mm", "addmm", "bmm", "baddbmm", "addmv", "dot"});
+  }
+
   void refuse_what_only_cpus_do() const {
     if (operands_.empty()) return;
     const Tensor& first = operands_[0].host;
-    if (is_among(name_, {"mm", "addmm", "bmm", "baddbmm", "addmv", "dot"}))
+    if (uses_cublas())
       TORCH_CHECK(first.is_floating_point(), "\"", name_, "_cuda\" not implemented for ",
                   first.scalar_type());
     bool uses_atomics = name_ == "nll_loss2d_forward" ||

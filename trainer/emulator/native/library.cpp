@@ -91,6 +91,10 @@ int64_t peak_bytes() { return memory.peak; }
 int64_t reserved_bytes() { return memory.reserved; }
 void reset_peak() { memory.peak = memory.allocated; }
 void empty_cache() { memory.reserved = memory.allocated; }
+void clear_workspaces() {
+  Locked locked(lock);
+  for (auto& [user, bytes] : std::exchange(memory.workspaces, {})) memory.allocated -= bytes;
+}
 int64_t pin_memory(const void* address, int64_t bytes) { return pin(address, bytes); }
 int64_t unpin_memory(const void* address) { return unpin(address); }
 

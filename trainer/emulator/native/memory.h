@@ -4,6 +4,8 @@
 #include <ATen/core/Tensor.h>
 #include <c10/core/CPUAllocator.h>
 
+#include <thread>
+
 #include "streams.h"
 
 namespace emulator {
@@ -28,6 +30,7 @@ struct Memory {
   int64_t allocated = 0, peak = 0;
   int64_t reserved = 0;  // As torch's cache would: it grows with `allocated`, until it is emptied.
   std::map<const char*, size_t> pinned;
+  std::map<std::pair<std::thread::id, int64_t>, int64_t> workspaces;  // By thread and stream.
 } inline& memory = *new Memory;
 
 inline void free_block(void* pointer) {
@@ -47,12 +50,25 @@ inline void free_block(void* pointer) {
 
 inline Block* block_of(const c10::DataPtr& data) { return data.cast_context<Block>(free_block); }
 
+inline void count_allocation(int64_t bytes, const Locked&) {
+  memory.allocated += bytes;
+  memory.peak = std::max(memory.peak, memory.allocated);
+  memory.reserved = std::max(memory.reserved, memory.allocated);
+}
+
+// As on Hopper, torch keeps 32 MiB for cuBLAS for each thread and stream that multiplies matrices.
+inline void use_workspace(int64_t stream) {
+  const char* size = getenv("EMULATED_WORKSPACE_BYTES");
+  int64_t bytes = size ? atoll(size) : 32 << 20;
+  Locked locked(lock);
+  if (memory.workspaces.emplace(std::pair(std::this_thread::get_id(), stream), bytes).second)
+    count_allocation(bytes, locked);
+}
+
 // The bytes of `host`, as an allocation on a GPU.
 inline c10::DataPtr on_device(c10::Storage host, int device) {
   Locked locked(lock);
-  memory.allocated += host.nbytes();
-  memory.peak = std::max(memory.peak, memory.allocated);
-  memory.reserved = std::max(memory.reserved, memory.allocated);
+  count_allocation(host.nbytes(), locked);
   void* data = host.mutable_data();
   auto* block = new Block{std::move(host), current_stream(device)};
   return {data, block, free_block, c10::Device(c10::kCUDA, device)};
