@@ -75,7 +75,8 @@ def _count_gpus(gpu_count: Any) -> None:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         return present if visible is None else min(present, len(visible.replace(",", " ").split()))
 
-    gpu_count.count_accelerators = count_accelerators
+    if gpu_count.count_accelerators.__module__ == gpu_count.__name__:
+        gpu_count.count_accelerators = count_accelerators
 
 
 def _find_kernels(needs: Any) -> None:

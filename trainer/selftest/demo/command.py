@@ -8,6 +8,7 @@ from pathlib import Path
 
 from everstep.trainer.emulator.build import CannotEmulate
 from everstep.trainer.emulator.environment import EmulatorReported, emulated_gpus
+from everstep.trainer.emulator.sharing import shared_gpus
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.selftest.commands import RunError
 from everstep.trainer.selftest.demo import jobs
@@ -37,7 +38,7 @@ def run_demo(runs: Path) -> ExitCode:
     return ExitCode.DIFFERENT if comparison.problems else ExitCode.COMPLETED
 
 
-def _gpus() -> AbstractContextManager[None]:
+def _gpus() -> AbstractContextManager[object]:
     """Say which GPUs the demo uses, and return a context in which its jobs have them."""
     jobs.say("Looking for GPUs.")
     machine = Machine.here()
@@ -47,7 +48,11 @@ def _gpus() -> AbstractContextManager[None]:
     if machine.gpus >= GPUS:
         jobs.say(f"The demo runs on {GPUS} of this machine's {machine.gpus} GPUs.")
         return nullcontext()
-    jobs.say(f"torch finds fewer than {GPUS} GPUs, so the demo runs on {GPUS} emulated GPUs.")
+    if machine.gpus:
+        real = "one GPU" if machine.gpus == 1 else f"{machine.gpus} GPUs"
+        jobs.say(f"The demo's {GPUS} ranks share this machine's {real}, so its times mean nothing.")
+        return shared_gpus(GPUS, machine.gpus)
+    jobs.say(f"torch finds no GPU, so the demo runs on {GPUS} emulated GPUs.")
     try:
         return emulated_gpus(GPUS)
     except CannotEmulate as error:

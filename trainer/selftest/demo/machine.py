@@ -10,11 +10,11 @@ from everstep.trainer.selftest.requirements import Missing
 GPUS = 4
 """Two replicas at TP2 are the smallest job in which one can continue at a reduced TP degree."""
 COMPILER = Missing(
-    "four GPUs, or a C++ compiler to emulate them",
+    "a GPU, or a C++ compiler to emulate some",
     "Install g++ (Debian, Ubuntu) or gcc-c++ (Fedora).",
 )
 CPU_TORCH = Missing(
-    "four GPUs, or a CPU build of torch to emulate them",
+    "a GPU, or a CPU build of torch to emulate some",
     "In a new environment, install that build from PyTorch's CPU index, then everstep and triton.",
 )
 
@@ -40,8 +40,8 @@ class Machine:
 
     @property
     def missing(self) -> list[Missing]:
-        """What keeps the demo from having its GPUs, real or emulated."""
-        if self.gpus >= GPUS:
+        """What keeps the demo from having its GPUs, real, shared or emulated."""
+        if self.gpus:
             return []
         missing = []
         if not self.has_compiler:

@@ -53,7 +53,11 @@ def demo(monkeypatch):
 
 @pytest.mark.parametrize(
     ("machine", "said"),
-    [((8, False, False), "4 of this machine's 8 GPUs"), ((0, True, True), "4 emulated GPUs")],
+    [
+        ((8, False, False), "4 of this machine's 8 GPUs"),
+        ((1, False, False), "4 ranks share this machine's one GPU"),
+        ((0, True, True), "4 emulated GPUs"),
+    ],
 )
 def test_megatron_runs_on_real_gpus_or_else_on_emulated_ones(demo, machine, said):
     assert said in demo(machine=machine).output
@@ -63,7 +67,7 @@ def test_megatron_runs_on_real_gpus_or_else_on_emulated_ones(demo, machine, said
     ("lack", "said"),
     [
         ({"machine": (0, True, False)}, "Install g++"),
-        ({"machine": (3, False, True)}, "CPU build of torch"),
+        ({"machine": (0, False, True)}, "CPU build of torch"),
         ({"megatron": "0.16.1"}, "0.21 or newer (found: 0.16.1)"),
         ({"triton": None}, "pip install triton"),
     ],
