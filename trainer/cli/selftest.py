@@ -23,8 +23,9 @@ def demo(
     """Train a tiny Megatron job through failures, and compare its losses with torchrun's.
 
     A rank is killed, a GPU is lost, and the GPU returns. This takes a few minutes, and needs
-    megatron-core 0.21 and triton. With fewer than four GPUs, the demo emulates them, for which it
-    needs g++ and a CPU build of torch. The exit code is 1 if the losses differ.
+    megatron-core 0.21 and triton. With fewer than four GPUs, its ranks share them. Without any, it
+    emulates them, for which it needs g++ and a CPU build of torch. The exit code is 1 if the losses
+    differ.
     """
     from everstep.trainer.launch.starting.prepare import RunRefused
     from everstep.trainer.selftest.demo.command import CannotShow, run_demo
@@ -61,17 +62,15 @@ def gpu_check(
     The command prints a table, and then every skipped check with what it needs. Most need
     megatron-core 0.19 or newer. The jobs' files stay in a new directory in runs/.
 
-    `--only guest --only "fewer pipeline stages"` measures the cost of a replica that has lost a
-    GPU, and needs four GPUs, or eight for context parallelism. The forecast beside it is the
-    planner's, for H100s on a 400 Gbit/s network. All checks stay on one host, without InfiniBand.
+    With fewer GPUs than a check has ranks, up to four ranks share them. `--only guest --only "fewer
+    pipeline stages"` measures the cost of a replica that has lost a GPU, which needs four GPUs, or
+    eight for context parallelism. The forecast beside it is the planner's, for H100s on a
+    400 Gbit/s network. All checks stay on one host, without InfiniBand.
 
     In a checkout, `make gpu-check` brings its own megatron-core, and takes these options in
-    CHECK_FLAGS, or CPU=1 for `--cpu`. For an offline machine, first run `make gpu-wheels` on a
-    connected one, with WHEELS_PYTHON=3.11 or the like unless it has Python 3.12, and copy the
-    checkout with build/wheels but without .venv. The offline machine needs torch, triton, numpy,
-    fsspec, packaging, PyYAML, rich, typer and xxhash.
+    CHECK_FLAGS, or CPU=1 for `--cpu`. `make gpu-bundle` prepares it for an offline machine.
 
-    It also writes one file to attach to a bug report, even after Ctrl-C. That has the versions, the
+    It also keeps one file up to date, to attach to a bug report. That has the versions, the
     machine, the results, and the logs of the checks that failed. Of the environment, it has only
     the settings of CUDA, NCCL, torch and Transformer Engine, without passwords or tokens.
 

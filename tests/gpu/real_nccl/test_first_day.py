@@ -11,8 +11,8 @@ from everstep.trainer.selftest.gpu_check import launchers
 from tests.emulator.environment import emulated_gpus
 
 
-def run_module(folder, *words):
-    with emulated_gpus(4):
+def run_module(folder, *words, gpus=4):
+    with emulated_gpus(gpus):
         environment = os.environ | {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
         subprocess.run([sys.executable, "-m", *words], cwd=folder, env=environment, check=True)
 
@@ -38,6 +38,6 @@ def test_the_gpu_check_passes(tmp_path):
 @pytest.mark.chaos
 def test_a_spare_warms_up_and_joins(tmp_path):
     run_module(tmp_path, "everstep", "gpu-check", "--only=warm spare")
-    (journal,) = tmp_path.glob("runs/*/in-place-spare/run/journal.jsonl")
+    (journal,) = tmp_path.glob("runs/*/*/in-place-spare/run/journal.jsonl")
     entries = map(json.loads, journal.read_text().splitlines())
     assert [it["warm_spares"] for it in entries if it["event"] == "ranks_kept"] == [1]

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import random
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from multiprocessing.connection import Connection
 
@@ -15,15 +14,22 @@ from everstep.trainer.megatron_loop.adapter.recomputation.feature import EQUAL_R
 from everstep.trainer.megatron_loop.adapter.recomputation.runs import Runs
 from everstep.trainer.megatron_loop.adapter.sums.bit_sums import CHUNK, Changes, Flip
 from everstep.trainer.megatron_loop.adapter.sums.feature import OptimizerSums
+from everstep.trainer.megatron_loop.base.cuda_calls import seconds_between
+from everstep.trainer.megatron_loop.base.host_copies import marker
 from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
+from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
 from everstep.trainer.selftest.ranks import give
+
+REPEATS = 10
 
 
 def optimizer_state(session: Session) -> Iterator[Row]:
     """Flip each bit once in large and small tensors, and measure how fast they are summed."""
-    chunks = 2 if session.machine.is_emulated else 2000
-    yield from session.ranks("sums", _flip_bits, 1, chunks)[0]
+    chunks = 2 if session.machine.is_emulated else 4000
+    rows, rate, of_memory = session.ranks("sums", _flip_bits, 1, chunks)[0]
+    yield from rows
+    yield session.timed("GB summed per second", rate)
+    yield session.timed("the same relative to a copy within the GPU", rate / of_memory)
 
 
 def _flip_bits(parent: Connection, _rank: int, _size: int, _store: str, chunks: int) -> None:
@@ -39,10 +45,10 @@ def _flip_bits(parent: Connection, _rank: int, _size: int, _store: str, chunks: 
         assert summed is not None, "Triton cannot run the kernel; see the log"
         return Changes().flip_in(summed[0].cpu(), *summed[1:], 0)
 
-    is_quiet = check() is None
-    began = time.perf_counter()
-    is_quiet &= check() is None
-    rate = sum(it.nbytes for it in tensors) / (time.perf_counter() - began) / 1e9
+    is_quiet = check() is None and check() is None
+    rate = _rate(sums.renew, sum(it.nbytes for it in tensors))
+    source, target = (torch.zeros_like(tensors[0]) for _ in range(2))
+    of_memory = _rate(lambda: target.copy_(source), 2 * source.nbytes)
     chance = random.Random(0)
     flips = [(dtype, bit) for dtype in dtypes for bit in range(8 * dtype.itemsize)]
     found = 0
@@ -54,9 +60,17 @@ def _flip_bits(parent: Connection, _rank: int, _size: int, _store: str, chunks: 
     rows = [
         promise("unchanged tensors keep their sums", is_quiet),
         promise("every flipped bit is found", found == len(flips), f"{found} of {len(flips)}"),
-        measured("GB summed per second", rate),
     ]
-    give(parent, rows)
+    give(parent, (rows, rate, of_memory))
+
+
+def _rate(launch: Callable[[], object], size: int) -> float:
+    """Return the GB per second of a kernel that reads and writes `size` bytes."""
+    launch()
+    began = marker(is_timed=True)
+    for _ in range(REPEATS):
+        launch()
+    return REPEATS * size / seconds_between(began, marker(is_timed=True)) / 1e9
 
 
 def recomputation(session: Session) -> Iterator[Row]:

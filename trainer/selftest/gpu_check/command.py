@@ -18,11 +18,9 @@ from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.results import Results
 from everstep.trainer.selftest.gpu_check.session import (
     CheckRefused,
-    Session,
     is_emulated,
 )
 from everstep.trainer.selftest.offspring import no_offspring
-from everstep.trainer.selftest.ranks import rank_server
 
 LIMIT_SECONDS = 1490.0
 EMULATED_LIMIT_SECONDS = 3600.0
@@ -45,7 +43,7 @@ def check_gpus(
             raise CheckRefused(NO_GPU)
         if seconds is None:
             seconds = EMULATED_LIMIT_SECONDS if is_emulated() else LIMIT_SECONDS
-        results = Results(_new_folder())
+        results = Results(_new_folder(), output)
         try:
             with results.checking("setup"):
                 _run(only, results, time.monotonic() + seconds)
@@ -55,34 +53,34 @@ def check_gpus(
             results.folder.rmdir()
             raise
         except (KeyboardInterrupt, SystemExit):
-            results.report(output)
+            results.report()
             raise
-    results.report(output)
+    results.report()
     return ExitCode.COMPLETED if results.holds else ExitCode.DIFFERENT
 
 
 def _run(only: Sequence[str], results: Results, deadline: float) -> None:
     progress("Importing torch and Megatron.")
     # These must follow the emulator's installation, and a broken import belongs in the results.
-    from everstep.trainer.selftest.gpu_check.catalog import select
+    from everstep.trainer.selftest.gpu_check.catalog import MAIN_PATH, select
     from everstep.trainer.selftest.gpu_check.machine import look
+    from everstep.trainer.selftest.gpu_check.side_by_side import run_checks
 
     checks = select(only)
     folder = results.folder
     progress(f"Runs and logs are in {folder}.")
     if not launchers.has_megatron_training():
         progress(f"Most checks need {launchers.NEEDED}, and are skipped. {remedies.MEGATRON}")
-    with no_offspring(), rank_server(folder) as server:
-        machine = look(server, folder)
+    with no_offspring():
+        machine = look(folder / "setup")
         if not machine.cards:
             raise RunError("torch cannot use this machine's GPUs. Check the driver's version.")
         results.machine = machine
-        session = Session(machine, server, folder, deadline)
-        for number, (name, check) in enumerate(checks.items(), 1):
-            progress(f"Check {number} of {len(checks)}: {name}")
-            with results.checking(name) as rows:
-                for row in check(session):
-                    rows.append(row)
+        results.expected = list(checks)
+        for name in run_checks(checks, machine, results, deadline):
+            progress(f"The check {name!r} {results.verdict_on([name])}.")
+            if name in MAIN_PATH and (verdict := results.verdict_on(MAIN_PATH)):
+                progress(f"The main path {verdict}. Ctrl-C now would keep the results so far.")
 
 
 def _check_writable(output: Path) -> None:

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from contextlib import redirect_stdout
 
 from everstep.trainer.selftest.demo.jobs import OLDEST_MEGATRON, run_and_compare
-from everstep.trainer.selftest.demo.machine import GPUS
 from everstep.trainer.selftest.gpu_check import remedies
 from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
 from everstep.trainer.selftest.requirements import missing_packages
@@ -15,17 +12,13 @@ from everstep.trainer.selftest.requirements import missing_packages
 
 def on_real_gpus(session: Session) -> Iterator[Row]:
     """Run the demo's jobs. On emulated GPUs, that would only repeat `everstep demo`."""
-    machine = session.machine
-    if machine.is_emulated or len(machine.cards) < GPUS:
-        yield needs("four real GPUs", remedies.REAL_GPUS)
+    if session.machine.is_emulated:
+        yield needs("a real GPU", remedies.REAL_GPUS)
         return
     if missing := missing_packages(OLDEST_MEGATRON):
         yield needs(*missing[0])
         return
-    folder = session.folder / "demo"
-    limit = session.limit_seconds
-    with redirect_stdout(sys.stderr):
-        comparison = run_and_compare(folder, limit)
+    comparison = run_and_compare(session.folder, session.limit_seconds)
     what = "torchrun's losses through a kill, a lost GPU and its return"
     yield promise(what, not comparison.problems, " ".join(comparison.problems))
     yield measured("largest loss difference", max(each.difference for each in comparison.stretches))

@@ -7,7 +7,6 @@ import platform
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -61,9 +60,10 @@ def environment() -> dict[str, str]:
     return {name: REDACTED if SECRET_NAME.search(name) else os.environ[name] for name in names}
 
 
-def logs(folder: Path, entries: Iterable[Path]) -> dict[str, str]:
-    """Return the end of each log in these entries of `folder`. Launchers' logs precede ranks'."""
-    paths = [path for entry in entries for path in (entry, *entry.rglob("*"))]
+def logs(folder: Path) -> dict[str, str]:
+    """Return the end of each log in `folder`. Launchers' logs precede ranks'."""
+    # A running job may delete a folder at any time, which `os.walk` tolerates.
+    paths = [Path(parent, name) for parent, _, names in os.walk(folder) for name in names]
     found: dict[str, str] = {}
     for path in sorted(paths, key=lambda path: (len(path.parts), path)):
         if len(found) < MAX_LOGS and any(map(path.match, LOGS)):

@@ -11,7 +11,7 @@ from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.health.hangs import Cause
 from everstep.trainer.selftest.gpu_check import launchers
-from everstep.trainer.selftest.gpu_check.in_place import SHORT_WAITS, lacks
+from everstep.trainer.selftest.gpu_check.in_place import SHORT_WAITS
 from everstep.trainer.selftest.gpu_check.session import Row, Session, promise
 
 OVER_SOCKETS = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_NET": "Socket"}
@@ -21,10 +21,7 @@ NCCL_ERRORS = ("NCCL reported", "remote process exited", "NCCL operation failed"
 
 
 def hung_kernel(session: Session) -> Iterator[Row]:
-    """Launch an endless kernel on one of two tensor-parallel GPUs."""
-    if lacking := lacks(session, 2):
-        yield lacking
-        return
+    """Launch a kernel that runs for two minutes on one of two tensor-parallel GPUs."""
     hangs = [it for it in _train(session, "kernel", {}) if isinstance(it, HangEntry)]
     named = [device for it in hangs if it.cause == Cause.KERNEL for device in it.devices]
     yield promise("only the hung GPU is named", named == ["node0/1"], ", ".join(named))
@@ -34,9 +31,6 @@ def hung_kernel(session: Session) -> Iterator[Row]:
 
 def nccl_error(session: Session) -> Iterator[Row]:
     """Close one rank's connections, while its peer waits in a collective."""
-    if lacking := lacks(session, 2):
-        yield lacking
-        return
     journal = _train(session, "connection", OVER_SOCKETS)
     first = next((it.detail for it in journal if isinstance(it, ConnectionLostEntry)), "")
     is_seen = any(sign in first for sign in NCCL_ERRORS)
@@ -45,9 +39,6 @@ def nccl_error(session: Session) -> Iterator[Row]:
 
 def timeout(session: Session) -> Iterator[Row]:
     """Deadlock the second step, which has no learned deadline, and keep one host from leaving."""
-    if lacking := lacks(session, 2):
-        yield lacking
-        return
     flags = "--kill-in 2 --distributed-timeout-minutes 1"
     journal = _train(session, "timeout", {}, flags)
     reason = next((it.reason for it in journal if isinstance(it, StalledEntry)), "")

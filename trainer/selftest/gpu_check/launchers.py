@@ -16,6 +16,7 @@ from subprocess import Popen
 from everstep.trainer.selftest import commands
 from everstep.trainer.selftest.commands import command, line_count, read_lines, wait_for
 from everstep.trainer.selftest.gpu_check.records import Records
+from everstep.trainer.selftest.gpu_check.session import Session
 from everstep.trainer.selftest.offspring import no_offspring
 from everstep.trainer.selftest.requirements import missing_packages
 
@@ -32,6 +33,12 @@ COMMON = """--bf16 --lr 0.0001 --lr-warmup-iters 2 --hidden-dropout 0.1 --attent
 --no-one-logger --no-gradient-accumulation-fusion --no-masked-softmax-fusion"""
 TINY = """--num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length 16
 --max-position-embeddings 16 --vocab-size 127"""
+SMALL = """--num-layers 2 --hidden-size 256 --num-attention-heads 4 --seq-length 128
+--max-position-embeddings 128 --vocab-size 1023"""
+"""It has few collectives, each of which is slow on a shared GPU."""
+LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
+--max-position-embeddings 1024 --vocab-size 8191"""
+"""Flags of a model with 110 million parameters."""
 WITH_ENGINE = "--use-distributed-optimizer --overlap-grad-reduce --overlap-param-gather"
 WITHOUT_ENGINE = "--transformer-impl local --no-persist-layer-norm --no-rope-fusion"
 """With torch's Adam, stock Megatron cannot load a checkpoint of the distributed optimizer."""
@@ -73,6 +80,11 @@ def has_engine() -> bool:
     return find_spec("transformer_engine") is not None
 
 
+def model_for(session: Session) -> str:
+    """Return the flags of the largest model that suits a check's GPUs."""
+    return TINY if session.machine.is_emulated else SMALL if session.shares_gpus else LARGE
+
+
 def script_line(ranks: int, records: Path, *flags: str, spares: int = 0) -> list[str]:
     """Return the arguments with which torchrun, or a command in its place, runs the script."""
     layers = WITH_ENGINE if has_engine() else WITHOUT_ENGINE
@@ -106,16 +118,20 @@ def running(launcher: Launcher, folder: Path, ranks: int, *flags: str) -> Iterat
     folder.mkdir(parents=True)
     line = [sys.executable, *launcher.arguments(folder)]
     words = script_line(ranks, folder / RECORDS, launcher.flags, *flags, spares=launcher.spares)
+    try:
+        with no_offspring(), command([*line, *words], folder / LOG, variables_of(launcher)) as job:
+            yield job
+    finally:
+        shutil.rmtree(folder / "checkpoints", ignore_errors=True)
+
+
+def variables_of(launcher: Launcher) -> dict[str, str]:
+    """Return what a launcher's job has in addition to this process's environment."""
     path = filter(None, (os.environ.get("PYTHONPATH"), launcher.packages))
-    variables = {
+    return {
         "CUDA_DEVICE_MAX_CONNECTIONS": "1",
         # Without the cache of bytecode, each restart would compile thousands of modules.
         "PYTHONDONTWRITEBYTECODE": "",
         "PYTHONPATH": os.pathsep.join(map(str, path)),
         **launcher.environment,
     }
-    try:
-        with no_offspring(), command([*line, *words], folder / LOG, variables) as job:
-            yield job
-    finally:
-        shutil.rmtree(folder / "checkpoints", ignore_errors=True)

@@ -8,18 +8,18 @@ from pathlib import Path
 
 import torch
 
-from everstep.elastic.agent.spawn import ForkServer
 from everstep.trainer.config.versions import installed_version
 from everstep.trainer.selftest.gpu_check.session import Machine, is_emulated
-from everstep.trainer.selftest.ranks import give, run_forked
+from everstep.trainer.selftest.ranks import give, rank_server, run_forked
 
 FP8_CAPABILITY = (8, 9)
 FP4_CAPABILITY = (10, 0)
 
 
-def look(server: ForkServer, folder: Path) -> Machine:
-    """Query the machine in a process of `server`, so that this process uses no GPU memory."""
-    machine: Machine = run_forked(server, _look, 1, folder / "machine", limit_seconds=60)[0]
+def look(folder: Path) -> Machine:
+    """Query the machine in another process, so that this one can still fork and use no GPU."""
+    with rank_server(folder) as server:
+        machine: Machine = run_forked(server, _look, 1, folder, limit_seconds=60)[0]
     return machine
 
 
@@ -35,5 +35,7 @@ def _look(connection: Connection, *_: object) -> None:
         has_fp8=has_fp8,
         has_fp4=has_fp8 and torch.cuda.get_device_capability() >= FP4_CAPABILITY,
         is_emulated=is_emulated(),
+        # Asking each GPU would take a context on each.
+        free_bytes=len(cards) * torch.cuda.mem_get_info()[0] if cards else 0,
     )
     give(connection, machine)

@@ -9,28 +9,33 @@ from multiprocessing.connection import Connection
 
 from everstep.trainer.burn_in.pair_rank import last_report, run_rank
 from everstep.trainer.burn_in.pair_spec import PairRank
-from everstep.trainer.selftest.gpu_check import remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.selftest.gpu_check.session import Row, Session, promise
 from everstep.trainer.selftest.ranks import give
 
 
 def pair_test(session: Session) -> Iterator[Row]:
     """Run the pair test between two GPUs, which NCCL takes for two hosts."""
-    if len(session.machine.cards) < 2:
-        yield needs("two GPUs", remedies.MORE_GPUS)
-        return
-    timings = session.ranks("pair-test", _all_reduce, 2, session.limit_seconds)
+    cards = len(session.machine.cards)
+    timings = session.ranks("pair-test", _all_reduce, 2, cards, session.limit_seconds)
     error = max(it.error for it in timings)
-    took = f"{1000 * max(it.seconds for it in timings):.1f} ms"
-    yield promise("the all-reduce passes over sockets", not error, error or took)
+    yield promise("the all-reduce passes over sockets", not error, error)
+    yield session.timed("its time, ms", 1000 * max(it.seconds for it in timings))
 
 
-def _all_reduce(parent: Connection, rank: int, size: int, address: str, seconds: float) -> None:
+def _all_reduce(
+    parent: Connection, rank: int, size: int, address: str, cards: int, seconds: float
+) -> None:
     name = f"host{rank}"
     # The adapters of two GPUs may be on rails that no switch joins.
     os.environ.update(NCCL_HOSTID=name, NCCL_MNNVL_ENABLE="0", NCCL_NET="Socket")
     own = PairRank(
-        name=name, gpu=rank, rank=rank, size=size, rendezvous=address, prefix="1", seconds=seconds
+        name=name,
+        gpu=rank % cards,
+        rank=rank,
+        size=size,
+        rendezvous=address,
+        prefix="1",
+        seconds=seconds,
     )
     reports, reporter = Pipe()
     run_rank(reporter, own)

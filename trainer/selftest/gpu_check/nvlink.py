@@ -13,7 +13,6 @@ from everstep.health.probes.nvml import nvlink_domain
 from everstep.trainer.selftest.commands import read_lines
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
-from everstep.trainer.selftest.gpu_check.verified import LARGE
 
 LOSS = "- {at_step: 3, phase: backward, target: {replica: 0, slot: 0}, kind: sigkill}"
 
@@ -43,12 +42,6 @@ def domains(session: Session) -> Iterator[Row]:
 
 def spare_node(session: Session) -> Iterator[Row]:
     """Treat four GPUs as two nodes, and take a GPU from a TP2 job, with Userbuffers if possible."""
-    if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED, remedies.MEGATRON)
-        return
-    if len(session.machine.cards) < 4:
-        yield needs("four GPUs", remedies.MORE_GPUS)
-        return
     folder = session.folder / "spare-node"
     faults = session.folder / "spare-node.yaml"
     faults.write_text(LOSS)
@@ -59,8 +52,10 @@ def spare_node(session: Session) -> Iterator[Row]:
         # Multicast would need an NVSwitch.
         environment={"UB_SKIPMC": "1"},
     )
-    overlaps = launchers.has_engine() and not session.machine.is_emulated
-    model = f"{LARGE} --sequence-parallel --tp-comm-overlap" if overlaps else launchers.TINY
+    overlaps = launchers.has_engine() and not (session.machine.is_emulated or session.shares_gpus)
+    model = (
+        f"{launchers.LARGE} --sequence-parallel --tp-comm-overlap" if overlaps else launchers.TINY
+    )
     flags = model, "--tensor-model-parallel-size 2 --train-iters 6"
     launchers.run(launcher, folder, 2, *flags, limit_seconds=session.limit_seconds)
     journal = read_lines(folder / "run/journal.jsonl")
@@ -74,4 +69,4 @@ def spare_node(session: Session) -> Iterator[Row]:
     holds = len(plans) == 2 and (gpus == ["node1/0", "node1/1"] or has_fabric)
     yield promise(what, holds, ", ".join(gpus))
     if not overlaps:
-        yield needs("real GPUs and Transformer Engine for Userbuffers", remedies.ENGINE)
+        yield needs("four real GPUs and Transformer Engine for Userbuffers", remedies.ENGINE)

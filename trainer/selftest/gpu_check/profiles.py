@@ -19,21 +19,16 @@ from everstep.trainer.selftest.commands import (
     wait_for,
 )
 from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.in_place import lacks
 from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
-from everstep.trainer.selftest.gpu_check.verified import LARGE
 
 STEPS = 3
 
 
 def kernels(session: Session) -> Iterator[Row]:
     """Profile a job of one rank that has the default timeouts."""
-    if lacking := lacks(session, 1):
-        yield lacking
-        return
     folder = session.folder / "profile"
     run_dir = folder / "run"
-    model = launchers.TINY if session.machine.is_emulated else LARGE
+    model = launchers.model_for(session)
     deadline = time.monotonic() + session.limit_seconds
     with launchers.running(launchers.EVERSTEP, folder, 1, model, "--train-iters 100000") as job:
         while not line_count(run_dir / "steps.jsonl"):

@@ -13,4 +13,5 @@ MUON = (
 NVRX = "Install nvidia-resiliency-ext, which is everstep's extra nvrx."
 PROFILER = "Use real GPUs, on which CUPTI is available and no other profiler runs."
 IN_PLACE = "Run `everstep verify` on your own script, with at least two GPUs."
+REVOKE = "Use real GPUs, and a torch with NCCL 2.28 or newer."
 MORE_TIME = "Increase --seconds, or select the check with --only."

@@ -10,13 +10,12 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from everstep.elastic.agent.spawn import ForkServer
 from everstep.trainer.selftest.commands import RunError
-from everstep.trainer.selftest.ranks import RankMain, run_forked
+from everstep.trainer.selftest.ranks import RankMain, rank_server, run_forked
 
-# The timeout of one program. Emulated GPUs may share two cores with each other and with tests.
+# The timeout of one program, with GPUs and cores to itself and without.
 MAX_SECONDS = 180.0
-MAX_EMULATED_SECONDS = 600.0
+MAX_SHARED_SECONDS = 600.0
 
 
 class CheckRefused(Exception):
@@ -33,6 +32,8 @@ class RowVerdict(StrEnum):
     HOLDS = "holds"
     FAILS = "fails"
     MEASURED = "measured"
+    NOT_MEASURED = "not a measurement"
+    """The row is a time or a speed on GPUs that were shared or emulated."""
     NOT_TRIED = "not tried"
 
 
@@ -52,7 +53,7 @@ def promise(what: str, holds: bool, figure: float | str = "") -> Row:
 
 
 def measured(what: str, figure: float) -> Row:
-    """Return a row that only reports a measurement."""
+    """Return a row that only reports a figure. For a time or a speed, see `Session.timed`."""
     return Row(what, RowVerdict.MEASURED, figure)
 
 
@@ -66,7 +67,7 @@ class Machine:
     """The names of the GPUs (`cards`), and the versions of the libraries.
 
     `has_fp8` says whether the GPUs support FP8 and Transformer Engine is installed, and `has_fp4`
-    says the same of NVFP4 and MXFP8.
+    says the same of NVFP4 and MXFP8. `free_bytes` is the memory that all GPUs together have left.
     """
 
     cards: tuple[str, ...]
@@ -76,6 +77,7 @@ class Machine:
     has_fp8: bool
     is_emulated: bool
     has_fp4: bool = False
+    free_bytes: int = 0
 
     def __str__(self) -> str:
         libraries = f"torch {self.torch}, megatron-core {self.megatron}"
@@ -89,12 +91,30 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """One run of all checks. Its files go to `folder`, and `deadline` is a monotonic time."""
+    """One run of a check. Its files go to `folder`, and `deadline` is a monotonic time."""
 
     machine: Machine
-    server: ForkServer
     folder: Path
     deadline: float
+    gpus: int = 1
+    """How many its jobs use, spares included."""
+    is_alone: bool = False
+    """Whether no other check runs meanwhile."""
+
+    @property
+    def shares_gpus(self) -> bool:
+        """Whether several ranks of a job run on one GPU."""
+        return self.gpus > len(self.machine.cards)
+
+    @property
+    def is_measurable(self) -> bool:
+        """Whether each rank has a real GPU to itself."""
+        return self.is_alone and not (self.shares_gpus or self.machine.is_emulated)
+
+    def timed(self, what: str, figure: float) -> Row:
+        """Return a row that reports a time or a speed."""
+        verdict = RowVerdict.MEASURED if self.is_measurable else RowVerdict.NOT_MEASURED
+        return Row(what, verdict, figure)
 
     @property
     def limit_seconds(self) -> float:
@@ -107,17 +127,27 @@ class Session:
         left = self.deadline - time.monotonic()
         if left < 10:
             raise OutOfTimeError("No time is left for this check. Increase --seconds.")
-        each = MAX_EMULATED_SECONDS if self.machine.is_emulated else MAX_SECONDS
+        each = MAX_SECONDS if self.is_measurable else MAX_SHARED_SECONDS
         return min(left - 5, programs * each)
 
     def ranks(self, name: str, main: RankMain, size: int, *args: Any) -> list[Any]:
         """Run `main` like `run_forked`, with the logs in the directory `name`."""
         logs = self.folder / name
         limit = self.limit_seconds
-        return run_forked(self.server, main, size, logs, *args, limit_seconds=limit)
+        with rank_server(logs) as server:
+            return run_forked(server, main, size, logs, *args, limit_seconds=limit)
 
 
-Check = Callable[[Session], Iterator[Row]]
+@dataclass(frozen=True, slots=True)
+class Check:
+    """A check, and what it needs."""
+
+    run: Callable[[Session], Iterator[Row]]
+    gpus: tuple[int, ...] = (1,)
+    """The numbers of GPUs with which it can run, from the largest on."""
+    is_timed: bool = False
+    """Whether its times matter enough for other checks to wait."""
+    needs_megatron: bool = True
 
 
 def is_emulated() -> bool:

@@ -27,16 +27,11 @@ from everstep.trainer.selftest.gpu_check.session import (
 from everstep.trainer.verify.report import Report, Result, Trial
 from everstep.trainer.verify.table import TITLES
 
-MAX_GPUS = 8
-MAX_EMULATED_GPUS = 2
 JOBS = 5
 """The most jobs that one `everstep verify` runs."""
 MAX_MEMORY = 1.01
 CHECKS_BYTES = 32 << 10
 """Room for what the checks for wrong results keep, which shows only in a tiny model."""
-LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
---max-position-embeddings 1024 --vocab-size 8191"""
-"""Flags of a model with 110 million parameters."""
 DETERMINISTIC = {
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
     "NCCL_ALGO": "Ring",
@@ -73,91 +68,62 @@ RARER_STATE = {
 
 def bfloat16(session: Session) -> Iterator[Row]:
     """Compare results, step time and memory with torchrun's, without failures and after a kill."""
-    if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED, remedies.MEGATRON)
-        return
-    report = _verify(session, "bfloat16", "")
-    yield from _rows(report, Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE)
+    report = _verify(session, "")
+    yield from _rows(session, report, Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE)
     stock, ours = (row.peak_memory_bytes for row in report.rows[:2])
     if stock and ours:
         fits = ours < MAX_MEMORY * stock + CHECKS_BYTES
         yield promise("peak memory relative to torchrun", fits, ours / stock)
     if report.costs:
-        yield measured("torchrun: step time, ms", 1e3 * report.costs["step"])
-        yield measured("torchrun: time to start, s", report.costs["restart"])
-    yield from _snapshot_overhead(Path(report.run_dir, "kill", "run"))
-
-
-def _snapshot_overhead(run_dir: Path) -> Iterator[Row]:
-    """Yield the ranks' own measurement, to compare with the step time relative to torchrun."""
-    for entry in read_journal(run_dir):
+        yield session.timed("torchrun: step time, ms", 1e3 * report.costs["step"])
+        yield session.timed("torchrun: time to start, s", report.costs["restart"])
+    for entry in read_journal(Path(report.run_dir, "kill", "run")):
         if isinstance(entry, SnapshotCostEntry) and entry.overhead is not None:
-            yield measured("snapshot overhead in everstep status, %", 100 * entry.overhead)
+            yield session.timed("snapshot overhead in everstep status, %", 100 * entry.overhead)
             return
 
 
 def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) -> Iterator[Row]:
     """Compare a job that loses a GPU with torchrun, if its replica is dropped and if it is kept."""
     machine = session.machine
-    tensor = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
-    if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED, remedies.MEGATRON)
-    elif len(machine.cards) < 2 * tensor:
-        yield needs("four GPUs", remedies.MORE_GPUS)
-    elif fp8 and (machine.is_emulated or not machine.has_fp8):
+    if fp8 and (machine.is_emulated or not machine.has_fp8):
         yield needs("real GPUs with FP8, and Transformer Engine", remedies.FP8)
     elif has_graphs and (machine.is_emulated or not launchers.has_engine()):
         yield needs("real GPUs, and Transformer Engine", remedies.ENGINE)
     else:
-        flags = f"{NO_DROPOUT} --tensor-model-parallel-size {tensor}"
+        flags = f"--tensor-model-parallel-size {session.gpus // 2}"
         if launchers.has_engine():
             flags += " --sequence-parallel"
         if fp8:
             flags += f" {DELAYED_FP8} --fp8-param-gather"
         if has_graphs:
             flags += f" {CUDA_GRAPHS}"
-        name = "reduced-tp"
-        if has_graphs:
-            name += "-graphs"
-        if fp8:
-            name += "-fp8"
-        report = _verify(session, name, flags, shrinks_from=2 * tensor)
-        yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
-        yield from _forecasts(report)
+        yield from _shrunk(session, flags)
 
 
 def context_parallel(session: Session) -> Iterator[Row]:
     """Compare a job with CP2 with torchrun, after one of its two replicas has gone to TP1."""
-    if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED, remedies.MEGATRON)
-    elif len(session.machine.cards) < 8:
-        yield needs("eight GPUs", remedies.MORE_GPUS)
-    elif not launchers.has_engine():
+    if not launchers.has_engine():
         yield needs("Transformer Engine", remedies.ENGINE)
     else:
         layout = "--tensor-model-parallel-size 2 --sequence-parallel --context-parallel-size 2"
-        report = _verify(session, "context-parallel", f"{NO_DROPOUT} {layout}", shrinks_from=8)
-        yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
-        yield from _forecasts(report)
+        yield from _shrunk(session, layout)
 
 
 def fewer_stages(session: Session) -> Iterator[Row]:
     """Compare a job of two pipelines with torchrun, after one of them has lost a stage."""
-    machine = session.machine
-    stages = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
-    if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED, remedies.MEGATRON)
-    elif len(machine.cards) < 2 * stages:
-        yield needs("four GPUs", remedies.MORE_GPUS)
-    else:
-        flags = f"""{NO_DROPOUT} --pipeline-model-parallel-size {stages}
-        --num-layers {2 * stages} --num-layers-per-virtual-pipeline-stage 1"""
-        report = _verify(session, "fewer-stages", flags, shrinks_from=2 * stages)
-        yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
-        yield from _forecasts(report)
+    flags = f"""--pipeline-model-parallel-size {session.gpus // 2}
+    --num-layers {session.gpus} --num-layers-per-virtual-pipeline-stage 1"""
+    return _shrunk(session, flags)
 
 
-def _forecasts(report: Report) -> Iterator[Row]:
+def _shrunk(session: Session, flags: str) -> Iterator[Row]:
+    report = _verify(session, f"{NO_DROPOUT} {flags}", shrinks=True)
+    yield from _rows(session, report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+    yield from _forecasts(session, report)
+
+
+def _forecasts(session: Session, report: Report) -> Iterator[Row]:
     """Compare the step time and the full replicas' peak after the loss of a GPU with the plan."""
     shrunk = "in-place" if Path(report.run_dir, "in-place").exists() else "kill"
     folders = {Trial.FEWER_REPLICAS: shrunk, Trial.REDUCED_TP: "reduced-tp"}
@@ -169,8 +135,8 @@ def _forecasts(report: Report) -> Iterator[Row]:
         journal = read_journal(Path(report.run_dir, folders[row.trial], "run"))
         *_, plan = (entry for entry in journal if isinstance(entry, PlanEntry))
         if healthy and row.step_seconds and plan.throughput:
-            yield measured(f"{title}: time of one step, ms", 1e3 * row.step_seconds)
-            yield measured(f"{title}: forecast step time, ms", 1e3 * healthy / plan.throughput)
+            yield session.timed(f"{title}: time of one step, ms", 1e3 * row.step_seconds)
+            yield session.timed(f"{title}: forecast step time, ms", 1e3 * healthy / plan.throughput)
         if row.peak_memory_bytes and isinstance(plan.expected_peak_bytes, int):
             ratio = row.peak_memory_bytes / plan.expected_peak_bytes
             yield measured(f"{title}: peak memory relative to the plan", ratio)
@@ -179,7 +145,7 @@ def _forecasts(report: Report) -> Iterator[Row]:
 def delayed_fp8(session: Session) -> Iterator[Row]:
     """Check that FP8's delayed scaling factors, which depend on earlier steps, survive a kill."""
     can_run = session.machine.has_fp8 and not session.machine.is_emulated
-    return _killed(session, "fp8", DELAYED_FP8, can_run, "a real GPU with FP8", remedies.FP8)
+    return _killed(session, DELAYED_FP8, can_run, "a real GPU with FP8", remedies.FP8)
 
 
 def cuda_graphs(session: Session) -> Iterator[Row]:
@@ -188,28 +154,26 @@ def cuda_graphs(session: Session) -> Iterator[Row]:
     Graphs have their own kind of RNG state, and no other thread may disturb their capture.
     """
     can_run = launchers.has_engine() and not session.machine.is_emulated
-    return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+    return _killed(session, CUDA_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
 
 
 def full_graphs(session: Session) -> Iterator[Row]:
     """Check that a job whose graphs contain collectives survives a kill."""
     can_run = launchers.has_engine() and not session.machine.is_emulated
-    return _killed(session, "full-graphs", FULL_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+    return _killed(session, FULL_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
 
 
 def block_scaled(session: Session, name: str) -> Iterator[Row]:
     """Check that a job of `BLOCK_SCALED` survives a kill, and the loss of a GPU."""
-    if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED, remedies.MEGATRON)
-    elif session.machine.is_emulated or not session.machine.has_fp4:
+    if session.machine.is_emulated or not session.machine.has_fp4:
         yield needs(f"real GPUs with {name}, and Transformer Engine", remedies.FP4)
-    elif len(session.machine.cards) < 4:
-        yield needs("four GPUs", remedies.MORE_GPUS)
     else:
         flags = f"{NO_DROPOUT} --tensor-model-parallel-size 2 --sequence-parallel"
-        report = _verify(session, name, f"{flags} {BLOCK_SCALED[name]}", shrinks_from=4)
+        report = _verify(session, f"{flags} {BLOCK_SCALED[name]}", shrinks=True)
         kills = Trial.KILL, Trial.IN_PLACE
-        yield from _rows(report, Trial.NO_FAILURE, *kills, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+        yield from _rows(
+            session, report, Trial.NO_FAILURE, *kills, Trial.FEWER_REPLICAS, Trial.REDUCED_TP
+        )
 
 
 def rarer_state(session: Session, name: str) -> Iterator[Row]:
@@ -224,8 +188,8 @@ def rarer_state(session: Session, name: str) -> Iterator[Row]:
     elif name == "Muon":
         needed = "a version of emerging-optimizers that this megatron-core accepts"
         remedy = remedies.MUON
-        can_run = can_run and launchers.has_megatron_training() and _has_muon()
-    return _killed(session, name.replace(" ", "-"), RARER_STATE[name], can_run, needed, remedy)
+        can_run = can_run and _has_muon()
+    return _killed(session, RARER_STATE[name], can_run, needed, remedy)
 
 
 def _has_muon() -> bool:
@@ -233,20 +197,16 @@ def _has_muon() -> bool:
     return bool(muon.HAVE_EMERGING_OPTIMIZERS)
 
 
-def _killed(
-    session: Session, name: str, flags: str, can_run: bool, gpu: str, remedy: str
-) -> Iterator[Row]:
-    if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED, remedies.MEGATRON)
-    elif not can_run:
+def _killed(session: Session, flags: str, can_run: bool, gpu: str, remedy: str) -> Iterator[Row]:
+    if not can_run:
         yield needs(f"{gpu}, and Transformer Engine", remedy)
     else:
         yield from _rows(
-            _verify(session, name, flags), Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE
+            session, _verify(session, flags), Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE
         )
 
 
-def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
+def _rows(session: Session, report: Report, *trials: Trial) -> Iterator[Row]:
     """Yield the results of some trials. These jobs are deterministic, so each must be verified."""
     stock = report.rows[0].step_seconds
     for row in (row for row in report.rows if row.trial in trials):
@@ -258,21 +218,22 @@ def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
         found = row.result, None if holds else row.first_difference, row.details.partition("\n")[0]
         yield promise(f"{title}: trains as under torchrun", holds, "; ".join(filter(None, found)))
         if stock and row.step_seconds:
-            yield measured(f"{title}: step time relative to torchrun", row.step_seconds / stock)
+            yield session.timed(
+                f"{title}: step time relative to torchrun", row.step_seconds / stock
+            )
         if row.recovery_seconds:
-            yield measured(f"{title}: time to recover, s", sum(row.recovery_seconds.values()))
+            yield session.timed(f"{title}: time to recover, s", sum(row.recovery_seconds.values()))
 
 
-def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> Report:
-    """Run `everstep verify`. It takes a GPU away only from a job on `shrinks_from` GPUs."""
-    machine = session.machine
-    folder = session.folder / f"megatron-{name}"
-    most, sizes = (MAX_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MAX_GPUS, LARGE)
-    gpus = shrinks_from or min(len(machine.cards), most)
+def _verify(session: Session, flags: str, *, shrinks: bool = False) -> Report:
+    """Run `everstep verify`. It takes a GPU away only if the job `shrinks`."""
+    folder = session.folder / "verify"
+    sizes = launchers.model_for(session)
+    gpus = session.gpus
     options = [f"--run-dir={folder}", "--set=health.burn_in='off'"]
-    if not shrinks_from:
+    if not shrinks:
         options.append(f"--set=parallel.min_replicas={gpus}")
-    if not (flags or machine.is_emulated):
+    if session.is_measurable and not flags:
         # The ranks must have measured the snapshots' cost before the kill.
         options.append(f"--steps={WINDOW_STEPS + 10}")
     if flags in RARER_STATE.values():

@@ -42,7 +42,7 @@ def test_earlier_output_is_replaced_even_through_a_link(tmp_path):
 
 
 def test_gpu_check_knows_its_earlier_results(tmp_path):
-    Results(tmp_path).report(tmp_path / "out")
+    Results(tmp_path, tmp_path / "out").report()
     check_output(tmp_path / "out", GPU_CHECK)
 
 

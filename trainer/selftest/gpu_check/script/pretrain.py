@@ -6,6 +6,7 @@ writes no records.
 """
 
 import copyreg
+import ctypes
 import io
 import json
 import os
@@ -34,6 +35,8 @@ from torch import Tensor
 SPARE_AWAITED_IN = 10
 """By this iteration a step is committed, after which everstep warms its spares up."""
 STANDBY_SECONDS = 120.0
+KERNEL_SECONDS = 120
+"""The hung kernel ends by itself, in case killing its process does not end it."""
 
 
 def _pickle_as_zip(storage: torch.TypedStorage) -> tuple[Any, ...]:
@@ -61,9 +64,31 @@ def _outlast_timeout() -> None:
     time.sleep(3600)
 
 
+def _hang_in_kernel() -> None:
+    gpu = torch.cuda.get_device_properties(torch.cuda.current_device())
+    torch.cuda._sleep(KERNEL_SECONDS * 1000 * getattr(gpu, "clock_rate", 2_000_000))
+
+
+def _die_once_peer_blocks() -> None:
+    while '"blocks"' not in Path(get_args().records).read_text():
+        time.sleep(0.1)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _block_with_gil() -> None:
+    """Fill the queue behind a collective that the peer never joins, as an extension would."""
+    value = torch.zeros(1 << 16, device="cuda")
+    torch.distributed.all_reduce(value)
+    _record("blocks")
+    launch = ctypes.PyDLL(None).cudaMemsetAsync
+    for _ in range(10_000):
+        launch(ctypes.c_void_p(value.data_ptr()), 0, ctypes.c_size_t(value.nbytes), None)
+
+
 FAILURES: dict[str, Callable[[], None]] = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
-    "kernel": lambda: torch.cuda._sleep(10**14),
+    "kill-blocking": _die_once_peer_blocks,
+    "kernel": _hang_in_kernel,
     "connection": _close_connections,
     "timeout": _outlast_timeout,
 }
@@ -121,10 +146,14 @@ class Progress:
             due = self._began + self._microbatches * args.microbatch_seconds
             time.sleep(max(0.0, due - time.monotonic()))
         is_middle = self._microbatches == get_num_microbatches() // 2 + 1
-        is_due = self._iteration == args.kill_in and is_middle and args.rank == args.world_size - 1
-        if is_due and '"kill"' not in Path(args.records).read_text():
+        if self._iteration != args.kill_in or not is_middle:
+            return
+        records = Path(args.records).read_text()
+        if args.rank == args.world_size - 1 and '"kill"' not in records:
             _record("kill", iteration=self._iteration)
             FAILURES[args.failure]()
+        elif args.failure == "kill-blocking" and '"blocks"' not in records:
+            _block_with_gil()
 
     def training_log(self, call: Callable[[], Any], loss_dict: dict[str, Tensor], **_: Any) -> Any:
         """Record the iteration. Reading its loss waits for the GPU, as Megatron's log does."""
