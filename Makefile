@@ -79,7 +79,7 @@ help:
 
 ## Start here
 
-# The GPU emulator needs a CPU build of torch. If the environment has a CUDA build but too few GPUs, the
+# The GPU emulator needs a CPU build of torch. If the environment has a CUDA build but no GPU, the
 # demo gets one as an add-on. Should that download fail, the demo says what it lacks.
 CPU_TORCH := $(VENV)/packages/cpu-torch
 NEEDS_CPU_TORCH := from everstep.trainer.selftest.demo.machine import *; exit(Machine.here().missing != [CPU_TORCH])
@@ -108,30 +108,17 @@ setup: $(DEV_STAMP) ## Only install everstep and the development tools into .ven
 
 ## On your GPUs
 
-# With the wheels of gpu-wheels and no environment, gpu-check runs on the machine's own Python.
-# CHECK_FLAGS passes options to it, such as --only.
-WHEELS := build/wheels
-BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
-CHECK_PACKAGES := $(if $(BARE),$(WHEELS)/unpacked,$(MEGATRON) $(if $(CPU),$(VENV)/packages/nvrx))
+include deploy/bundle.mk
+
+gpu-bundle: ## Collect what gpu-check needs on an offline machine, with Transformer Engine, in build/bundle
+
+# CHECK_FLAGS passes options to the check, such as --only.
+BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(BUNDLE)))
+CHECK_PACKAGES := $(if $(BARE),$(UNPACKED),$(MEGATRON) $(if $(CPU),$(VENV)/packages/nvrx))
 gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),,$(STAMP)) $(CHECK_PACKAGES)) ## Check everstep's guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
 	$(if $(CPU)$(DRIVER),,$(error This machine has no NVIDIA GPU. Run make gpu-check CPU=1 to use emulated GPUs))
 	@$(call path,$(CHECK_PACKAGES))$${PYTHONPATH:+:$$PYTHONPATH} \
 		$(if $(BARE),$(PYTHON),$(BIN)/python) -m everstep gpu-check $(if $(CPU),--cpu) $(CHECK_FLAGS)
-
-# The wheels that an offline machine with this version of Python, and with torch, may lack.
-WHEELS_PYTHON ?= 3.12
-gpu-wheels: ## Download the wheels that gpu-check needs on an offline machine to build/wheels
-	rm -rf $(WHEELS) $(WHEELS).part
-	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version $(WHEELS_PYTHON) --ignore-requires-python \
-		$(foreach each,2014 _2_24 _2_28,--platform manylinux$(each)_$(shell uname -m)) \
-		--dest $(WHEELS).part megatron-core==$(NEWEST_MEGATRON) $$(grep -E \
-		'^(annotated-types|msgspec|psutil|pydantic|safetensors|setproctitle|shellingham|typing[-_])' constraints.txt)
-	mv $(WHEELS).part $(WHEELS)
-
-$(WHEELS)/unpacked:
-	for each in $(WHEELS)/*.whl; do $(PYTHON) -m zipfile --extract $$each $@.part || exit; done
-	cd $@.part && $(megatron.patch)
-	mv $@.part $@
 
 ## Longer runs
 
@@ -203,6 +190,8 @@ bench: conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run
 	$(call path) $(CONDA)/bin/python -m benchmarks.recovery --runs $(RUNS)
 	$(if $(PRETRAIN_GPT),$(SUDO) env $(call path) $(CONDA)/bin/python -m benchmarks.launch --megatron-lm $(MEGATRON_LM) --runs $(RUNS), \
 		@echo "benchmarks.launch is skipped. It needs a checkout in MEGATRON_LM.")
+	$(if $(and $(PRETRAIN_GPT),$(DRIVER)),$(call path,$(MEGATRON)) $(BIN)/python -m benchmarks.one_gpu --megatron-lm $(MEGATRON_LM), \
+		@echo "benchmarks.one_gpu is skipped. It needs a GPU, Transformer Engine and a checkout in MEGATRON_LM.")
 	$(BIN)/python -m benchmarks.age
 	$(call path) $(CONDA)/bin/python -m benchmarks.host_time
 	$(BIN)/python -m benchmarks.scale

@@ -4,7 +4,7 @@
 MEGATRON_AREAS := recoveries guests shrinking state operations lifecycle scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy \
-	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes cluster slurm mounts simulation properties \
+	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day one-gpu kubernetes cluster slurm mounts simulation properties \
 	weights engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
@@ -51,17 +51,22 @@ chaos-next-megatron: $(STAMP) conda-setup
 # torch's CUDA build and NVIDIA's NCCL on stub GPUs, with a part for each version of torch.
 
 FIRST_DAY := tests/gpu/real_nccl/test_first_day.py
+ONE_GPU := tests/gpu/real_nccl/test_one_gpu.py
 
 chaos-real-nccl:
 	@$(PYTHON) -m tests.suites $(REAL_NCCL_PARTS)
 
 $(REAL_NCCL_PARTS): chaos-real-nccl-%: $(CUDA_TORCH)-% $(MEGATRON) $(VENV)/packages/engine
-	$(call on-stubs,$*) $(PYTEST) -m 'chaos or not chaos' tests/gpu/real_nccl --ignore $(FIRST_DAY)
+	$(call on-stubs,$*) $(PYTEST) -m 'chaos or not chaos' tests/gpu/real_nccl --ignore $(FIRST_DAY) --ignore $(ONE_GPU)
 
 # `everstep verify` and the GPU check, on both of torch's NCCL backends.
 chaos-first-day: setup-real-nccl $(CUDA_TORCH)-2.14
 	$(call on-stubs,$(NEWEST_TORCH)) $(PYTEST) -m chaos $(FIRST_DAY)
 	$(call on-stubs,2.14) $(PYTEST) -m chaos $(FIRST_DAY)
+
+# The demo, the GPU check, its bundle and the benchmark on one stub GPU. MEGATRON_LM is for the last.
+chaos-one-gpu: setup-real-nccl $(CUDA_TORCH)-2.14 $(VENV)/packages/nvrx
+	$(call on-stubs,2.14) $(PYTEST) -m chaos $(ONE_GPU)
 
 # Versions, clusters and simulations.
 
