@@ -203,7 +203,8 @@ def _train(
     ]
     (file := folder.with_suffix(".yaml")).write_text(json.dumps(schedule))
     plain = launchers.everstep(settings=[*settings, *SHORT_WAITS], spares=spares)
-    launcher = replace(plain, arguments=lambda it: (*plain.arguments(it), f"--faults={file}"))
+    options = [f"--faults={file}"] if faults else []
+    launcher = replace(plain, arguments=lambda it: (*plain.arguments(it), *options))
     last = len(faults) * STEPS_APART + 5
     awaits_warm_up = shlex.join(["--await-spare", f"{folder}/run/journal.jsonl"])
     flags = [

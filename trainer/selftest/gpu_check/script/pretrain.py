@@ -66,7 +66,8 @@ def _outlast_timeout() -> None:
 
 def _hang_in_kernel() -> None:
     gpu = torch.cuda.get_device_properties(torch.cuda.current_device())
-    torch.cuda._sleep(KERNEL_SECONDS * 1000 * getattr(gpu, "clock_rate", 2_000_000))
+    kilohertz = getattr(gpu, "clock_rate", 0) or 2_000_000
+    torch.cuda._sleep(KERNEL_SECONDS * 1000 * kilohertz)
 
 
 def _die_once_peer_blocks() -> None:
