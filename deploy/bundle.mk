@@ -36,7 +36,7 @@ $(BUNDLE)/packages:
 	mv $@.part $@
 
 $(BUNDLE)/engine: $(BUNDLE)/extension.so
-	$(PYTHON) -m tarfile --extract $(BUNDLE)/engine.tar.xz $@.part
+	$(PYTHON) -W ignore -m tarfile --extract $(BUNDLE)/engine.tar.xz $@.part
 	cp $< $@.part/transformer_engine/transformer_engine_torch$$($(PYTHON) -c \
 		'import sysconfig; print(sysconfig.get_config_var("EXT_SUFFIX"))')
 	mv $@.part $@
@@ -45,6 +45,6 @@ $(BUNDLE)/engine: $(BUNDLE)/extension.so
 # headers. To do that in advance, make this file with a PYTHON that has the same Python and torch.
 $(BUNDLE)/extension.so:
 	@echo "Compiling Transformer Engine's extension, which takes about 8 minutes of CPU time."
-	$(PYTHON) -m tarfile --extract $(BUNDLE)/engine.tar.xz $@.part
+	$(PYTHON) -W ignore -m tarfile --extract $(BUNDLE)/engine.tar.xz $@.part
 	$(MAKE) -s -j$$(nproc) -C $@.part/source -f $(CURDIR)/deploy/bundle_engine.mk PYTHON=$$(command -v $(PYTHON))
 	mv $@.part/source/extension.so $@ && rm -r $@.part

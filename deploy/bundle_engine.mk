@@ -4,7 +4,7 @@
 path-of = $(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_path("$(1)"))')
 TORCH := $(shell $(PYTHON) -c 'import importlib.util as it; print(*it.find_spec("torch").submodule_search_locations)')
 CUDA_HOME ?= /usr/local/cuda
-INCLUDES := csrc common_headers common_headers/common common_headers/common/include \
+INCLUDES := common_headers common_headers/common common_headers/common/include csrc \
 	$(TORCH)/include $(TORCH)/include/torch/csrc/api/include $(wildcard $(TORCH)/../nvidia/*/include) \
 	$(call path-of,include) $(CUDA_HOME)/include
 FLAGS := -O1 -w -fPIC -std=c++20 -fvisibility=hidden -DUSE_C10D_NCCL -DTORCH_API_INCLUDE_EXTENSION_H \
