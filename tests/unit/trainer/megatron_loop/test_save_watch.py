@@ -126,7 +126,7 @@ def megatron(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("saved").mkdir()
     flags = Namespace(save_interval=5, tensorboard_dir="saved/curves")
-    fake = SimpleNamespace(arguments=lambda: flags, is_saving=lambda: False)
+    fake = SimpleNamespace(arguments=lambda: flags, is_saving=lambda: False, LOOP="fork.training")
     monkeypatch.setattr(library, "_current", fake)
     monkeypatch.setattr(hooks, "attach", Mock())
     return fake

@@ -23,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter import copies, hooks, library, origi
 from everstep.trainer.megatron_loop.adapter.in_place.owners import package_of
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots import checkpoint_code, saving_code, wrappers
+from everstep.trainer.megatron_loop.adapter.snapshots.derived_entries import derived_entries
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.state.registered_files import is_named_after
 from everstep.trainer.script.registered_state import registered
@@ -32,6 +33,10 @@ _DECLARE: Final = "or set megatron.stateless_saves=true if a resume needs none"
 _REGISTER: Final = f"pass that state to everstep.register_state, {_DECLARE}"
 _SAVE_EVENTS: Final = {"on_checkpoint_save", "on_checkpoint_saved"}
 """The callbacks that follow a save, in Bridge and in Megatron-LM."""
+_SAVING: Final = ("generate_state_dict", "save_checkpoint")
+_LOADING: Final = ("load_checkpoint", "_load_checkpoint_from_path")
+
+_Functions = tuple[FunctionType, ...]
 
 
 def why_not_at_start(args: Namespace, script: str) -> str:
@@ -177,13 +182,13 @@ def why_not_by_code(args: Namespace, optimizers: Iterable[Any] = ()) -> str:
     """Audit Megatron's own functions that save and load checkpoints, which a fork may edit."""
     if not args.save:
         return ""
-    entries = _state_among(_saving_code(), _loading_code(), args)
+    entries = _state_among(_functions(_SAVING), _functions(_LOADING), args)
     for each in optimizers:
-        saving = _method_code(each, "sharded_state_dict")
-        loading = _method_code(each, "load_state_dict")
-        in_snapshot = checkpoint_code.strings_in(_method_code(each, "state_dict"))
+        saving = _methods(each, "sharded_state_dict")
+        loading = _methods(each, "load_state_dict")
+        in_snapshot = checkpoint_code.strings_in(_source(_methods(each, "state_dict")))
         entries |= _state_among(saving, loading, args) - in_snapshot
-    return why_lacking(entries)
+    return _why_unregistered(entries)
 
 
 def warn_of_unsaved_state(iteration: int) -> None:
@@ -214,7 +219,7 @@ class SavedEntries:
 
     def generate(self, call: Call) -> Any:
         entries = call()
-        audited = checkpoint_code.written_entries(_saving_code(), {})
+        audited = checkpoint_code.written_entries(_source(_functions(_SAVING)), {})
         if why := why_lacking(set(map(str, entries)) - audited.keys()):
             self._report(why)
         return entries
@@ -222,8 +227,14 @@ class SavedEntries:
 
 def why_lacking(entries: set[str]) -> str:
     """Judge the keys of a checkpoint."""
+    if not _why_unregistered(entries):
+        return ""
+    return _why_unregistered(entries - derived_entries(_functions(_SAVING), _functions(_LOADING)))
+
+
+def _why_unregistered(entries: set[str]) -> str:
     for key in sorted(entries - registered.keys()):
-        if not checkpoint_code.STOCK_ENTRY.fullmatch(key) and not is_named_after(key, registered):
+        if not checkpoint_code.IN_SNAPSHOTS.fullmatch(key) and not is_named_after(key, registered):
             return (
                 f"the checkpoints have an entry {key!r} that a snapshot would lack; add it with "
                 f"everstep.register_state({key!r}, ...), {_OVERRULE}"
@@ -231,10 +242,12 @@ def why_lacking(entries: set[str]) -> str:
     return ""
 
 
-def _state_among(saving: list[ast.AST], loading: list[ast.AST], args: Namespace) -> set[str]:
+def _state_among(saving: _Functions, loading: _Functions, args: Namespace) -> set[str]:
     """Return the keys that are saved and read back. Others, such as a date, only inform."""
-    written = checkpoint_code.written_entries(saving, vars(args))
-    return {key for key in written if written[key]} & checkpoint_code.strings_in(loading)
+    written = checkpoint_code.written_entries(_source(saving), vars(args))
+    found = {key for key in written if written[key]} & checkpoint_code.strings_in(_source(loading))
+    # Every recovery comes here, and most jobs need no closer look.
+    return found - derived_entries(saving, loading) if _why_unregistered(found) else found
 
 
 def _wrapper_with_state(
@@ -273,28 +286,38 @@ def _checkpointing() -> str:
     return f"{library.current().LOOP.rpartition('.')[0]}.checkpointing"
 
 
-def _saving_code() -> list[ast.AST]:
-    return _code("generate_state_dict") + _code("save_checkpoint")
-
-
 def _loading_code() -> list[ast.AST]:
-    return _code("load_checkpoint") + _code("_load_checkpoint_from_path")
+    return _source(_functions(_LOADING))
+
+
+def _code(name: str, module_name: str = "") -> list[ast.AST]:
+    return checkpoint_code.source_of(_function(name, module_name or _checkpointing()))
+
+
+def _source(functions: _Functions) -> list[ast.AST]:
+    return [node for it in functions for node in checkpoint_code.source_of(it)]
+
+
+def _functions(names: Iterable[str]) -> _Functions:
+    return tuple(filter(None, (_function(name, _checkpointing()) for name in names)))
 
 
 @cache
-def _code(name: str, module_name: str = "") -> list[ast.AST]:
-    """Return the source of Megatron's own function, whatever has been put around it."""
-    module = sys.modules.get(module_name or _checkpointing())
+def _function(name: str, module_name: str) -> FunctionType | None:
+    """Return Megatron's own function, whatever has been put around it."""
+    module = sys.modules.get(module_name)
     if (function := getattr(module, name, None)) is None:
-        return []
+        return None
     found = map(
         inspect.unwrap, filter(inspect.isfunction, chain([function], origins.callees(function)))
     )
-    own = (it for it in found if it.__name__ == name and it.__globals__ is vars(module))
-    return checkpoint_code.source_of(next(own, None))
+    return next(
+        (it for it in found if it.__name__ == name and it.__globals__ is vars(module)), None
+    )
 
 
-def _method_code(owner: object, name: str) -> list[ast.AST]:
+def _methods(owner: object, name: str) -> _Functions:
     methods = (vars(each)[name] for each in (owner, *type(owner).__mro__) if name in vars(each))
-    layers = {layer for method in methods for layer in (method, inspect.unwrap(method))}
-    return [node for layer in layers for node in checkpoint_code.source_of(layer)]
+    layers = (layer for method in methods for layer in (method, inspect.unwrap(method)))
+    functions = (getattr(it, "__func__", it) for it in layers)
+    return tuple(dict.fromkeys(filter(inspect.isfunction, functions)))

@@ -13,13 +13,16 @@ from functools import lru_cache
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-STOCK_ENTRY: Final = re.compile(
+IN_SNAPSHOTS: Final = re.compile(
     r"args|checkpoint_version|content_metadata|ft_state|iteration|model\d*|opt_param_scheduler"
     r"|num_floating_point_operations_so_far|optimizer|rerun_state_machine|rng_state|run_config"
     r"|train_state_metadata|fp32_from_fp16_params|grad_scaler|param_groups|param_state\w*|state"
     r"|param_to_group_meta"
 )
-"""The keys at the top of stock Megatron's checkpoints, and of its optimizers' state dicts."""
+"""The keys of a checkpoint or an optimizer's state dict for which a snapshot has code of its own.
+
+An entry that follows from the flags and the layout needs no name here. See `derived_entries`.
+"""
 _FLAGS: Final = re.compile(r"args|flags|(\w+\.)*get_args\(\)")
 _DERIVED_FROM: Final = {"args", "iteration", "int", "float", "str", "getattr"}
 
@@ -84,9 +87,12 @@ def written_entries(source: list[ast.AST], flags: Mapping[str, Any]) -> dict[str
     """
     found: dict[str, bool] = {}
     for node in _reachable(source, flags):
-        for key, value in _writes(node):
+        for key, value in writes(node):
             names = {it.id for it in ast.walk(value) if isinstance(it, ast.Name)}
-            found[key] = found.get(key, False) or not names <= _DERIVED_FROM
+            # A flag may hold an object, whose methods can return anything.
+            methods = (it.func for it in ast.walk(value) if isinstance(it, ast.Call))
+            has_method = any(isinstance(it, ast.Attribute) for it in methods)
+            found[key] = found.get(key, False) or has_method or not names <= _DERIVED_FROM
     return found
 
 
@@ -156,11 +162,13 @@ def results_of(source: list[ast.AST]) -> int:
     return 0
 
 
-def _writes(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+def writes(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the keys of a state dict that a node sets or fills, each with the value."""
     match node:
-        case ast.Assign([ast.Subscript(ast.Name(name), ast.Constant(str(key)))], value):
-            if re.fullmatch(r"(\w+_)?(state|state_dict|sd)", name):
-                yield key, value
+        case ast.Assign([ast.Subscript() as target], value):
+            yield from ((key, value) for key in _key_of(target))
+        case ast.Call(ast.Attribute(ast.Subscript() as target, "update" | "append" | "extend")):
+            yield from ((key, it) for key in _key_of(target) for it in (*node.args, *node.keywords))
         case ast.Call(ast.Attribute(ast.Name("state_dict"), "update"), given, named):
             yield from ((it.arg, it.value) for it in named if it.arg)
             for entries in given:
@@ -169,6 +177,15 @@ def _writes(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:
             ast.BinOp(_, ast.BitOr(), entries) | (ast.Dict() as entries)
         ):
             yield from _literal(entries)
+
+
+def _key_of(target: ast.Subscript) -> Iterator[str]:
+    match target:
+        case ast.Subscript(ast.Subscript() as outer):
+            yield from _key_of(outer)
+        case ast.Subscript(ast.Name(name), ast.Constant(str(key))):
+            if re.fullmatch(r"(\w+_)?(state|state_dict|sd)", name):
+                yield key
 
 
 def _literal(entries: ast.AST) -> Iterator[tuple[str, ast.AST]]:
