@@ -1,4 +1,4 @@
-"""An entry that follows from the flags and the layout costs no snapshots, and a fork's state does."""
+"""An entry that follows from the flags and the layout is no state, unlike a fork's counter."""
 
 import sys
 from argparse import Namespace
