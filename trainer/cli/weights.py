@@ -86,7 +86,8 @@ def export(
         typer.Option(
             metavar="NAME,...",
             help="The flags of your fork that do not change the model's logits. `--to hf` "
-            "refuses a checkpoint with other flags that it does not know, and names them.",
+            "refuses a checkpoint with other flags that it does not know, and names them, unless "
+            "they have their defaults.",
         ),
     ] = "",
 ) -> None:

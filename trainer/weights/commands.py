@@ -18,7 +18,7 @@ from everstep.trainer.weights.find_checkpoint import find_checkpoint, hf_model
 from everstep.trainer.weights.hf_export import write_hf
 from everstep.trainer.weights.hf_tensors import bytes_of
 from everstep.trainer.weights.hf_tokenizer import GENERIC_CLASS, HfTokenizer
-from everstep.trainer.weights.megatron_model import saved_arguments, saved_by_bridge
+from everstep.trainer.weights.megatron_model import saved_by_bridge
 from everstep.trainer.weights.new_folder import check_new, whole_or_absent
 from everstep.trainer.weights.pretrained import export_pretrained
 from everstep.trainer.weights.sample import continued, in_transformers
@@ -95,7 +95,7 @@ def sample(
     if not prompts:
         raise ValueError("There is no prompt. Give one as an argument, or use --prompts FILE.")
     trained = open_trained(checkpoint := _whole_model(where, step))
-    if unknown := unknown_flags(saved_arguments(checkpoint)):
+    if unknown := unknown_flags(checkpoint).chosen:
         print(f"WARNING: The model runs without {', '.join(unknown)}.", file=sys.stderr)
     size = trained.config["vocab_size"]
     # Only the ids of the prompts have to fit the model.
@@ -138,17 +138,24 @@ def _unless_for_bridge(checkpoint: Path, base: str | None) -> Trained | None:
 
 
 def _check_flags(checkpoint: Path, ignored: Sequence[str]) -> None:
-    """Raise ValueError if the checkpoint has a fork's flags that are not `ignored`."""
+    """Raise ValueError if the checkpoint has unknown flags that were given, and not `ignored`."""
     harmless = {"--" + name.strip().lstrip("-").replace("_", "-") for name in ignored}
-    flags = unknown_flags(saved_arguments(checkpoint))
+    flags, undeclared, left_alone = unknown_flags(checkpoint)
     if left := [flag for flag in flags if flag not in harmless]:
         listed = ", ".join(f"{flag} {shorten(str(flags[flag]), 40)}" for flag in left)
         names = ",".join(flag.removeprefix("--") for flag in left)
+        hint = (
+            "A flag at its default would not count, but the code that declares it was not found. "
+            "If that is a checkout of Megatron, put it on PYTHONPATH. "
+        )
         raise ValueError(
             f"The checkpoint was trained with {listed}, which everstep does not know, so the "
-            "exported model may compute something else. If none of this changes the model's "
-            f"logits, add --ignore-flags {names}."
+            f"exported model may compute something else. {hint if {*left} & {*undeclared} else ''}"
+            f"If none of this changes the model's logits, add --ignore-flags {names}."
         )
+    if left_alone:
+        listed = ", ".join(left_alone)
+        print(f"Assuming that the defaults of {listed} leave the model alone.", file=sys.stderr)
 
 
 def _export_trained(trained: Trained, out: Path, dtype: str | None, tokenizer: str | None) -> None:

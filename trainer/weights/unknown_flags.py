@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from everstep.elastic.checkpoint.last_load import read_last_load
+from everstep.elastic.run_files.run_dir import CODE_FILE
+from everstep.trainer.script.code_archive import read_archive
+from everstep.trainer.weights.flag_defaults import FlagDefaults
 from everstep.trainer.weights.hf_config import MODEL_FIELDS
+from everstep.trainer.weights.megatron_model import saved_arguments
 
 FLAGS_BY_RELEASE: Final = Path(__file__).with_name("flags_by_release.txt")
+"""NVIDIA's flags, which a user may give. The job's Megatron cannot tell them from a fork's."""
 _NO_FLAGS: Final = """
     batch_parallel_size consumed_train_bins consumed_train_samples consumed_valid_samples
     cpu_offloading curr_iteration data_parallel_size do_test do_train do_valid
@@ -29,15 +37,64 @@ _NOT_OF_MODEL: Final = re.compile(
 )
 
 
-def unknown_flags(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the set flags that no release of Megatron has, and that may change the model."""
+class UnknownFlags(NamedTuple):
+    """The set flags of a checkpoint that no release of Megatron has, and that may matter."""
+
+    chosen: dict[str, Any]
+    """Those that are not known to have their defaults, with their values."""
+    undeclared: list[str]
+    """Those among them that no source at hand declares."""
+    left_alone: list[str]
+    """Those that have their defaults."""
+
+
+def unknown_flags(checkpoint: Path) -> UnknownFlags:
+    """Judge a checkpoint's flags by the code of its job. Raises ValueError or OSError."""
+    arguments = saved_arguments(checkpoint)
+    verdicts: dict[str, bool | None] = dict.fromkeys(_unknown_names(arguments))
+    sources = _sources(checkpoint)
+    while (names := [it for it in verdicts if verdicts[it] is None]) and (
+        (files := next(sources, None)) is not None
+    ):
+        defaults = FlagDefaults(files)
+        verdicts |= {name: defaults.is_default(name, arguments) for name in names}
+    flags = {name: f"--{name.replace('_', '-')}" for name in verdicts}
+    return UnknownFlags(
+        chosen={flags[it]: arguments[it] for it in verdicts if not verdicts[it]},
+        undeclared=[flags[it] for it in verdicts if verdicts[it] is None],
+        left_alone=[flags[it] for it in verdicts if verdicts[it]],
+    )
+
+
+def _sources(checkpoint: Path) -> Iterator[dict[str, str]]:
+    """Yield the files of each program that may have saved a checkpoint, the likeliest first."""
+    save = checkpoint.parent
+    # The first is where a run is by default, also after its --save was moved.
+    run_dirs = [save / "run"]
+    with suppress(OSError):
+        if (load := read_last_load(str(save))) and load.run_dir:
+            run_dirs.append(Path(load.run_dir))
+    for run_dir in dict.fromkeys(run_dirs):
+        with suppress(OSError):
+            code = read_archive(run_dir / CODE_FILE)
+            # The other files, such as a checkout's examples, have flags that the job never had.
+            used = code.files.keys() & {code.entry, *code.imported.values()}
+            yield {path: code.files[path].decode(errors="replace") for path in used}
+    spec = find_spec("megatron")
+    installed = (spec and spec.submodule_search_locations) or ()
+    for package in dict.fromkeys(Path(it).absolute() for it in ("megatron", *installed)):
+        with suppress(OSError):
+            yield {str(it): it.read_text(errors="replace") for it in package.rglob("*.py")}
+
+
+def _unknown_names(arguments: Mapping[str, Any]) -> list[str]:
     known = {line.split()[0] for line in FLAGS_BY_RELEASE.read_text().splitlines()}
     known.update(_NO_FLAGS.split(), MODEL_FIELDS)
-    return {
-        f"--{name.replace('_', '-')}": value
+    return [
+        name
         for name, value in sorted(arguments.items())
         if name not in known and not _NOT_OF_MODEL.fullmatch(name) and not _is_unset(value)
-    }
+    ]
 
 
 def _is_unset(value: object) -> bool:

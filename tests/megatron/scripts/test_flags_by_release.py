@@ -16,6 +16,7 @@ import pytest
 from everstep.trainer.config.versions import NEWEST_MEGATRON
 from everstep.trainer.megatron_loop import adapter
 from everstep.trainer.megatron_loop.adapter.names import imported_version
+from everstep.trainer.weights.flag_defaults import FlagDefaults
 from everstep.trainer.weights.unknown_flags import FLAGS_BY_RELEASE as STORED
 
 NEWEST = NEWEST_MEGATRON.rpartition(".")[0]
@@ -88,3 +89,16 @@ def test_some_megatron_has_each_flag_in_a_table(feature):
     tables = [it for name, it in module.items() if name.isupper() and name != "_SCALED"]
     listed = {flag for table in tables if isinstance(table, dict | tuple) for flag in table}
     assert listed and listed - stored().keys() - NOT_IN_THE_PARSER == set()
+
+
+def test_an_export_reads_the_parsers_defaults_from_its_source():
+    from megatron.training import arguments
+
+    package = Path(arguments.__file__).parents[1]
+    read = FlagDefaults({str(it): it.read_text() for it in package.rglob("*.py")})
+    parser = arguments.add_megatron_arguments(ArgumentParser())
+    defaults = {it.dest: it.default for it in parser._actions if it.default and it.dest != "help"}
+    missed = [name for name in defaults if not read.is_default(name, defaults)]
+    # Enums and the like take code to compute.
+    assert len(missed) < len(defaults) / 20, missed
+    assert not [name for name in defaults if read.is_default(name, {name: "given"})]
