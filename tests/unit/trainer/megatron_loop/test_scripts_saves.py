@@ -1,5 +1,6 @@
 """What a script saves by itself is noticed in its callbacks."""
 
+import ast
 import sys
 import time
 from argparse import Namespace
@@ -126,3 +127,24 @@ def test_declaring_stateless_saves_keeps_snapshots_without_trusting_the_script()
     assert MegatronConfig(sign_of_trouble="a wrapper").without_snapshots
     declared = MegatronConfig(sign_of_trouble="a wrapper", stateless_saves=True)
     assert not declared.without_snapshots and not declared.is_trusted
+
+
+class Manager:
+    def save(self, context):
+        save_checkpoint(context.iteration)  # noqa: F821
+
+
+class ManagerWithAverage(Manager):
+    def save(self, context):
+        super().save(context)
+        save_average(context)
+
+
+@pytest.mark.parametrize("manager", [Manager, ManagerWithAverage])
+def test_a_checkpoint_manager_that_does_more_than_save_needs_an_early_save(monkeypatch, manager):
+    monkeypatch.setitem(sys.modules, "fork.loop", SimpleNamespace(get_checkpoint_manager=manager))
+    monkeypatch.setattr(audit.library, "_current", SimpleNamespace(LOOP="fork.loop"))
+    monkeypatch.setattr(audit, "_suspect_part", lambda *_: "")
+    monkeypatch.setattr(audit, "_helper_code", lambda *_: [ast.Pass()])
+    said = audit.unknown_saving_code(Namespace(), None)
+    assert said == "" if manager is Manager else "manager ManagerWithAverage" in said

@@ -116,6 +116,8 @@ def unknown_saving_code(args: Namespace, callbacks: Any) -> str:
     found = [_suspect_part(callbacks, wrappers.SAVING)]
     if manager := getattr(args, "custom_manager_class", None):
         found.append(f"the script saves through {manager}")
+    elif manager := _unknown_manager():
+        found.append(f"the checkpoint manager {manager} has unknown calls")
     for module, name in (
         (library.current().LOOP, "save_checkpoint_and_time"),
         (_checkpointing(), "save_checkpoint"),
@@ -124,6 +126,17 @@ def unknown_saving_code(args: Namespace, callbacks: Any) -> str:
             more = f" and {len(calls) - 3} more" if len(calls) > 3 else ""
             found.append(f"{name} has unknown calls ({', '.join(calls[:3])}{more})")
     return ", and ".join(filter(None, found))
+
+
+def _unknown_manager() -> str:
+    """Name the job's checkpoint manager, if that does more than to call `save_checkpoint`."""
+    loop = sys.modules[library.current().LOOP]
+    if not hasattr(loop, "get_checkpoint_manager"):
+        return ""
+    manager = loop.get_checkpoint_manager()
+    layers = tuple(filterfalse(origins.is_transparent, _methods(manager, "save")))
+    is_known = not saving_code.unknown_calls("save", {"save": _source(layers)}.get)
+    return "" if is_known else type(manager).__name__
 
 
 def _helper_code(module: str, name: str) -> list[ast.AST] | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import builtins
+import math
 import re
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -35,8 +36,10 @@ _CARRYING: Final = {
         maybe_msc.open(progress_log_filename) open(progress_log_filename)
         open_file(progress_log_filename)""",
     "maybe_save_dataloader_state": "iterable.save_state() torch.save(dataloader_save_dict)",
+    "save": "save_checkpoint(iteration)",
     "save_checkpoint": """
         checkpoint.save() checkpoint_train_state.state_dict()
+        ft_integration.checkpoint_save_section()
         checkpointing_context.save(state_dict_for_save) dist_checkpointing.save(state_dict)
         maybe_msc.open(tracker_filename) msc.open(tracker_filename) open(tracker_filename)
         open_file(tracker_filename) optimizer.save_parameter_state(optim_checkpoint_name)
@@ -47,7 +50,8 @@ _CARRYING: Final = {
         schedule_async_save(async_logits_request) schedule_async_save(async_save_request)
         torch.save(state_dict) torch.save(train_state_dict) train_state.state_dict()""",
     "save_checkpoint_and_time": """
-        checkpoint_manager.save(CheckpointSaveContext) save_checkpoint(iteration)""",
+        checkpoint_manager.save(CheckpointSaveContext) ft_integration.checkpoint_save_section()
+        get_checkpoint_manager.save(CheckpointSaveContext) save_checkpoint(iteration)""",
     "save_fsdp_dtensor_checkpoint": "checkpoint.save()",
     "save_tokenizer_assets": """
         _tokenizer.save_pretrained(tmp_dir) _tokenizer.save_pretrained(tokenizer_dir) msc.open(str)
@@ -70,7 +74,8 @@ _OTHERS: Final = """
     isdir isfile islink item key_filter listdir log makedirs maybe_compact_rollout_bank
     memory_efficient_precision_aware_optimizer_state_checkpointing mkdir mpu_rank_fn mpu_size_fn
     normalize_callbacks now numel numpy on_checkpointing_end on_checkpointing_start on_saved partial
-    pause prepare_model_params_for_param_sync preprocess_state_dict_for_uneven_dtensor
+    pause peft_checkpoint_kwargs prepare_model_params_for_param_sync
+    preprocess_state_dict_for_uneven_dtensor
     project_checkpoint_policy rank read report_memory resolve resume rglob rmtree
     safe_get_world_size schedule_async_request set_attribute set_span_in_context
     set_virtual_pipeline_model_parallel_rank signature size start start_param_sync start_span stop
@@ -82,7 +87,7 @@ _OTHERS: Final = """
 _HARMLESS: Final = re.compile(
     r"_?(get|is|has|should|uses|print|log|warn|otel|handle|on_save_checkpoint)_\w+"
 )
-_OF_PYTHON: Final = {name for kind in (builtins, str, list, dict, set) for name in dir(kind)}
+_OF_PYTHON: Final = {name for kind in (builtins, math, str, list, dict, set) for name in dir(kind)}
 _KNOWN: Final = {*_OTHERS.split(), *_OF_PYTHON}
 
 
