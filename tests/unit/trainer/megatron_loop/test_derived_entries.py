@@ -139,6 +139,12 @@ def test_an_entry_of_a_helper_is_judged_by_its_code(fork, helper, is_state):
     assert bool(audit.why_lacking({"model", "extra"})) == is_state
 
 
+def test_a_patched_world_size_is_still_the_layout(fork, monkeypatch):
+    monkeypatch.setattr("torch.distributed.get_world_size", [2].pop)
+    fork("state_dict['extra'] = count_ranks()", COMPARES)
+    assert by_code() == ""
+
+
 def test_an_entry_that_no_source_shows_is_state(fork):
     fork("state_dict['extra'] = FORMAT", COMPARES)
     assert "an entry 'other'" in audit.why_lacking({"extra", "other"})

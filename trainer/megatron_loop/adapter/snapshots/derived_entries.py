@@ -120,8 +120,10 @@ class _Code:
             # A method of the settings computes from them, unless it asks an object for its state.
             is_method = isinstance(callee, ast.Attribute) and "state" not in callee.attr
             return is_method and self.derives(callee, restored, depth)
-        name = f"{getattr(function, '__module__', '')}.{_last_name(callee)}"
-        if _is_pure(function) or _OF_LAYOUT.fullmatch(name):
+        # A patch of the function keeps its place, but may not keep its `__module__`.
+        owner = self._object(callee.value) if isinstance(callee, ast.Attribute) else None
+        home = getattr(owner, "__name__", getattr(function, "__module__", ""))
+        if _is_pure(function) or _OF_LAYOUT.fullmatch(f"{home}.{_last_name(callee)}"):
             return True
         if (code := self._code(callee)) is None:
             return False
