@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from everstep.elastic.config.command_line import differences, field_name, last_values
 from everstep.elastic.config.manual import MANUAL
-from everstep.trainer.config.checkpoint_flags import trains_nothing
+from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, trains_nothing
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
 
@@ -46,6 +46,14 @@ def on_command_line(arguments: Sequence[str]) -> PlainLoad | None:
         int(step) if step.isdecimal() else None,
         bool(given.get("finetune") or given.get("override_ckpt_iteration")),
     )
+
+
+def save_without_hooks(config: RunConfig) -> str:
+    """Return the --save of a command that trains, or "" if that is not known."""
+    if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY):
+        return ""
+    load = on_command_line(config.script.arguments)
+    return config.megatron.plain_save or (load.save if load else "")
 
 
 def why_no_restart(config: RunConfig) -> str:

@@ -38,7 +38,7 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     imports: tuple[code_archive.Import, ...] = ()
     """The script's imports of libraries, which a standby process may make in advance."""
     own_save: str | None = None
-    """The --save of a script that runs without hooks, if it is known. everstep never uses it."""
+    """The --save of a script that runs without hooks, if it is known."""
     start: code_archive.Start = code_archive.Start()
     supplied: list[str] = []
     """A sentence for each switch or variable that the command lacks, and that the ranks get."""

@@ -87,7 +87,7 @@ def _may_hide_run(script: Script, flags: Flags, error: str) -> bool:
     if not failure or flags.own_save:
         return False
     if count_accelerators() == 0:
-        # Only a run with hooks lies in its --save, and that needs GPUs.
+        # Megatron needs GPUs, so this command is not one of its runs.
         return False
     if save := named_save(script):
         return not read_config(Path(save, "run")) and has_similar_run(script)
@@ -177,7 +177,8 @@ def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
         return _of_command_line(read, script)
     has_hooks = not earlier.get("megatron", {}).get("why_no_hooks")
     if not has_hooks:
-        return None
+        # A wrong flag may have spoiled the last guess.
+        return _of_command_line(read, script) if has_new_arguments(script, run_dir) else None
     facts = facts_for_size(earlier, script.world_size)
     before = replace(script, arguments=tuple(earlier["script"]["arguments"]))
     if facts is None or given_save(before) != given_save(script):

@@ -10,16 +10,20 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import STEPS, reserved
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, TRAINS_NOTHING
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.script.plain_load import save_without_hooks
 
 
 def default_run_dir(config: RunConfig) -> Path | None:
-    """Return the directory `run` next to a script's checkpoints, or None without --save.
+    """Return the directory `run` next to a script's checkpoints, or None without a known --save.
 
     Megatron ignores it, as it looks only at its tracker files and at the directories iter_N and
     release.
     """
-    location = Path(config.checkpoint.location)
-    return location / "run" if location.is_absolute() else None
+    save = (
+        save_without_hooks(config) if config.megatron.why_no_hooks else config.checkpoint.location
+    )
+    # A URL on the command line has been made absolute.
+    return Path(save, "run") if Path(save).is_absolute() and ":/" not in save else None
 
 
 def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
@@ -31,11 +35,17 @@ def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Pa
 
 def own_run_dir(config: RunConfig, run_dir: Path) -> Path:
     """Return the directory for a job's files. One that will not train leaves a run's alone."""
-    if config.megatron.why_no_snapshots == TRAINS_NOTHING and has_steps(run_dir):
+    if config.megatron.why_no_snapshots == TRAINS_NOTHING and _may_have_trained(run_dir):
         return run_dir / "evaluation"
-    if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY) and has_steps(run_dir):
+    if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY) and _may_have_trained(run_dir):
         return run_dir / "without_training"
     return run_dir
+
+
+def _may_have_trained(run_dir: Path) -> bool:
+    why = read_config(run_dir).get("megatron", {}).get("why_no_hooks")
+    # A command without hooks trains unseen.
+    return has_steps(run_dir) or bool(why and not why.startswith(ENDS_EARLY))
 
 
 def has_steps(run_dir: Path) -> bool:

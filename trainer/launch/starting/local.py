@@ -77,7 +77,7 @@ def run_job(
     with _refusing_os_errors():
         run_dir = watch.read(lambda: run_dir and own_run_dir(config, run_dir))
     if follows_save:
-        leave_pointer(config.script.called, config.checkpoint.location)
+        _point_to_save(config)
     with run_dir_or_new(run_dir, config.job) as target:
         with _refusing_os_errors():
             earlier = watch.read(lambda: settings_that_hold(target))
@@ -88,10 +88,15 @@ def run_job(
         config = relaunched(config, ended.relaunch)
         if follows_save:
             target = default_run_dir(config) or target
-            leave_pointer(config.script.called, config.checkpoint.location)
+            _point_to_save(config)
         target = own_run_dir(config, target)
         ended = _launch(config, faults, target, Existing.RESUME)
     return ended, config, target
+
+
+def _point_to_save(config: RunConfig) -> None:
+    if run_dir := default_run_dir(config):
+        leave_pointer(config.script.called, str(run_dir.parent))
 
 
 @contextlib.contextmanager

@@ -160,14 +160,13 @@ class _Command:
         """Return the arguments that all ranks add, or report why none may start and return None."""
         assignment = self._assignment
         config = assignment.config
-        is_restart = assignment.plan.generation > 1
+        generation = assignment.plan.generation
+        is_restart = generation > 1
         run_dir = assignment.spec.error_file.parent.parent
         arguments = None
         try:
             choice = choose(config.megatron.resume_arguments, is_restart=is_restart)
-            refusal = (
-                "" if choice.arguments else why_not_to_start(config, run_dir, is_restart=is_restart)
-            )
+            refusal = "" if choice.arguments else why_not_to_start(config, run_dir, generation)
             refusal = refusal or damage_to_repeat(config)
         except InputRefused as error:
             last_line = str(error).strip().rpartition("\n")[2]

@@ -22,7 +22,11 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     iterations,
     latest_iteration,
 )
+from everstep.elastic.config.log_names import train_alike
 from everstep.elastic.config.manual import MANUAL
+from everstep.elastic.protocol.journal.job import RestartEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
@@ -32,7 +36,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.state.repeated_saves import Seals, clear_interrupted
 from everstep.trainer.model.in_subprocess import run_in_subprocess
-from everstep.trainer.script.plain_load import PlainLoad, on_command_line
+from everstep.trainer.script.plain_load import PlainLoad, on_command_line, save_without_hooks
 
 _MAY_RESUME: Final = re.compile(
     r"(?!--no[-_]|--adlr)(?=-|[\w.+]+=)[\w.+-]*(resum|restore|continue|auto.?load)"
@@ -44,7 +48,7 @@ VERIFYING_SECONDS: Final = 60.0
 must not be taken for hung."""
 
 
-def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> str:
+def why_not_to_start(config: RunConfig, run_dir: Path, generation: int) -> str:
     """Return how the unchanged command would overwrite its run, or "".
 
     Raises OSError or InputRefused if the checkpoints or the script cannot be read.
@@ -70,9 +74,9 @@ def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> s
     newest = _newest_in(load.save)
     if not newest or _first_iteration(load) == newest:
         return ""
-    is_first_start = not (is_restart or _has_saved_before(config, run_dir, load.save))
-    if is_first_start and is_same_folder(load.folder, load.save):
-        # At a run's first start, the flags say what the user wants of the checkpoints there.
+    is_ordered = is_same_folder(load.folder, load.save)
+    if is_ordered and _is_first_start(config, run_dir, load.save, generation):
+        # At a command's first start, the flags say what the user wants of the checkpoints there.
         return ""
     refusal = (
         f"--save {load.save} has a checkpoint of iteration {newest}, but the command would not "
@@ -92,7 +96,7 @@ def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> s
 
 def clear_partial_saves(config: RunConfig, *, is_first_rank: bool, is_restart: bool = True) -> None:
     """Guard the command's next saves against a dropped node that still has their files open."""
-    if save := _save_of(config):
+    if save := save_without_hooks(config):
         with suppress(OSError):
             clear_interrupted(save, is_first_rank=is_first_rank, is_restart=is_restart)
 
@@ -102,7 +106,7 @@ def damage_to_repeat(config: RunConfig) -> str:
 
     Raises OSError.
     """
-    save = _save_of(config)
+    save = save_without_hooks(config)
     repeated = Seals(save).iterations() if save else set()
     if not repeated or (newest := _newest_in(save)) not in repeated:
         return ""
@@ -111,20 +115,27 @@ def damage_to_repeat(config: RunConfig) -> str:
     return f"{damages[0]}. Set the tracker in {save} to an earlier checkpoint" if damages else ""
 
 
-def _save_of(config: RunConfig) -> str:
-    """Return the --save of a command that trains, or "" if that is not known."""
-    if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY):
-        return ""
-    load = on_command_line(config.script.arguments)
-    return config.megatron.plain_save or (load.save if load else "")
+def _is_first_start(config: RunConfig, run_dir: Path, save: str, generation: int) -> bool:
+    """Return whether the command, as it is now, has neither run nor saved before."""
+    if generation == 1:
+        return not _has_saved_before(config, run_dir, save)
+    for entry in reversed(read_brief_journal(run_dir).entries):
+        if isinstance(entry, PlanEntry) and entry.generation < generation:
+            break
+        if isinstance(entry, RestartEntry):
+            before, now = (entry.changed or {}).get("script.arguments", ((), ()))
+            if not train_alike(before, now):
+                return True
+    return False
 
 
 def _has_saved_before(config: RunConfig, run_dir: Path, save: str) -> bool:
     """Return whether `save` was written since the same command began in another runs/NAME-TIME."""
     name = f"{config.job}-{'[0-9]' * 8}-*"
-    if not run_dir.match(name):
+    is_in_save = is_same_folder(str(run_dir.absolute()), f"{save}/run")
+    if not (is_in_save or run_dir.match(name)):
         return False
-    for other in {*run_dir.parent.glob(name)} - {run_dir}:
+    for other in {*(Path("runs") if is_in_save else run_dir.parent).glob(name)} - {run_dir}:
         with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
             if (other / INPUTS[0]).stat().st_mtime < Path(save, TRACKER).stat().st_mtime:
                 earlier = read_config(other)

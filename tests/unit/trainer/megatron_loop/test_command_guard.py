@@ -1,13 +1,16 @@
 """A command does not run without hooks where it would overwrite its run, or ignore its skips."""
 
+import json
 import os
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 import yaml
+from journals import complete
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
+from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.health.error_causes import ErrorCause
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.script import Script
@@ -36,10 +39,10 @@ def checkpoints(tmp_path, monkeypatch):
         Path(folder, TRACKER).write_text(iteration)
 
 
-def halts(line, read=None, *, is_restart=True, why="it has its own loop"):
+def halts(line, read=None, *, is_restart=True, why="it has its own loop", run_dir=RUN):
     script = Script(str(Path("train.py").absolute()), tuple(line.split()), 1)
     config = config_of_flags(script, without_hooks(script, why, read))
-    return command_guard.why_not_to_start(config, RUN, is_restart=is_restart)
+    return command_guard.why_not_to_start(config, run_dir, 1 + is_restart)
 
 
 @pytest.mark.parametrize(
@@ -145,14 +148,43 @@ def test_a_halt_by_the_flags_alone_gives_a_way_out():
 @pytest.mark.parametrize(
     ("more", "has_saved", "must_halt"), [("", True, True), ("", False, False), (" -x", True, False)]
 )
-def test_a_requeue_in_a_new_run_directory_is_no_first_start(more, has_saved, must_halt):
+@pytest.mark.parametrize("run_dir", [RUN, Path("saved/run")])
+def test_a_requeue_in_a_new_run_directory_is_no_first_start(more, has_saved, must_halt, run_dir):
     line = f"{SAVES} --load saved --finetune"
     earlier = Path("runs/train-20270101-120000")
     earlier.mkdir(parents=True)
     script = {"path": str(Path("train.py").absolute()), "arguments": line.split()}
     write_settings(earlier / "config.yaml", yaml.safe_dump({"script": script}))
     os.utime(earlier / "config.yaml" if has_saved else Path("saved", TRACKER), (1, 1))
-    assert bool(halts(line + more, is_restart=False)) == must_halt
+    assert bool(halts(line + more, is_restart=False, run_dir=run_dir)) == must_halt
+
+
+def relaunch(before, now):
+    return {"event": "restart", "changed": {"script.arguments": [before.split(), now.split()]}}
+
+
+GOES_BACK = f"{SAVES} --load saved --ckpt-step 4"
+EDITED = relaunch(SAVES, GOES_BACK)
+REPEATED = {"event": "restart", "changed": {}}
+FIRST_PLAN, OWN_PLAN = ({"event": "plan", "generation": number} for number in (1, 2))
+
+
+@pytest.mark.parametrize(
+    ("entries", "must_halt"),
+    [
+        ([FIRST_PLAN, EDITED], False),
+        ([FIRST_PLAN, EDITED, OWN_PLAN], False),
+        ([FIRST_PLAN, EDITED, REPEATED, OWN_PLAN], False),
+        ([EDITED, FIRST_PLAN, OWN_PLAN], True),
+        ([EDITED, FIRST_PLAN, REPEATED, OWN_PLAN], True),
+        ([FIRST_PLAN, relaunch(f"{GOES_BACK} --wandb-exp-name a", GOES_BACK)], True),
+    ],
+)
+def test_an_edited_command_may_go_back_once(entries, must_halt):
+    RUN.mkdir(parents=True)
+    lines = (json.dumps(complete({"at": 1.0, **it})) + "\n" for it in entries)
+    (RUN / JOURNAL).write_text("".join(lines))
+    assert bool(halts(GOES_BACK)) == must_halt
 
 
 def test_a_failed_second_read_is_an_ordinary_failed_attempt(monkeypatch):
