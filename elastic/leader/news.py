@@ -18,7 +18,7 @@ from everstep.elastic.run_files.incident import KILLED, SAVE, Incident
 from everstep.elastic.run_files.incident_history import OF_PROCESSES
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.notified import Event, Message, Notified
-from everstep.elastic.run_files.status import JobStatus
+from everstep.elastic.run_files.status import RUNNING, JobStatus
 from everstep.health.formatting import gist, printable, with_period
 
 SETTLE_SECONDS = 10.0
@@ -249,6 +249,10 @@ def _of_checkpoint(sight: Sight, iteration: int, at: float) -> Message:
 def _summary(sight: Sight, urgency: Urgency, closed: Sequence[Incident]) -> str:
     status = sight.status
     state = "training" if sight.attention.is_training else "not training"
+    if status.is_on_trial and not status.repeated_failure:
+        state = "restarted"
+    elif sight.attention.is_training and not status.sees_steps:
+        state = RUNNING
     what = sight.attention.advice
     if status.condition in ENDED:
         state = status.condition.replace("_", " ")

@@ -73,7 +73,7 @@ def attention_for(status: JobStatus, now: float) -> Attention:
     # A job that keeps failing also passes through these conditions in each attempt.
     is_running = status.condition in (Condition.STEPPING, Condition.DEGRADED)
     if is_running and not status.repeated_failure:
-        return Attention(True, *_while_training(status))
+        return Attention(not status.is_on_trial, *_while_training(status))
     if status.condition in ENDED:
         return Attention(False, *_after_ending(status, now))
     return Attention(False, *_while_not_training(status))
@@ -111,6 +111,8 @@ def _while_training(status: JobStatus) -> tuple[Urgency, str]:
     if last is None or last.kind == KILLED:
         return Urgency.NONE, ""
     advice = "The job has recovered by itself."
+    if not status.sees_steps:
+        advice = "The command was restarted, and only its own output shows whether it trains."
     if last.device and last.kind in tuple(FaultKind) and not last.fault:
         advice += f" If {last.where} fails again, run `everstep health check` there."
     return Urgency.NONE, advice

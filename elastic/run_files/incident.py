@@ -51,6 +51,8 @@ class Incident(msgspec.Struct, kw_only=True):
     """Whether that time ends with a kill of the job instead, whose own incident has the rest."""
     has_seen_step: bool = True
     """False if that time ends at the start of a command without hooks, which may start over."""
+    is_on_trial: bool = False
+    """Whether that command has yet to run for five minutes, and so may be in a crash loop."""
     repeated_steps: int = 0
     """The number of steps that ran again, including the interrupted one."""
     failed_at: float | None = None
@@ -61,7 +63,7 @@ class Incident(msgspec.Struct, kw_only=True):
     @property
     def is_open(self) -> bool:
         """Whether the job has yet to train again."""
-        return self.stopped_training and self.seconds is None
+        return self.stopped_training and (self.seconds is None or self.is_on_trial)
 
     @property
     def where(self) -> str:

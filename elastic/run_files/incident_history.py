@@ -34,6 +34,7 @@ from everstep.elastic.protocol.journal.job import (
     FinishEntry,
     RestartEntry,
     StartEntry,
+    StillRunningEntry,
     TookOverEntry,
     WorkersReadyEntry,
 )
@@ -147,6 +148,9 @@ class IncidentHistory:
 
     def add(self, entry: JournalEntry) -> list[Incident]:
         """Add a journal entry, and return the incidents that it shows to be over."""
+        if isinstance(entry, StillRunningEntry | FinishEntry | RestartEntry):
+            for case in self._cases:
+                case.incident.is_on_trial = False
         concluded = self._add(entry)
         self.launch.add(entry)
         return concluded
@@ -343,6 +347,7 @@ class IncidentHistory:
         incident.times += 1
         incident.fault = incident.fault and new.incident.fault
         incident.seconds = None
+        incident.is_on_trial = False
         incident.response = new.incident.response
         incident.failed_at = new.incident.failed_at or incident.failed_at
         case.generation = new.generation
@@ -378,10 +383,13 @@ class IncidentHistory:
     def _resume(self, entry: ResumedEntry | RunningEntry) -> list[Incident]:
         began = self._began.pop(entry.generation, entry.at)
         earlier = (case.incident for case in self._cases if case.generation < entry.generation)
-        concluded = [incident for incident in earlier if incident.is_open]
+        concluded = [
+            incident for incident in earlier if incident.is_open and not incident.is_on_trial
+        ]
         for incident in concluded:
             incident.seconds = round(max(0.0, began - incident.at), 4)
             incident.has_seen_step = self.sees_steps
+            incident.is_on_trial = not self.sees_steps
         return concluded
 
 

@@ -104,8 +104,10 @@ def _stops(turns: Sequence[Turn], incidents: Sequence[Incident], now: float) -> 
     if turns[-1].kind is not TurnKind.PLAN and turns[-1].cause is not Cause.OWN_CHANGES:
         yield Period(turns[-1].at, now)
     for incident in incidents:
-        if incident.seconds and not incident.has_seen_step:
-            yield Period(incident.at, incident.at + incident.seconds)
+        if not incident.has_seen_step:
+            # Only a crash loop is open again after a start of the command.
+            end = turns[-1].at if incident.seconds is None else incident.at + incident.seconds
+            yield Period(incident.at, end)
 
 
 class _Ledger:

@@ -43,6 +43,7 @@ SILENT_STEPS = 10
 LONGEST_RECOVERY = 900.0
 """The seconds without a journal entry after which a starting or recovering job counts as silent."""
 SHOWN_FAILURES = 5
+RUNNING = "running"
 
 
 class Quarantined(msgspec.Struct, frozen=True):
@@ -202,6 +203,18 @@ class JobStatus(msgspec.Struct, frozen=True):
     first_layout: FirstLayout | None = None
     """Up to where the run can be expected to equal torchrun's bit for bit."""
 
+    @property
+    def state(self) -> str:
+        """The condition as people read it. A command without hooks is not known to step."""
+        is_unseen = self.condition is Condition.STEPPING and not self.sees_steps
+        return RUNNING if is_unseen else self.condition
+
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether a command without hooks has only just started again after an incident."""
+        is_running = self.condition is Condition.STEPPING
+        return is_running and any(incident.is_on_trial for incident in self.incidents)
+
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
     """Return the job's status at the time `now`, which must not precede any journal entry.
@@ -281,7 +294,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         protection=stats.protection,
         recovery_checks={kind.value: check.outcome for kind, check in stats.checks.items()},
         bans=tuple(stats.bans),
-        repeated_failure=stats.retry.reason if stats.retry and condition not in ENDED else None,
+        repeated_failure=_repeated_failure(stats) if condition not in ENDED else None,
         sees_steps=stats.sees_steps,
         trained=stats.trained,
         last_recovery=stats.kept,
@@ -307,6 +320,14 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
             if gpu not in stats.lost
         ),
     )
+
+
+def _repeated_failure(stats: JobStats) -> str | None:
+    if stats.retry:
+        return stats.retry.reason
+    # An earlier launch's crash loop may have been fixed since.
+    own = (it for it in stats.history.incidents if it.is_on_trial and it.at >= stats.started_at)
+    return next((incident.cause for incident in own if incident.times > 1), None)
 
 
 def _injected_suspects(stats: JobStats) -> tuple[str, ...]:

@@ -256,7 +256,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Plans", _plans(run)),
         _configuration(run_dir, stats, run.secrets),
     ]
-    title = escape(f"{status.name}: {status.condition}")
+    title = escape(f"{status.name}: {status.state}")
     return "\n".join(
         [
             '<!doctype html><html lang="en"><head><meta charset="utf-8">',
@@ -334,7 +334,7 @@ def _head(status: JobStatus, run: _Run) -> str:
     )
     action = attention_for(status, HostClocks("").wall())
     return (
-        f"<h1>{escape(status.name)}: {status.condition}</h1><p>Action: {escape(str(action))}</p>"
+        f"<h1>{escape(status.name)}: {status.state}</h1><p>Action: {escape(str(action))}</p>"
         f'{_note(f"Reason: {status.reason}")}<dl class="figures">{shown}</dl>'
     )
 

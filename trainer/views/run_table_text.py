@@ -10,6 +10,8 @@ from collections.abc import Container, Iterator, Sequence
 
 from everstep.elastic.run_files.attention import Urgency
 from everstep.elastic.run_files.incident import time_of_day
+from everstep.elastic.run_files.job_stats import Condition
+from everstep.elastic.run_files.status import RUNNING
 from everstep.elastic.run_files.turns import Cause
 from everstep.health.formatting import counted, printable, with_period
 from everstep.trainer.views.run_table import Charge, HostRow, RunRow, RunTable, total
@@ -41,6 +43,8 @@ def _run_cells(row: RunRow) -> Sequence[str]:
     if row.iteration is not None and row.iterations:
         progress += f"/{row.iterations} ({100 * row.iteration // row.iterations}%)"
     state = (row.condition or "").replace("_", " ")
+    if row.condition == Condition.STEPPING and row.iteration is None:
+        state = RUNNING
     hours = (_hours(row.lost_gpu_hours[cause]) for cause in Cause)
     return row.name, row.attention.urgency, state, progress, f"{row.incidents:,}", *hours
 

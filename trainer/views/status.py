@@ -181,7 +181,7 @@ def watched(
             if not stats and step >= 0:
                 stats = step_name(step)
             why = "" if status.condition is Condition.STEPPING else status.reason
-            line = "  ".join(filter(None, (f"[{status.name}] {status.condition}", stats, why)))
+            line = "  ".join(filter(None, (f"[{status.name}] {status.state}", stats, why)))
             if output.is_interactive:
                 live.update(render(status, verbose=verbose), refresh=True)
             elif line != shown:
@@ -195,7 +195,7 @@ def watched(
 
 def render(status: JobStatus, *, verbose: bool = False) -> Table:
     """Return the status as a table."""
-    state = "not started" if status.not_started else status.condition
+    state = "not started" if status.not_started else status.state
     title = Text(f"{status.name}: {state}", style="table.title")
     table = Table(show_header=False, box=None, title=title, title_justify="left")
     table.add_column(no_wrap=True)

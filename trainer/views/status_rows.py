@@ -16,7 +16,7 @@ from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.incident import on_host, time_of_day
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.progress import Progress
-from everstep.elastic.run_files.status import JobStatus, latest_incidents
+from everstep.elastic.run_files.status import RUNNING, JobStatus, latest_incidents
 from everstep.health.formatting import (
     counted,
     duration,
@@ -68,7 +68,10 @@ def _verdict_rows(status: JobStatus, now: float, *, verbose: bool) -> Rows:
     """Say whether the job trains, and whether anyone must act."""
     attention = attention_for(status, now)
     state = status.condition.replace("_", " ")
-    if attention.is_training:
+    verdict = "Yes" if attention.is_training else "No"
+    if status.state == RUNNING and not status.repeated_failure:
+        verdict, state = "Unknown", "the command has been running"
+    elif attention.is_training:
         state = "with GPUs missing" if status.condition is Condition.DEGRADED else "with all GPUs"
     elif status.condition in (Condition.STEPPING, Condition.DEGRADED):
         state = "trying again"
@@ -80,7 +83,7 @@ def _verdict_rows(status: JobStatus, now: float, *, verbose: bool) -> Rows:
         ago = duration(max(0.0, now - status.since))
         preposition = "at" if status.condition in ENDED else "since"
         state += f" {preposition} {time_of_day(status.since)} ({ago} ago)"
-    yield "training", f"{'Yes' if attention.is_training else 'No'}, {state}."
+    yield "training", f"{verdict}, {state}."
     yield "action", str(attention)
     if status.not_started:
         yield "not started", status.not_started
