@@ -65,6 +65,11 @@ RETURN_LOOKS = 10
 """The number of looks for agents that may be taking new leases. They are counted instead of time,
 because no agent can return during an outage."""
 LOOK_SECONDS = 1.0
+CANNOT_SAVE = (
+    "WARNING: everstep cannot save this job, because it has no hooks. Its command gets SIGTERM, "
+    "and loses the iterations since its last checkpoint unless it saves then, as Megatron does "
+    "with --exit-signal-handler."
+)
 
 Notify = Callable[[str], None]
 """A function that shows the user a progress message."""
@@ -328,6 +333,7 @@ async def end_job(
     wait: bool = True,
     save: bool | None = False,
     save_seconds: float = 0.0,
+    has_hooks: bool = True,
 ) -> None:
     """End a job and delete it from the store, so that it can be started again on any host.
 
@@ -343,6 +349,8 @@ async def end_job(
     is_allocated = await store.get(start_key(job)) is not None
     if stored.is_held:
         if stored.stop is None:
+            if save is not False and not has_hooks:
+                notify(CANNOT_SAVE)
             await request_stop(store, job, StopRequested.by_command(save=save, user=user_name()))
         notify(f"Asked job {job} to end ({stored}).")
         if not wait:
@@ -354,9 +362,9 @@ async def end_job(
         )
     if stored.stop is not None:
         notify(over_message(job, stored.stop))
-        if save is not False and stored.stop.saves_snapshots:
+        if has_hooks and save is not False and stored.stop.saves_snapshots:
             notify("The agents were told to write any snapshots that they hold.")
-        if save and stored.stop.outcome not in {"saved", "completed"}:
+        if has_hooks and save and stored.stop.outcome not in {"saved", "completed"}:
             notify("The job saved no checkpoint. It will resume from the newest state on disk.")
         if is_allocated and stored.is_held:
             return

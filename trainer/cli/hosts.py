@@ -241,7 +241,8 @@ def stop(
     """Stop a job on one node or on several, so that it can be started again.
 
     By default, the job first writes its snapshot to disk, or a checkpoint if it takes no snapshots.
-    If that fails or takes longer than checkpoint.grace_seconds, the job ends anyway.
+    If that fails or takes longer than checkpoint.grace_seconds, the job ends anyway. A command
+    without hooks cannot be asked to save, so it only gets SIGTERM, and this command warns of that.
 
     Anyone who may write the run directory can stop the job, even without the key of its etcd.
 

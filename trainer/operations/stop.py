@@ -8,7 +8,7 @@ from pathlib import Path
 
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.launch.requests import FOLDER
-from everstep.elastic.launch.stored_job import ANSWER_SECONDS, Unanswered, over_message
+from everstep.elastic.launch.stored_job import ANSWER_SECONDS, CANNOT_SAVE, Unanswered, over_message
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, Launcher, launcher_of
@@ -68,6 +68,9 @@ def stop_through_directory(
         launcher = Launcher()
     if launcher.is_alive is False:
         raise ValueError(f"No job runs in {run_dir}: its launcher ({launcher.name}) is gone.")
+    has_hooks = job.stats.sees_steps
+    if save is not False and not has_hooks:
+        notify(CANNOT_SAVE)
     try:
         job.request(StopRequested.by_command(save=save))
     except PermissionError:
@@ -78,13 +81,14 @@ def stop_through_directory(
     except ValueError:
         if not job.is_over:
             raise _unanswered(launcher) from None
-    action = "end" if save is False else "save and end"
+    action = "save and end" if has_hooks and save is not False else "end"
     notify(f"Asked job {job.config.job} to {action}.")
     if not wait:
         return
     _await_end(job, launcher, notify)
     notify(over_message(job.config.job, Stop(job.stats.reason, job.stats.condition)))
-    if save and job.stats.condition not in (Condition.SAVED, Condition.COMPLETED):
+    # Without hooks, nobody has seen whether the command saved.
+    if has_hooks and save and job.stats.condition not in (Condition.SAVED, Condition.COMPLETED):
         notify("The job saved no checkpoint.")
 
 

@@ -243,6 +243,16 @@ def test_a_standby_that_is_about_to_lead_ends_the_job(monkeypatch: pytest.Monkey
     run(main())
 
 
+def test_stop_warns_that_a_job_without_hooks_cannot_save() -> None:
+    async def main() -> None:
+        store, notices = MemoryStore(), Notices()
+        await left_behind(store)
+        await end_job(store, "job", 5.0, notices, wait=False, save=True, has_hooks=False)
+        assert "cannot save" in notices[0] and "Asked job job to end" in notices[1]
+
+    run(main())
+
+
 def test_agents_without_a_controller_are_ended_too() -> None:
     async def main() -> None:
         store, notices = MemoryStore(), Notices()

@@ -247,7 +247,14 @@ def stop_job(
     async def end() -> None:
         async with open_store(config.store, Path(os.devnull)) as store:
             await end_job(
-                store, config.job, lease_seconds, notify, wait=wait, save=save, save_seconds=grace
+                store,
+                config.job,
+                lease_seconds,
+                notify,
+                wait=wait,
+                save=save,
+                save_seconds=grace,
+                has_hooks=not config.megatron.why_no_hooks,
             )
 
     asyncio.run(end())
