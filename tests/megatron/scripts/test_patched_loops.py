@@ -40,7 +40,6 @@ def test_a_loop_that_leaves_out_a_hook_recovers_from_its_checkpoint(stock, tmp_p
     assert job.entries("plan")[-1]["state_source"] == "checkpoint"
 
 
-@pytest.mark.chaos
 def test_a_replaced_train_is_restarted_from_its_own_checkpoint(tmp_path):
     # Without Transformer Engine, stock Megatron cannot load a distributed optimizer.
     job = run_job(tmp_path, "own_loop", SMALL, LOCAL_LAYERS, SAVES, script=SCRIPT, gpus=1)

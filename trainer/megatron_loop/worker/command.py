@@ -40,6 +40,7 @@ from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.error_causes import ErrorCause
 from everstep.trainer.config.errors import InputRefused
+from everstep.trainer.megatron_loop.adapter.startup import with_startup
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
 from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
 from everstep.trainer.megatron_loop.base.interruption import in_background
@@ -134,7 +135,8 @@ class _Command:
             ):
                 clear_partial_saves(assignment.config, is_first_rank=False)
             command += added
-            self._pid = os.posix_spawnp(command[0], command, os.environ, setsigdef=_IGNORED_SIGNALS)
+            variables = with_startup(os.environ)
+            self._pid = os.posix_spawnp(command[0], command, variables, setsigdef=_IGNORED_SIGNALS)
         except RendezvousLost as error:
             return ConnectionLost(*self._sender, str(error))
         except OSError as error:

@@ -5,9 +5,8 @@ import os
 import runpy
 import signal
 import sys
-from pathlib import Path, PosixPath
+from pathlib import Path
 
-from megatron.core import safe_globals
 from megatron.core.datasets import utils
 from megatron.core.pipeline_parallel import schedules
 from megatron.training import training
@@ -46,9 +45,8 @@ def rare_ends():
 
 def own_loop():
     """The loop calls its step by another name than Megatron's, and dies once in iteration 5."""
-    # Without hooks there are no workarounds either, so the script needs them as under torchrun.
+    # Without hooks, the script needs this workaround as under torchrun.
     utils.compile_helpers = lambda: None
-    safe_globals.SafeDCPUnpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
     copies = dict(vars(training), __name__="own_loop")
     for name in "train_step", "training_log", "checkpoint_and_decide_exit":
         define_again(name, copies)

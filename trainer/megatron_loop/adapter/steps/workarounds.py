@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, distribution
-from pathlib import Path, PosixPath
+from pathlib import Path
 from typing import Any
 
 import torch
 
+from everstep.trainer.megatron_loop.adapter.startup.sitecustomize import allow_paths
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
@@ -56,9 +57,9 @@ def allow_paths_in_checkpoints() -> None:
     """
     # Only 0.21 and later restrict what the metadata may contain.
     with suppress(ImportError):
-        from megatron.core.safe_globals import SafeDCPUnpickler
+        from megatron.core import safe_globals
 
-        SafeDCPUnpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
+        allow_paths(safe_globals)
 
 
 def adam_state_dict(call: Call) -> Any:
