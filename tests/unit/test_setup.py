@@ -65,7 +65,9 @@ class Checkout:
 def checkout(tmp_path: Path) -> Checkout:
     (tmp_path / "tests/stub_gpus").mkdir(parents=True)
     shutil.copy(ROOT / "tests/stub_gpus/requirements.txt", tmp_path / "tests/stub_gpus")
-    for name in ("Makefile", "versions.mk", "tests/chaos.mk", "pyproject.toml", "constraints.txt"):
+    (tmp_path / "deploy").mkdir()
+    included = "versions.mk", "tests/chaos.mk", "deploy/bundle.mk"
+    for name in "Makefile", *included, "pyproject.toml", "constraints.txt":
         shutil.copy(ROOT / name, tmp_path / name)
     for name in ("python3", "python3.12"):
         (tmp_path / name).write_text(INTERPRETER)

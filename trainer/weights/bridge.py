@@ -14,8 +14,10 @@ from everstep.trainer.weights.torch_dist import TorchDistReader
 
 
 def has_bridge() -> bool:
-    """Return whether Megatron Bridge is installed."""
-    return bool(find_spec("megatron") and find_spec("megatron.bridge"))
+    """Return whether Megatron Bridge is installed, and not only Megatron-LM's part of it."""
+    found = find_spec("megatron") and find_spec("megatron.bridge")
+    folders = found.submodule_search_locations if found else None
+    return any(Path(folder, "training").is_dir() for folder in folders or ())
 
 
 def write_bridges_checkpoint(folder: Path, base: str | None, out: Path) -> None:

@@ -69,15 +69,15 @@ def in_order() -> tuple[Feature, ...]:
     if isinstance(library.current(), BridgeMimo):
         layouts = [MIMO]
         loop = [bridge.BRIDGE, bridge.BRIDGE_MIMO]
-        same_inputs = inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS
+        outermost = [inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS]
     elif isinstance(library.current(), Bridge):
         layouts = [bridge.BRIDGE_FEWER_REPLICAS, bridge.BRIDGE_GUESTS]
         loop = [bridge.BRIDGE, bridge.BRIDGE_EXPORT, BRIDGE_RECORDING]
-        same_inputs = inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS
+        outermost = [inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS]
     else:
         layouts = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, MEGATRON_LM_GUESTS]
-        loop = [steps.MEGATRON_LM, RECORDING]
-        same_inputs = inputs.SAME_INPUTS, inputs.LOADING_FLAGS
+        loop = [steps.MEGATRON_LM, steps.FINISHED_DATA, steps.TENSORBOARD, RECORDING]
+        outermost = [steps.SEEN_CALLS, inputs.SAME_INPUTS, inputs.LOADING_FLAGS]
     return (
         *steps.WORKAROUNDS,
         MISSING_KERNELS,
@@ -97,6 +97,7 @@ def in_order() -> tuple[Feature, ...]:
         # No other hook may come between an update and its sums.
         SUMS,
         RECOMPUTATION,
+        steps.HYPERPARAMETERS,
         steps.STEPS,
         # The library's own hooks update the counters that those of STEPS report.
         *loop,
@@ -117,8 +118,8 @@ def in_order() -> tuple[Feature, ...]:
         steps.HANG_DETECTION,
         steps.STRAGGLER_DETECTION,
         steps.SCHEDULE_ARGUMENT,
-        # This sees the script's flags before any other hook has adapted them to the plan.
-        *same_inputs,
+        # These see each call and the script's flags before another hook answers or adapts them.
+        *outermost,
         inputs.PLANNED_WORLD,
         # This reports the config container before a plan edits it.
         BRIDGE_FINAL_FLAGS if isinstance(library.current(), Bridge) else FINAL_FLAGS,
@@ -156,7 +157,13 @@ def joint_features() -> str:
 def why_no_hooks() -> str:
     """Return why everstep cannot follow the script's steps, or "". Ask as it calls `pretrain`."""
     needed = (feature for feature in in_order() if not feature.without)
-    return _why_off(needed, flags=library.parsed_flags()) or order.why_not_followed()
+    flags = library.parsed_flags()
+    if manager := getattr(flags, "custom_manager_class", None):
+        return (
+            f"{manager} saves and loads its checkpoints, which everstep can neither find nor "
+            "choose; leave out --custom-manager-class"
+        )
+    return _why_off(needed, flags=flags) or order.why_not_followed()
 
 
 def why_no_snapshots(flags: Namespace, *, has_fsdp: bool) -> str:
@@ -216,7 +223,7 @@ def _why_off(
     if isinstance(library.current(), Bridge):
         is_basic = oldest == "0.13" and not isinstance(library.current(), BridgeMimo)
         versions = "Megatron Bridge 0.7 or 0.8" if is_basic else "Megatron Bridge 0.8"
-    return why and f"{why}; use {versions}, or restore that in your fork"
+    return why and f"{why}; use {versions}"
 
 
 def _installed() -> str:

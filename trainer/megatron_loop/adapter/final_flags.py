@@ -50,10 +50,9 @@ class FinalFlags:
 
 _NAME = "confirming the flags"
 _WITHOUT = "The ranks do not check what was read of the script."
-_SET_GLOBALS = tuple(
-    f"megatron.training.{module}:set_global_variables"
+_SET_GLOBALS = (
+    "megatron.training.global_vars:set_global_variables"
     " or megatron.training.arguments:parse_and_validate_args"
-    for module in ("global_vars", "initialize")
 )
 
 FINAL_FLAGS: Final = Feature(
@@ -64,7 +63,7 @@ FINAL_FLAGS: Final = Feature(
     inner_hooks={
         FinalFlags: {
             "pretrain": FinalFlags.pretrain,
-            **dict.fromkeys(_SET_GLOBALS, FinalFlags.set_global_variables),
+            _SET_GLOBALS: FinalFlags.set_global_variables,
         }
     },
 )

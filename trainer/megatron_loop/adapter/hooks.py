@@ -1,6 +1,7 @@
 """Features, and the hooks that they put into Megatron.
 
-A function of Megatron is patched once in a process. Its hooks are methods of objects that last as
+A function of Megatron is patched once in a process, where it is defined and wherever Megatron has
+imported it (`definitions`). Its hooks are methods of objects that last as
 long as a plan: they run from `attach` until `detach_all`, in the order of their declaration and
 never in the order in which the objects were created.
 
@@ -195,14 +196,10 @@ def is_changed_by_script(text: str) -> bool:
     if (name := Name.parse(text)).missing():
         return False
     follow_script()
-    if (hooked := _patches.get(name.place())) and hooked.is_reassigned:
+    places = name.in_loops()
+    if (hooked := _patches.get(name.home())) and not hooked.reassigned.isdisjoint(places):
         return True
-    return any(origins.is_scripts(getattr(*place)) for place in name.places() + name.in_copies())
-
-
-def leads_to(function: object, text: str) -> bool:
-    """Return whether `function` is a hooked function, or a script's wrapper of it."""
-    return _patch_of(Name.parse(text)).is_reached_by(function)
+    return any(origins.is_scripts(getattr(*place)) for place in places)
 
 
 def replace(owner: object, name: str, value: object) -> None:
@@ -235,9 +232,9 @@ def _found(table: Table) -> list[tuple[Patch, Callable[..., Any]]]:
 
 
 def _patch_of(name: Name) -> Patch:
-    if (place := name.place()) not in _patches:
-        _patches[place] = Patch(name, follow_script)
-    return _patches[place]
+    if (home := name.home()) not in _patches:
+        _patches[home] = Patch(name, follow_script)
+    return _patches[home]
 
 
 def _activate() -> None:

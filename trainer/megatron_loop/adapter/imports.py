@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 MEGATRON_LOOP: Final = "megatron.training"
 BRIDGE: Final = "megatron.bridge"
+"""Megatron Bridge's package. From 0.22 on, Megatron-LM has one of this name too, without a loop."""
 BRIDGE_LOOP: Final = "megatron.bridge.training.pretrain"
 LIBRARIES: Final = frozenset(
     {"torch", "triton", "transformer_engine", "apex", "flash_attn"}

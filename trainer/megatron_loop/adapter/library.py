@@ -110,15 +110,18 @@ class Library:
 
     def is_saving(self) -> bool:
         """Return whether an asynchronous save is in progress. All ranks get the same answer."""
-        from megatron.training.async_utils import is_empty_async_queue
-
-        return not is_empty_async_queue()
+        is_empty = _of_async_saves("is_empty_async_queue")
+        return is_empty is not None and not is_empty()
 
     def wait_for_saves(self) -> None:
         """Wait for the asynchronous saves, and finalize them. All ranks must call this."""
-        from megatron.training.async_utils import maybe_finalize_async_save
+        if finalize := _of_async_saves("maybe_finalize_async_save"):
+            finalize(blocking=True)
 
-        maybe_finalize_async_save(blocking=True)
+
+def _of_async_saves(name: str) -> Any:
+    """Return a function, or None. Only the jobs with --async-save require that it exists."""
+    return getattr(sys.modules.get("megatron.training.async_utils"), name, None)
 
 
 _current = Library()

@@ -4,7 +4,8 @@ A name is ``module:function``, ``module:Class.method`` or ``module:Class.attribu
 module, it is a function of the training loop, wherever Megatron-LM or Bridge has it (`library`).
 The parameters that everstep reads or sets follow in parentheses, with a ``?`` if it can do without.
 
-A name is used wherever it exists. Its ending says where it may be missing:
+A name is used wherever it exists. A function or class that has left its module is looked for in the
+others (`definitions`), unless it may be missing anywhere. The ending says where it may be missing:
 
 - ``OLD or NEW``: wherever its successor exists.
 - ``NAME from 0.18``: up to that version, since a branch gets a release's number before its code.
@@ -25,23 +26,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pkgutil import resolve_name
-from typing import Any, Final, NamedTuple
+from types import ModuleType
+from typing import Any, NamedTuple
 
-from everstep.trainer.megatron_loop.adapter import copies, library, origins
+from everstep.trainer.megatron_loop.adapter import copies, definitions, library, origins
+from everstep.trainer.megatron_loop.adapter.definitions import Place
 
-_IMPORTED_BY: Final = {
-    "megatron.training.arguments:parse_args": "megatron.training.initialize",  # Up to 0.17.
-    "megatron.training.arguments:validate_args": "megatron.training.initialize",
-    "megatron.training.training:pretrain": "megatron.training",
-    "megatron.bridge.training.train:save_checkpoint_and_time": (
-        "megatron.bridge.training.train_megatron_mimo"
-    ),
-}
-"""The modules through which a function is called, and which have imported it by name."""
-_FORMERLY: Final = {
-    "megatron.training.datasets.data_samplers": "megatron.legacy.data.data_samplers",  # Up to 0.15.
-}
-"""The modules that Megatron has moved. Its loop imports the one that it has."""
+_moved: dict[tuple[str, str], ModuleType] = {}
+"""The modules that define the functions and classes which are not where they were declared."""
 
 
 class Name(NamedTuple):
@@ -58,6 +50,8 @@ class Name(NamedTuple):
     """The declaration of a name with which it is required although it `is_optional`, or ""."""
     for_flags: tuple[str, ...]
     """The flags of the only jobs that need it, or none if all do."""
+    may_have_moved: bool
+    """Whether a namesake in another module takes its place if it is missing."""
 
     @classmethod
     def parse(cls, text: str) -> Name:
@@ -69,40 +63,48 @@ class Name(NamedTuple):
         is_optional = not _is_after(int(first)) if first else text.endswith("?")
         name, _, parameters = text.removesuffix("?").rstrip(")").partition("(")
         module, path = (name if ":" in name else library.current().locate(name)).split(":")
-        if module not in sys.modules and _FORMERLY.get(module) in sys.modules:
-            module = _FORMERLY[module]
         listed = tuple(parameters.replace(",", " ").split())
-        return cls(module, path, listed, is_optional, successor, companion, tuple(flags.split()))
+        needers = tuple(flags.split())
+        may_have_moved = not (successor or text.endswith("?"))
+        return cls(module, path, listed, is_optional, successor, companion, needers, may_have_moved)
 
-    def place(self) -> tuple[object, str]:
+    def place(self) -> Place:
         """Return the module or class that has the name, and the name within it."""
         owner, _, attribute = self.path.rpartition(".")
-        return resolve_name(f"{self.module}:{owner}"), attribute
+        moved = _moved.get((self.module, self.path.partition(".")[0]))
+        module = moved.__name__ if moved and self.module not in sys.modules else self.module
+        return resolve_name(f"{module}:{owner}"), attribute
 
-    def places(self) -> list[tuple[object, str]]:
-        """Return all places from which the function's callers take it."""
-        other = _IMPORTED_BY.get(f"{self.module}:{self.path}")
-        module = sys.modules.get(other or "")
-        places = [self.place()]
-        if module and hasattr(module, self.path):
-            places.append((module, self.path))
-        return places
+    def home(self) -> Place:
+        """Return where Megatron defines the function."""
+        return definitions.home_of(*self.place())
 
-    def in_copies(self) -> list[tuple[object, str]]:
+    def places(self) -> list[Place]:
+        """Return all places from which the function's callers take it, the declared one first."""
+        home = self.home()
+        places = self.place(), home, *definitions.importers_of(*home)
+        return [*dict.fromkeys(places)]
+
+    def in_copies(self) -> list[Place]:
         """Return the places of a name of Megatron-LM's loop in the running copies of that loop."""
         if not copies.running or self.module != library.Library.LOOP:
             return []
         return [(copy, self.path) for copy in copies.modules_with(self.path)[1:]]
 
+    def in_loops(self) -> list[Place]:
+        """Return the declared place, and those in the copies of the loop."""
+        return [self.place(), *self.in_copies()]
+
     def in_use(self) -> Any:
         """Return what the loop that runs has under this name."""
-        return getattr(*[self.place(), *self.in_copies()][-1])
+        return getattr(*self.in_loops()[-1])
 
     @contextmanager
     def replaced(self, value: object) -> Iterator[None]:
         """Give the name another value for a while, also in the copies of the loop."""
         with ExitStack() as undo:
-            for owner, attribute in self.place(), *self.in_copies():
+            is_moved = (self.module, self.path) in _moved
+            for owner, attribute in {*self.in_loops(), *(self.places() if is_moved else ())}:
                 undo.callback(setattr, owner, attribute, getattr(owner, attribute))
                 setattr(owner, attribute, value)
             yield
@@ -160,6 +162,8 @@ def _signature(owner: object, attribute: str) -> inspect.Signature:
 @cache
 def _missing(name: Name) -> str:
     spelled = f"{name.module}.{name.path}"
+    if name.may_have_moved:
+        _follow_move(name.module, name.path.partition(".")[0])
     try:
         owner, attribute = name.place()
     except Exception:  # A broken module must not stop the jobs that never import it.
@@ -169,6 +173,17 @@ def _missing(name: Name) -> str:
     if all(p.endswith("?") for p in name.parameters):
         return ""
     return _missing_parameter(name, _signature(owner, attribute), spelled)
+
+
+def _follow_move(module: str, name: str) -> None:
+    """Look for a function or class that its module lacks, and let that module import it again."""
+    owner = None
+    with suppress(Exception):
+        owner = resolve_name(f"{module}:")
+    if not hasattr(owner, name) and (found := definitions.module_defining(name, module)):
+        _moved[module, name] = found
+        if owner is not None:
+            setattr(owner, name, getattr(found, name))
 
 
 def _missing_parameter(name: Name, signature: inspect.Signature, spelled: str) -> str:

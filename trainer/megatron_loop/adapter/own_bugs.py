@@ -24,6 +24,7 @@ from everstep.trainer.megatron_loop.adapter.recomputation.feature import RECOMPU
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.replay.feature import REPLAYS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
+from everstep.trainer.megatron_loop.adapter.steps.order import Bypassed
 from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import classify, describe
@@ -95,6 +96,8 @@ def bug_in(error: BaseException) -> Bug | None:
         blamed = _from_culprit(places)
         if is_of_machine or is_expected or not blamed:
             return None
+        if isinstance(link, Bypassed):
+            return _bug(link, places, blamed, None, "")._replace(summary=str(link))
         if hook := _hook_with_unfit_result(places[0]):
             what = f"returned what the caller of {hook.co_qualname} cannot use:"
             return _bug(link, places, blamed, hooks.feature_of(hook), what)

@@ -2,6 +2,9 @@
 
 Nobody can tell whether the script's function will call the one that it displaces. So both get an
 entry to the hooks, and the entry that a call reaches first runs them.
+
+A script also calls some of the loop's functions for its own ends, as when it saves a second model.
+It imports them from their own modules, so there the hooks run only for the loop's calls.
 """
 
 from __future__ import annotations
@@ -16,6 +19,9 @@ from typing import Any, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary
 
 from everstep.trainer.megatron_loop.adapter import copies, origins
+from everstep.trainer.megatron_loop.adapter.definitions import Place
+from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
+from everstep.trainer.megatron_loop.adapter.library import Library
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, disguised, positional_names
 
@@ -48,14 +54,16 @@ class Patch:
         self.declared: Declared = []
         self.declared_inner: Declared = []
         """The hooks that stay around Megatron's own function."""
-        self.stays_inside = self.is_helper = self.is_reassigned = False
+        self.stays_inside = self.is_helper = False
+        self.reassigned: set[Place] = set()
+        """The places to which the script has assigned a function."""
         self._name = name
         self._on_call = on_call
         self._parameters = positional_names(name.signature())
         self._is_method = isinstance(name.place()[0], type)
         self._outer: Hooks = []
         self._inner: Hooks = []
-        self._assigned: dict[tuple[object, str], object] = {}
+        self._assigned: dict[Place, object] = {}
         """What each of the function's places held when it was last seen."""
         self._running = _Running()
         self._was_called = self._is_idle = False
@@ -78,7 +86,7 @@ class Patch:
             if (function := getattr(*place, known)) is not known:
                 self._assigned[place] = function
                 if self._is_scripts(function):
-                    self.is_reassigned = True
+                    self.reassigned.add(place)
                     if not (self.stays_inside and self._leads_to_hooks(function)):
                         self._cover(place, is_megatrons=False)
 
@@ -90,11 +98,11 @@ class Patch:
                 if _patch_of(function) is not self:
                     # The search takes time, so it is left out where the answer changes nothing.
                     matters = self.stays_inside or self.declared_inner
-                    is_wrapper = matters and self.is_reached_by(function)
+                    is_wrapper = matters and self._is_reached_by(function)
                     if not (self.stays_inside and is_wrapper):
                         self._cover(place, is_megatrons=not is_wrapper)
 
-    def is_reached_by(self, function: object) -> bool:
+    def _is_reached_by(self, function: object) -> bool:
         """Return whether a function is an entry to the hooks, or a script's wrapper of one."""
         return self._has_entry(function) or (
             origins.is_scripts(function) and self._leads_to_hooks(function)
@@ -106,7 +114,7 @@ class Patch:
 
     def forget_script(self) -> None:
         """Accept what the function's places hold, after a run of the script has been undone."""
-        self.is_reassigned = False
+        self.reassigned.clear()
         lasting = (place for place in self._assigned if type(place[0]) is not copies.Copy)
         self._assigned = {place: getattr(*place) for place in lasting}
         # A method that was patched for one plan is Megatron's own again.
@@ -128,8 +136,13 @@ class Patch:
         # names, and would take `module.train()` in Megatron's evaluation for Megatron's `train`.
         return self in map(_patch_of, origins.callees(function, stop=copies.is_train))
 
-    def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
-        self._assigned[place] = hooked = self.entry_to(getattr(*place), is_megatrons=is_megatrons)
+    def _cover(self, place: Place, *, is_megatrons: bool) -> None:
+        name = self._name
+        is_of_loop = name.module == Library.LOOP and name.path != "pretrain"
+        # What stays inside is called by the script's wrappers, on behalf of the loop.
+        is_shared = is_of_loop and not self.stays_inside and place not in name.in_loops()
+        hooked = self.entry_to(getattr(*place), is_megatrons=is_megatrons, is_shared=is_shared)
+        self._assigned[place] = hooked
         setattr(*place, hooked)
 
     def _note_answer(self, hook: Callable[[Call], Any]) -> None:
@@ -137,18 +150,25 @@ class Patch:
         if caller := sys._getframe(1).f_back:
             Patch.last_answer = Answer(getattr(hook, "func", hook), caller.f_code, caller.f_lasti)
 
-    def entry_to(self, function: Any, *, is_megatrons: bool = True) -> Callable[..., Any]:
-        """Return `function` with the hooks. Megatron's own, or a copy, also gets the inner ones."""
+    def entry_to(
+        self, function: Any, *, is_megatrons: bool = True, is_shared: bool = False
+    ) -> Callable[..., Any]:
+        """Return `function` with the hooks. Megatron's own, or a copy, also gets the inner ones.
+
+        If it `is_shared`, a call from outside Megatron's loop passes only those.
+        """
         running = self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
         new_call = Call
+        is_called_by_loop = _is_called_by_loop
 
         def entry(*args: Any, **kwargs: Any) -> Any:
             if self._is_idle:
                 return function(*args, **kwargs)
             inner = self._inner if is_megatrons else []
             outer = running.function
-            if outer is not None and outer is not function:
+            is_nested = outer is not None and outer is not function
+            if is_nested or (is_shared and not is_called_by_loop()):
                 return new_call(function, names, args, kwargs, inner)()
             # Layers are called too often to look for the script's assignments.
             follows = not (self._is_method or (self.is_helper and self._was_called))
@@ -172,6 +192,11 @@ class Patch:
 
         _entries[hooked := disguised(entry, function)] = self
         return hooked
+
+
+def _is_called_by_loop() -> bool:
+    names = getattr(sys._getframe(1).f_back, "f_globals", {})
+    return str(names.get("__name__")).startswith(MEGATRON_LOOP) or copies.is_loops(names)
 
 
 def _bound(declared: Declared, attached: Mapping[type, object]) -> Hooks:

@@ -62,7 +62,7 @@ from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.tracebacks import users_frames, users_traceback
 
-NEWER_MEGATRON: Final = "restore that in your fork, or use megatron-core 0.13 or newer"
+NEWER_MEGATRON: Final = "use megatron-core 0.13 or newer"
 _LACKS_HERE: Final = re.compile(
     r"CUDA|NVIDIA driver|Transformer.?Engine|\bTE\b|\binstall|not available", re.IGNORECASE
 )

@@ -36,6 +36,7 @@ from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
 from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.products.products import Products
+from everstep.trainer.megatron_loop.adapter.steps.feature import HYPERPARAMETERS
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
@@ -113,6 +114,8 @@ class Generation(ABC):
             pinned_buffers.release()
         forget_peak_memory()
         is_updated = assignment.megatron.command is not None
+        if is_updated and (why := HYPERPARAMETERS.why_off()):
+            raise RuntimeError(f"The job's command cannot be changed, because {why}.")
         hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
         if assignment.plan.left_out:
             hooks.attach(Skips(assignment.plan.left_out))

@@ -12,6 +12,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStar
 from everstep.trainer.megatron_loop.adapter.snapshots.outputs import Outputs
 
 _SHARDED = "use_distributed_optimizer use_layer_wise_distributed_optimizer"
+_SPIKES = "check_for_spiky_loss check_for_large_grads"
 
 SNAPSHOTS: Final = Feature(
     "in-memory snapshots",
@@ -56,8 +57,8 @@ SNAPSHOTS: Final = Feature(
         ),
         *in_module(
             "megatron.core.rerun_state_machine",
-            "RerunStateMachine.large_value_counts from 0.13",
-            "RerunStateMachine.max_values from 0.13",
+            f"RerunStateMachine.large_value_counts from 0.13 for {_SPIKES}",
+            f"RerunStateMachine.max_values from 0.13 for {_SPIKES}",
             "get_rerun_state_machine",
         ),
         "megatron.core.tensor_parallel.random:get_cuda_rng_tracker",

@@ -42,11 +42,10 @@ STEPS: Final = Feature(
     "following the steps",
     permanent={"megatron.training.arguments:parse_args": arguments.parse},
     hooks={
-        Hyperparameters: {
-            f"{_SCHEDULER}.__init__": Hyperparameters.build,
-            f"{_SCHEDULER}.load_state_dict": Hyperparameters.load,
+        Phases: {
+            f"{_BUILDER}.build from 0.13 for phase_transition_iterations": Phases.build,
+            "train": Phases.train,
         },
-        Phases: {f"{_BUILDER}.build from 0.13": Phases.build, "train": Phases.train},
         Skips: {"train": Skips.train, "train_step": Skips.train_step},
         # An iteration must be recorded as logged before `TrainingLoop` has its snapshot taken.
         LoggerHooks: {
@@ -58,7 +57,7 @@ STEPS: Final = Feature(
             "build_train_valid_test_data_iterators": TrainingLoop.build_iterators,
             "train": TrainingLoop.train,
             "train_step(forward_backward_func?)": TrainingLoop.train_step,
-            "dummy_train_step from 0.13": TrainingLoop.skip_step,
+            "dummy_train_step from 0.13 for iterations_to_skip": TrainingLoop.skip_step,
             "evaluate": TrainingLoop.evaluate,
             "save_checkpoint_and_time": TrainingLoop.save_checkpoint,
             "checkpoint_and_decide_exit": TrainingLoop.end_step,
@@ -69,8 +68,6 @@ STEPS: Final = Feature(
     inside=("train",),
     uses=(
         f"{_ITERATOR}.iterable",
-        "megatron.core.optimizer.optimizer:param_group_identifier_keys from 0.13",
-        "megatron.training.training:unwrap_model",
         *in_module(
             "megatron.core.parallel_state",
             "get_context_parallel_rank",
@@ -91,35 +88,28 @@ MEGATRON_LM: Final = Feature(
     # A script enters Megatron here, and the hooks must be around its functions by then.
     permanent={
         "pretrain": enter_loop,
-        "megatron.training.arguments:parse_and_validate_args from 0.18": lambda call: call(),
+        "megatron.training.arguments:parse_and_validate_args?": lambda call: call(),
     },
     set_up=watch_for_copies,
     hooks={
         MegatronLoop: {
             "setup_model_and_optimizer": MegatronLoop.set_up,
             "train": MegatronLoop.keep_time_limit,
-            "num_floating_point_operations from 0.13": MegatronLoop.count_flops,
+            "num_floating_point_operations?": MegatronLoop.count_flops,
             "training_log(iteration, loss_dict, grad_norm, skipped_iter, learning_rate, "
             "loss_scale)": MegatronLoop.log,
             "checkpoint_and_decide_exit(iteration, num_floating_point_operations_so_far)": (
                 MegatronLoop.count_step
             ),
-            "maybe_finalize_async_save(terminate?)": MegatronLoop.finalize_saves,
+            "maybe_finalize_async_save(terminate?) for async_save": MegatronLoop.finalize_saves,
+            f"{_SCHEDULER}.step?": MegatronLoop.advance_schedule,
         },
         MegatronLoads: {
             VALIDATE: MegatronLoads.validate,
-            "initialize_megatron from 0.13": MegatronLoads.initialize,
+            "initialize_megatron?": MegatronLoads.initialize,
             "setup_model_and_optimizer": MegatronLoads.set_up,
-            "load_checkpoint": MegatronLoads.load,
+            "load_checkpoint(model?, optimizer, opt_param_scheduler)": MegatronLoads.load,
             "train": MegatronLoads.train,
-        },
-        FinishedData: {
-            f"{SAMPLER}.__init__(total_samples, consumed_samples) from 0.13": (
-                FinishedData.create_sampler
-            ),
-        },
-        LoggerHooks: {
-            "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer
         },
         MostRecent: {
             "megatron.training.checkpointing:cleanup_old_non_persistent_checkpoint"
@@ -132,31 +122,74 @@ MEGATRON_LM: Final = Feature(
     helpers=("num_floating_point_operations", "maybe_finalize_async_save"),
     inner_hooks={
         arguments.Edits: {"pretrain": arguments.Edits.pretrain},
-        MegatronLoads: {
-            "setup_model_and_optimizer": MegatronLoads.load_without_flag,
-            "megatron.training.checkpointing:load_checkpoint": MegatronLoads.load_directly,
+        # A script's own version of a function need not call what Megatron's does.
+        MegatronLoop: {
+            "setup_model_and_optimizer": MegatronLoop.expect_load,
+            "checkpoint_and_decide_exit": MegatronLoop.expect_timed_save,
+            "save_checkpoint_and_time": MegatronLoop.expect_save,
         },
-        Skips: {"dummy_train_step(data_iterator) from 0.13": Skips.discard_batch},
+        MegatronLoads: {"setup_model_and_optimizer": MegatronLoads.load_without_flag},
+        Skips: {"dummy_train_step(data_iterator)?": Skips.discard_batch},
     },
     uses=(
-        "_TRAIN_START_TIME",
-        "save_checkpoint(iteration)",
-        "save_checkpoint_and_time(iteration)",
+        "_TRAIN_START_TIME for exit_duration_in_mins",
         "megatron.training:get_args",
         "megatron.training.global_vars:_GLOBAL_RUN_CONFIG from 0.21 and with "
         "megatron.training.config.container:PretrainConfigContainer.get_batch_parallel_size",
-        "megatron.training.global_vars:get_tensorboard_writer",
         *in_module(
             "megatron.training.async_utils",
-            "is_empty_async_queue",
-            "maybe_finalize_async_save(blocking, terminate?)",
+            "is_empty_async_queue for async_save",
+            "maybe_finalize_async_save(blocking, terminate?) for async_save",
         ),
-        *in_module(
-            "megatron.training.checkpointing",
-            "_get_non_persistent_iteration for non_persistent_ckpt_type",
-            "get_checkpoint_name(return_base_dir)",
-        ),
+        "megatron.training.checkpointing:_get_non_persistent_iteration "
+        "for non_persistent_ckpt_type",
     ),
+)
+
+HYPERPARAMETERS: Final = Feature(
+    "changing hyperparameters",
+    without="`everstep update` cannot change the job's command.",
+    hooks={
+        Hyperparameters: {
+            f"{_SCHEDULER}.__init__": Hyperparameters.build,
+            f"{_SCHEDULER}.load_state_dict": Hyperparameters.load,
+        },
+    },
+    uses=("megatron.core.optimizer.optimizer:param_group_identifier_keys from 0.13",),
+)
+
+FINISHED_DATA: Final = Feature(
+    "starting after the last sample",
+    without="A failure during the job's last save may cost that checkpoint.",
+    hooks={
+        FinishedData: {
+            f"{SAMPLER}.__init__(total_samples, consumed_samples) from 0.13": (
+                FinishedData.create_sampler
+            ),
+        },
+    },
+)
+
+TENSORBOARD: Final = Feature(
+    "continuing TensorBoard's log",
+    without="After a recovery, TensorBoard may show some iterations twice.",
+    hooks={
+        LoggerHooks: {
+            "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer
+        },
+    },
+    uses=("megatron.training.global_vars:get_tensorboard_writer",),
+)
+
+SEEN_CALLS: Final = Feature(
+    "noticing saves and loads",
+    hooks={
+        MegatronLoop: {
+            "load_checkpoint": MegatronLoop.count_load,
+            "save_checkpoint(iteration)": MegatronLoop.count_save,
+            "save_checkpoint_and_time(iteration)": MegatronLoop.count_timed_save,
+        }
+    },
 )
 
 SCHEDULE_LOOKUP: Final = Feature(
@@ -169,7 +202,7 @@ SCHEDULE_ARGUMENT: Final = Feature(
     hooks={
         ScheduleLookup: {
             "train_step(forward_backward_func?)": ScheduleLookup.add_argument,
-            "get_forward_backward_func": ScheduleLookup.look_up,
+            "get_forward_backward_func or train_step(forward_backward_func)": ScheduleLookup.look_up,
         }
     },
 )

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
-from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.elastic.checkpoint.megatron_tracker import folder_of, latest_iteration
 from everstep.elastic.run_files.output import say
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import corrections, hooks, library
+from everstep.trainer.megatron_loop.adapter import corrections, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.megatron_loop.adapter.steps import arguments, order
 from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import StateChanged
@@ -64,6 +64,8 @@ class MegatronLoads:
         self._folders = folders
         self._restore: Callable[[TrainingState], None] | None = None
         self._restored: TrainingState | None = None
+        self._is_starting = True
+        self._has_loaded = False
         self._edit: Callable[[Namespace], None] = lambda _: None
         self._load: Callable[[Call], Any] = lambda call: call()
 
@@ -79,6 +81,7 @@ class MegatronLoads:
         return initialized
 
     def set_up(self, call: Call) -> Any:
+        self._is_starting = True
         self._keep_folders()
         try:
             return call()
@@ -95,34 +98,31 @@ class MegatronLoads:
         """Restore a snapshot even if the job has no --load, and so Megatron has loaded nothing."""
         built = call()
         if self._restore is not None and self._restored is None:
+            if library.current().first_iteration():
+                raise StateChanged(order.LOAD_BYPASSED)
             self._restored = TrainingState(*stock_results(built))
             self._restore(self._restored)
         return built
 
     def train(self, call: Call) -> Any:
         # From now on, a load is the script's own rollback.
+        self._is_starting = self._has_loaded = False
         self._restore = self._restored = None
         self._keep_folders()
         return call()
 
     def load(self, call: Call) -> Any:
+        """Load the plan's state in place of the job's checkpoint, but not of a teacher's."""
+        given = call.arguments
+        is_own = given.get("optimizer") is not None or (
+            library.current().arguments().skip_train and not self._has_loaded
+        )
+        if not (is_own and self._is_starting):
+            return call()
+        self._has_loaded = True
         if self._restore is None:
             with self._guard():
                 return self._load(call)
-        # A script's wrapper may call the function by its other name, and must still run.
-        is_wrapper = hooks.leads_to(
-            call.function, "megatron.training.checkpointing:load_checkpoint"
-        )
-        return call() if is_wrapper else self.load_directly(call)
-
-    def load_directly(self, call: Call) -> Any:
-        """Restore a snapshot in place of the job's checkpoint, but not of a teacher's."""
-        given = call.arguments
-        is_own = given.get("optimizer") is not None or (
-            library.current().arguments().skip_train and self._restored is None
-        )
-        if self._restore is None or not is_own:
-            return call()
         model = given.get("ddp_model") or given["model"]
         state = TrainingState(model, given["optimizer"], given["opt_param_scheduler"])
         self._restore(state)
@@ -170,13 +170,11 @@ class MegatronLoads:
         """
 
         def edit(args: Namespace) -> None:
-            from megatron.training.checkpointing import get_checkpoint_name
-
             override = getattr(args, "override_ckpt_iteration", None)
             save = (self._folders.is_loaded and self._folders.save) or args.load
             if not save or args.finetune or args.ckpt_step or override is not None:
                 return
-            if Path(get_checkpoint_name(save, iteration, return_base_dir=True)).is_dir():
+            if folder_of(save, iteration).is_dir():
                 args.ckpt_step = iteration
             elif iteration == 0 and latest_iteration(save):
                 args.load = None

@@ -9,6 +9,7 @@ import math
 import time
 import traceback
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from inspect import Parameter
@@ -17,10 +18,17 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter import copies, hooks, library
+from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import warn_of_checkpoint
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
-from everstep.trainer.megatron_loop.adapter.steps.order import StepOrder, why_not_followed
+from everstep.trainer.megatron_loop.adapter.steps.order import (
+    LOAD_BYPASSED,
+    Bypassed,
+    StepOrder,
+    save_bypassed,
+    why_not_followed,
+)
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
 from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
 from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
@@ -170,6 +178,8 @@ class TrainingLoop(ABC):
         """Tell the listener of a step that is about to end, unless it has been logged."""
 
     def build_iterators(self, call: Call) -> Any:
+        if not hasattr(self, "_state"):
+            raise Bypassed("has built its model", "setup_model_and_optimizer")
         args = self._library.arguments()
         state = self._state
         is_external = args.dataloader_type == "external"
@@ -322,6 +332,15 @@ def is_exit_of_loop(exit: SystemExit) -> bool:
     return is_train or module.startswith("everstep.")
 
 
+def _is_in_step_of_loop() -> bool:
+    """Return whether this code runs below a function of Megatron's that is like `train_step`."""
+    return any(
+        str(frame.f_globals.get("__name__")).startswith(MEGATRON_LOOP)
+        and {"forward_step_func", "data_iterator", "optimizer"} <= {*frame.f_code.co_varnames}
+        for frame, _ in traceback.walk_stack(None)
+    )
+
+
 class MegatronLoop(TrainingLoop):
     """The hooks into Megatron-LM's training loop in this process."""
 
@@ -329,6 +348,7 @@ class MegatronLoop(TrainingLoop):
         super().__init__(listener, job_started)
         self._consumed = 0
         self._step_flops: float | None = None
+        self._calls = Counter[str]()
 
     def save(self) -> None:
         save = Name.parse("save_checkpoint_and_time").in_use()
@@ -344,11 +364,10 @@ class MegatronLoop(TrainingLoop):
         save(*[named.pop(name) for name in required], **named)
 
     def finish_saving(self) -> None:
-        from megatron.training.async_utils import maybe_finalize_async_save
-
-        # Before 0.12, each save has its own process, which ends with it.
-        has_saver = "terminate" in Name.parse("maybe_finalize_async_save").signature().parameters
-        maybe_finalize_async_save(blocking=True, **{"terminate": True} if has_saver else {})
+        if not (finalize := Name.parse("maybe_finalize_async_save")).missing():
+            # Before 0.12, each save has its own process, which ends with it.
+            has_saver = "terminate" in finalize.signature().parameters
+            getattr(*finalize.home())(blocking=True, **{"terminate": True} if has_saver else {})
 
     def set_up(self, call: Call) -> Any:
         built = call()
@@ -357,6 +376,46 @@ class MegatronLoop(TrainingLoop):
         state.flops = counters().num_floating_point_operations_so_far
         self._listener.model_built(state)
         return built
+
+    def count_load(self, call: Call) -> Any:
+        self._calls["load_checkpoint"] += 1
+        return call()
+
+    def count_save(self, call: Call) -> Any:
+        self._calls["save_checkpoint"] += 1
+        return call()
+
+    def count_timed_save(self, call: Call) -> Any:
+        self._calls["save_checkpoint_and_time"] += 1
+        return call()
+
+    def expect_load(self, call: Call) -> Any:
+        built = call()
+        if self._library.first_iteration() and not self._calls["load_checkpoint"]:
+            self._listener.do_without_snapshots(LOAD_BYPASSED)
+        return built
+
+    def expect_save(self, call: Call) -> Any:
+        return self._expecting("save_checkpoint", call)
+
+    def expect_timed_save(self, call: Call) -> Any:
+        args = self._library.arguments()
+        if args.save and args.save_interval and self._state.iteration % args.save_interval == 0:
+            return self._expecting("save_checkpoint_and_time", call)
+        return call()
+
+    def _expecting(self, function: str, call: Call) -> Any:
+        before = self._calls[function]
+        result = call()
+        if self._calls[function] == before:
+            self._listener.do_without_snapshots(save_bypassed(function))
+        return result
+
+    def advance_schedule(self, call: Call) -> Any:
+        """Notice a loop that passes no other hook at all, by its first update."""
+        if not self._order.has_stepped and _is_in_step_of_loop():
+            raise Bypassed("has taken a step", "train_step")
+        return call()
 
     def keep_time_limit(self, call: Call) -> Any:
         # A restart does not reset the job's time limit.

@@ -1,16 +1,35 @@
-"""The evidence that a script's loop runs everstep's hooks, in the order that snapshots need.
+"""The evidence that the loop runs everstep's hooks, in the order that snapshots need.
 
-Before the job starts, the loop's code must refer to the hooked functions. Then each step must
-really pass them.
+Before the job starts, the loop's code must refer to the hooked functions. Then each step, save and
+load must really pass them, since a function may remain in a Megatron that no longer calls it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from types import FunctionType
+from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import copies, library, origins
+from everstep.trainer.megatron_loop.adapter import copies, hooks, library, origins
 from everstep.trainer.megatron_loop.adapter.names import Name
+
+USE_TESTED: Final = "use a version of Megatron that this everstep was tested with"
+_IN_CHECKPOINTS: Final = "so everstep cannot tell what its checkpoints keep"
+LOAD_BYPASSED: Final = (
+    f"this Megatron loads without calling load_checkpoint, {_IN_CHECKPOINTS}; {USE_TESTED}"
+)
+
+
+class Bypassed(RuntimeError):
+    """Raised when the loop has left out a function without which no hook is safe."""
+
+    def __init__(self, what: str, function: str) -> None:
+        super().__init__(f"the training loop {what} without calling Megatron's {function}")
+
+
+def save_bypassed(function: str) -> str:
+    """Return the reason for a job whose Megatron has left out `function` when it was to save."""
+    return f"this Megatron saves without calling {function}, {_IN_CHECKPOINTS}; {USE_TESTED}"
 
 
 def why_not_followed() -> str:
@@ -18,6 +37,8 @@ def why_not_followed() -> str:
     copies.find_train()
     for caller, needed in copies.CALLS.items():
         if not Name.parse(caller).missing() and (unused := _unused(caller, needed)):
+            if not hooks.is_changed_by_script(caller):
+                return f"this Megatron's {caller} does not call {' or '.join(unused)}; {USE_TESTED}"
             return (
                 f"the script's {caller} does not call Megatron's {' or '.join(unused)}; wrap "
                 f"Megatron's {caller} instead of replacing it, or add what it lacks"
@@ -59,6 +80,7 @@ class StepOrder:
         self._begun: int | None = None
         self._logged = self._ended = -1
         self._has_passes = False
+        self.has_stepped = False
 
     def unended_before(self, step: int) -> int | None:
         """Return the earlier step that the loop has left without ending it, if there is one."""
@@ -73,6 +95,7 @@ class StepOrder:
     def begin(self, step: int) -> None:
         """Note a call of `train_step`."""
         self._begun = step
+        self.has_stepped = True
         self._has_passes = False
 
     def end_passes(self) -> None:
@@ -81,6 +104,8 @@ class StepOrder:
 
     def log(self, step: int) -> bool:
         """Note that a step is logged, and return whether that is the first time."""
+        if not self.has_stepped:
+            raise Bypassed("has taken a step", "train_step")
         is_first = step != self._logged
         self._logged = step
         return is_first

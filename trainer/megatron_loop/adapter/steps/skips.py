@@ -17,6 +17,7 @@ from typing import Any, Final
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.adapter import copies, library
 from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
+from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _OWN_BATCHES: Final = dict.fromkeys(
@@ -46,7 +47,7 @@ def counts_from() -> int:
 def why_no_skips(args: Namespace) -> str:
     """Return the reason why the job cannot skip iterations, or "" if it can."""
     source = _loop_source()
-    if not _SKIPS.search(source):
+    if not _SKIPS.search(source) or Name.parse("dummy_train_step").missing():
         return "this Megatron's training loop lacks --iterations-to-skip"
     # Up to 0.14, the all-gather is turned on after the first iteration, unless that is skipped.
     if args.overlap_param_gather and not _MOVES_START.search(source):

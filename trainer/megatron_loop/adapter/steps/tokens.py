@@ -12,8 +12,6 @@ def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequen
 
     `packed` is Megatron's token count for packed sequences, if the step had any.
     """
-    from megatron.training.training import unwrap_model
-
     # Without a scheduler, that count includes the evaluation before the step.
     if packed and getattr(args, "sequence_packing_scheduler", None):
         return round(packed)
@@ -21,7 +19,13 @@ def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequen
         return int(samples * row)
     encoder = args.seq_length or 0
     decoder = getattr(args, "decoder_seq_length", None)
-    if decoder and any(kind.__name__ == "T5Model" for kind in type(unwrap_model(model[0])).__mro__):
+    if decoder and _is_t5(model[0]):
         return int(samples * (encoder + decoder))
     # In a vision-language model, the decoder's length includes the tokens of the images.
     return int(samples * (decoder or encoder))
+
+
+def _is_t5(chunk: Any) -> bool:
+    while hasattr(chunk, "module"):
+        chunk = chunk.module
+    return any(kind.__name__ == "T5Model" for kind in type(chunk).__mro__)

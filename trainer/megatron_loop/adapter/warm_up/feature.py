@@ -50,7 +50,6 @@ WARM_UP: Final = Feature(
             **dict.fromkeys(_SERVICES, SingleStep.skip),
             VALIDATE: SingleStep.validate,
             "load_checkpoint": SingleStep.load,
-            "megatron.training.checkpointing:load_checkpoint": SingleStep.load,
         },
         CachedIndexes: _INDEXES,
     },
