@@ -33,7 +33,7 @@ def home_of(owner: object, attribute: str) -> Place:
     if isinstance(owner, ModuleType) and type(function) is FunctionType:
         home = function.__globals__
         is_defined = _as_defined(home.get(function.__name__)) is function
-        if is_defined and _is_akin(home["__name__"], owner.__name__):
+        if is_defined and _is_akin(home.get("__name__", ""), owner.__name__):
             return sys.modules.get(home["__name__"], owner), function.__name__
     return owner, attribute
 
@@ -43,9 +43,10 @@ def importers_of(owner: object, attribute: str) -> list[Place]:
     if not isinstance(owner, ModuleType):
         return []
     function = getattr(owner, attribute)
+    namesakes = _places_by_name(len(sys.modules)).get(getattr(function, "__name__", ""), ())
     return [
         (module, name)
-        for module, name in _places_by_function(len(sys.modules)).get(id(function), ())
+        for module, name in namesakes
         if vars(module).get(name) is function and _is_akin(module.__name__, owner.__name__)
     ]
 
@@ -92,12 +93,12 @@ def _modules() -> Iterator[ModuleType]:
 
 
 @lru_cache(maxsize=1)
-def _places_by_function(_module_count: int) -> dict[int, list[tuple[ModuleType, str]]]:
-    places: dict[int, list[tuple[ModuleType, str]]] = {}
+def _places_by_name(_module_count: int) -> dict[str, list[tuple[ModuleType, str]]]:
+    places: dict[str, list[tuple[ModuleType, str]]] = {}
     for module in _modules():
         for name, value in vars(module).items():
             if type(value) is FunctionType:
-                places.setdefault(id(value), []).append((module, name))
+                places.setdefault(value.__name__, []).append((module, name))
     return places
 
 

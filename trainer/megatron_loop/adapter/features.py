@@ -18,6 +18,7 @@ from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.batches.feature import BATCHES
 from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
+from everstep.trainer.megatron_loop.adapter.config_only import CONFIG_ONLY
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
     DUMMY_MTP,
@@ -77,7 +78,7 @@ def in_order() -> tuple[Feature, ...]:
     else:
         layouts = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, MEGATRON_LM_GUESTS]
         loop = [steps.MEGATRON_LM, steps.FINISHED_DATA, steps.TENSORBOARD, RECORDING]
-        outermost = [steps.SEEN_CALLS, inputs.SAME_INPUTS, inputs.LOADING_FLAGS]
+        outermost = [steps.SEEN_CALLS, inputs.SAME_INPUTS, inputs.LOADING_FLAGS, CONFIG_ONLY]
     return (
         *steps.WORKAROUNDS,
         MISSING_KERNELS,

@@ -202,6 +202,11 @@ def is_changed_by_script(text: str) -> bool:
     return any(origins.is_scripts(getattr(*place)) for place in places)
 
 
+def passed_through(text: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return `function` with the hooks of one of Megatron's, for which it stands in."""
+    return _patch_of(Name.parse(text)).entry_to(function)
+
+
 def replace(owner: object, name: str, value: object) -> None:
     """Set `owner.name` to `value` until `detach_all`. Copies of the loop follow the original."""
     if any(owner is it for it in copies.modules_with(name)):

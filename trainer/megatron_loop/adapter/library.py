@@ -17,6 +17,22 @@ IN_CHECKPOINTING = ("ensure_directory_exists", "maybe_save_dataloader_state", "s
 """The functions that both libraries call from their module `checkpointing`."""
 
 
+class MadeFlags:
+    """The `args` that `config_only` has made for a script without flags, and their container."""
+
+    args: ClassVar[Namespace | None] = None
+    config: ClassVar[Any] = None
+
+
+def has_flags_for(config: object) -> bool:
+    """Return whether the script has parsed flags, or has been given some for this container."""
+    return _registered_args() is not None or MadeFlags.config is config
+
+
+def _registered_args() -> Namespace | None:
+    return getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
+
+
 def view_of(args: Namespace, received: Any = None) -> Namespace:
     """Return `args` behind the container that `pretrain` has `received`, or else the global one.
 
@@ -25,13 +41,13 @@ def view_of(args: Namespace, received: Any = None) -> Namespace:
     variables = sys.modules.get("megatron.training.global_vars")
     if variables is None or not hasattr(variables, "_GLOBAL_RUN_CONFIG"):
         return args
-    config = received or variables._GLOBAL_RUN_CONFIG
+    config = received or variables._GLOBAL_RUN_CONFIG or MadeFlags.config
     return args if config is None else View(args, config)
 
 
 def parsed_flags(pretrain: Call | None = None) -> Namespace | None:
     """Return the view of the flags if Megatron-LM has validated them, without importing it."""
-    args = getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
+    args = _registered_args() or MadeFlags.args
     received = pretrain.arguments.get("cfg_container") if pretrain else None
     return None if args is None else view_of(args, received)
 
@@ -69,7 +85,7 @@ class Library:
         """Return Megatron's `args` itself, in which a script or a fork may keep its own values."""
         from megatron.training import get_args
 
-        args: Namespace = get_args()
+        args: Namespace = get_args() or MadeFlags.args
         return args
 
     def training_settings(self) -> list[Any]:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import linecache
 import os
 import re
-import sys
 import traceback
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
@@ -42,6 +41,7 @@ from everstep.trainer.megatron_loop.adapter import (
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.bridge.mimo_config import is_mimo
+from everstep.trainer.megatron_loop.adapter.config_only import CONFIG_ONLY
 from everstep.trainer.megatron_loop.adapter.facts import ranks_together
 from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags
 from everstep.trainer.megatron_loop.adapter.library import parsed_flags
@@ -236,14 +236,18 @@ class _Reader:
         for feature in features.in_order():
             feature.why_off()
         _simulate_engine()
-        hooks.install((FINDING_GRIDS, *WORKAROUNDS, READING))
-        hooks.attach(self)
         # Unlike hooks, these stay on Megatron's own functions if the script replaces them.
-        for name in "", ".training", ".initialize", ".global_vars":
-            module = sys.modules[f"megatron.training{name}"]
-            for wrapper in self.pretrain, self.initialize_megatron, self.set_global_variables:
-                if hasattr(module, wrapper.__name__):
-                    around(module, wrapper.__name__, wrapper)
+        for text, wrapper in (
+            ("pretrain", self.pretrain),
+            ("megatron.training.initialize:initialize_megatron", self.initialize_megatron),
+            ("megatron.training.global_vars:set_global_variables?", self.set_global_variables),
+        ):
+            if not (name := Name.parse(text)).missing():
+                wrapped = wrap(name.in_use(), wrapper)
+                for place in name.places():
+                    setattr(*place, wrapped)
+        hooks.install((FINDING_GRIDS, *WORKAROUNDS, READING, CONFIG_ONLY))
+        hooks.attach(self)
         copies.watch_imports(partial(wrap, wrapper=self.pretrain))
 
     def parse(self, call: Call) -> Any:

@@ -101,9 +101,7 @@ class World:
         At other times `args` has the job's original size. Megatron compares the size in a
         checkpoint with that of the loading job, to decide whether it can use the per-rank state.
         """
-        from megatron.training import get_args
-
-        args = vars(get_args())
+        args = vars(library.current().parsed_arguments())
         full = {name: args[name] for name in _SIZES if name in args}
         args.update({name: size * self.real // self.full for name, size in full.items()})
         try:

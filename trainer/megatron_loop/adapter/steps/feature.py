@@ -36,11 +36,12 @@ _STRATEGIES = "megatron.core.dist_checkpointing.strategies"
 _STRATEGY = f"{_STRATEGIES}.fully_parallel:FullyParallelSaveStrategyWrapper"
 _WRITER = "torch.distributed.checkpoint.filesystem:FileSystemWriter"
 SAMPLER: Final = "megatron.training.datasets.data_samplers:MegatronPretrainingSampler"
+PARSE: Final = "megatron.training.arguments:parse_args"
 VALIDATE: Final = "megatron.training.arguments:validate_args(args)"
 
 STEPS: Final = Feature(
     "following the steps",
-    permanent={"megatron.training.arguments:parse_args": arguments.parse},
+    permanent={PARSE: arguments.parse},
     hooks={
         Phases: {
             f"{_BUILDER}.build from 0.13 for phase_transition_iterations": Phases.build,
@@ -202,7 +203,9 @@ SCHEDULE_ARGUMENT: Final = Feature(
     hooks={
         ScheduleLookup: {
             "train_step(forward_backward_func?)": ScheduleLookup.add_argument,
-            "get_forward_backward_func or train_step(forward_backward_func)": ScheduleLookup.look_up,
+            "get_forward_backward_func or train_step(forward_backward_func)": (
+                ScheduleLookup.look_up
+            ),
         }
     },
 )
