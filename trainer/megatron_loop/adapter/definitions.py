@@ -10,9 +10,7 @@ import inspect
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import cache, lru_cache
-from importlib import import_module
 from itertools import takewhile
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -51,8 +49,8 @@ def importers_of(owner: object, attribute: str) -> list[Place]:
     ]
 
 
-def module_defining(name: str, expected: str) -> ModuleType | None:
-    """Return the module nearest to `expected` that defines `name`, unless two are equally near."""
+def module_defining(name: str, expected: str) -> str:
+    """Return the module nearest to `expected` that defines `name`, or "" if none is."""
     found = [
         module.__name__
         for module in _modules()
@@ -64,10 +62,7 @@ def module_defining(name: str, expected: str) -> ModuleType | None:
         found += _sources_of_loop(sys.modules.get(MEGATRON_LOOP)).get(name, ())
     nearness = {it: _shared_packages(it, expected) for it in found if _is_akin(it, expected)}
     nearest = [it for it in nearness if nearness[it] == max(nearness.values())]
-    if len(nearest) == 1:
-        with suppress(Exception):  # A broken module must not stop the jobs that never import it.
-            return import_module(nearest[0])
-    return None
+    return nearest[0] if len(nearest) == 1 else ""
 
 
 def _shared_packages(module: str, other: str) -> int:

@@ -26,14 +26,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pkgutil import resolve_name
-from types import ModuleType
 from typing import Any, NamedTuple
 
 from everstep.trainer.megatron_loop.adapter import copies, definitions, library, origins
 from everstep.trainer.megatron_loop.adapter.definitions import Place
-
-_moved: dict[tuple[str, str], ModuleType] = {}
-"""The modules that define the functions and classes which are not where they were declared."""
 
 
 class Name(NamedTuple):
@@ -71,9 +67,11 @@ class Name(NamedTuple):
     def place(self) -> Place:
         """Return the module or class that has the name, and the name within it."""
         owner, _, attribute = self.path.rpartition(".")
-        moved = _moved.get((self.module, self.path.partition(".")[0]))
-        module = moved.__name__ if moved and self.module not in sys.modules else self.module
-        return resolve_name(f"{module}:{owner}"), attribute
+        return resolve_name(f"{self.moved_to() or self.module}:{owner}"), attribute
+
+    def moved_to(self) -> str:
+        """Return the module that defines the name if the declared one lacks it, or ""."""
+        return _moved_to(self.module, self.path.partition(".")[0]) if self.may_have_moved else ""
 
     def home(self) -> Place:
         """Return where Megatron defines the function."""
@@ -103,8 +101,7 @@ class Name(NamedTuple):
     def replaced(self, value: object) -> Iterator[None]:
         """Give the name another value for a while, also in the copies of the loop."""
         with ExitStack() as undo:
-            is_moved = (self.module, self.path) in _moved
-            for owner, attribute in {*self.in_loops(), *(self.places() if is_moved else ())}:
+            for owner, attribute in {*self.in_loops(), *(self.places() if self.moved_to() else ())}:
                 undo.callback(setattr, owner, attribute, getattr(owner, attribute))
                 setattr(owner, attribute, value)
             yield
@@ -162,8 +159,6 @@ def _signature(owner: object, attribute: str) -> inspect.Signature:
 @cache
 def _missing(name: Name) -> str:
     spelled = f"{name.module}.{name.path}"
-    if name.may_have_moved:
-        _follow_move(name.module, name.path.partition(".")[0])
     try:
         owner, attribute = name.place()
     except Exception:  # A broken module must not stop the jobs that never import it.
@@ -175,15 +170,12 @@ def _missing(name: Name) -> str:
     return _missing_parameter(name, _signature(owner, attribute), spelled)
 
 
-def _follow_move(module: str, name: str) -> None:
-    """Look for a function or class that its module lacks, and let that module import it again."""
-    owner = None
+@cache
+def _moved_to(module: str, name: str) -> str:
     with suppress(Exception):
-        owner = resolve_name(f"{module}:")
-    if not hasattr(owner, name) and (found := definitions.module_defining(name, module)):
-        _moved[module, name] = found
-        if owner is not None:
-            setattr(owner, name, getattr(found, name))
+        resolve_name(f"{module}:{name}")
+        return ""
+    return definitions.module_defining(name, module)
 
 
 def _missing_parameter(name: Name, signature: inspect.Signature, spelled: str) -> str:

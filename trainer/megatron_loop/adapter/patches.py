@@ -140,7 +140,8 @@ class Patch:
         name = self._name
         is_of_loop = name.module == Library.LOOP and name.path != "pretrain"
         # What stays inside is called by the script's wrappers, on behalf of the loop.
-        is_shared = is_of_loop and not self.stays_inside and place not in name.in_loops()
+        is_elsewhere = place not in name.in_loops() or bool(name.moved_to())
+        is_shared = is_of_loop and is_elsewhere and not self.stays_inside
         hooked = self.entry_to(getattr(*place), is_megatrons=is_megatrons, is_shared=is_shared)
         self._assigned[place] = hooked
         setattr(*place, hooked)

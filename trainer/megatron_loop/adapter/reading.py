@@ -326,10 +326,10 @@ READING: Final = hooks.Feature(
             "megatron.training.arguments:parse_args": _Reader.parse,
             "megatron.training.arguments:validate_args(args)": _Reader.validate,
             "megatron.training.arguments:parse_and_validate_args from 0.18": _Reader.final,
-            "megatron.training.initialize:init_persistent_async_worker from 0.13": _Reader.skip,
-            "megatron.training.global_vars:_set_tensorboard_writer from 0.13": _Reader.skip,
-            "megatron.training.global_vars:_set_wandb_writer from 0.13": _Reader.skip,
-            "megatron.training.global_vars:_set_one_logger from 0.13": _Reader.skip,
+            "megatron.training.initialize:init_persistent_async_worker?": _Reader.skip,
+            "megatron.training.global_vars:_set_tensorboard_writer?": _Reader.skip,
+            "megatron.training.global_vars:_set_wandb_writer?": _Reader.skip,
+            "megatron.training.global_vars:_set_one_logger?": _Reader.skip,
         }
     },
     uses=(

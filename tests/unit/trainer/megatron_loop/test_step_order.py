@@ -6,7 +6,7 @@ from types import ModuleType
 import pytest
 
 from everstep.trainer.megatron_loop.adapter import copies, library
-from everstep.trainer.megatron_loop.adapter.steps.order import StepOrder, why_not_followed
+from everstep.trainer.megatron_loop.adapter.steps.order import Bypassed, StepOrder, why_not_followed
 
 LOOP = """
 def pretrain(): setup_model_and_optimizer(), train()
@@ -60,3 +60,8 @@ def test_a_loop_may_try_a_step_again():
     order = StepOrder(pytest.fail)
     order.begin(3)
     assert order.unended_before(3) is None
+
+
+def test_a_loop_that_logs_a_step_but_has_never_called_train_step_is_refused():
+    with pytest.raises(Bypassed, match="without calling Megatron's train_step"):
+        StepOrder(pytest.fail).log(0)

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from torch import Tensor
 
+from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.trainer.megatron_loop.adapter import copies, hooks, library
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.adapter.names import Name
@@ -24,9 +25,9 @@ from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import wa
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.steps.order import (
     LOAD_BYPASSED,
+    SAVE_BYPASSED,
     Bypassed,
     StepOrder,
-    save_bypassed,
     why_not_followed,
 )
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
@@ -396,20 +397,27 @@ class MegatronLoop(TrainingLoop):
         return built
 
     def expect_save(self, call: Call) -> Any:
-        return self._expecting("save_checkpoint", call)
+        before = self._calls["save_checkpoint"]
+        result = call()
+        if self._calls["save_checkpoint"] == before and self._has_checkpoint():
+            self._listener.do_without_snapshots(SAVE_BYPASSED)
+        return result
 
     def expect_timed_save(self, call: Call) -> Any:
         args = self._library.arguments()
-        if args.save and args.save_interval and self._state.iteration % args.save_interval == 0:
-            return self._expecting("save_checkpoint_and_time", call)
-        return call()
+        is_due = args.save_interval and self._state.iteration % args.save_interval == 0
+        before = self._calls["save_checkpoint_and_time"]
+        exits = call()
+        if is_due and self._calls["save_checkpoint_and_time"] == before and self._has_checkpoint():
+            # The controller knows nothing of this checkpoint, and might save over it.
+            self._library.wait_for_saves()
+            raise Bypassed("has saved a checkpoint", "save_checkpoint_and_time")
+        return exits
 
-    def _expecting(self, function: str, call: Call) -> Any:
-        before = self._calls[function]
-        result = call()
-        if self._calls[function] == before:
-            self._listener.do_without_snapshots(save_bypassed(function))
-        return result
+    def _has_checkpoint(self) -> bool:
+        """Return whether this iteration has been saved. A fork may leave out a save."""
+        save = self._library.arguments().save
+        return bool(save) and folder_of(save, self._state.iteration).is_dir()
 
     def advance_schedule(self, call: Call) -> Any:
         """Notice a loop that passes no other hook at all, by its first update."""

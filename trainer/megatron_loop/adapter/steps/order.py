@@ -18,6 +18,9 @@ _IN_CHECKPOINTS: Final = "so everstep cannot tell what its checkpoints keep"
 LOAD_BYPASSED: Final = (
     f"this Megatron loads without calling load_checkpoint, {_IN_CHECKPOINTS}; {USE_TESTED}"
 )
+SAVE_BYPASSED: Final = (
+    f"this Megatron saves without calling save_checkpoint, {_IN_CHECKPOINTS}; {USE_TESTED}"
+)
 
 
 class Bypassed(RuntimeError):
@@ -27,15 +30,14 @@ class Bypassed(RuntimeError):
         super().__init__(f"the training loop {what} without calling Megatron's {function}")
 
 
-def save_bypassed(function: str) -> str:
-    """Return the reason for a job whose Megatron has left out `function` when it was to save."""
-    return f"this Megatron saves without calling {function}, {_IN_CHECKPOINTS}; {USE_TESTED}"
-
-
 def why_not_followed() -> str:
     """Return why the loop that is now in Megatron's place cannot run the hooks, or ""."""
     copies.find_train()
-    for caller, needed in copies.CALLS.items():
+    calls: dict[str, tuple[str, ...]] = dict(copies.CALLS)
+    # A script's own version need not save at all.
+    if not hooks.is_changed_by_script("checkpoint_and_decide_exit"):
+        calls["checkpoint_and_decide_exit"] = ("save_checkpoint_and_time",)
+    for caller, needed in calls.items():
         if not Name.parse(caller).missing() and (unused := _unused(caller, needed)):
             if not hooks.is_changed_by_script(caller):
                 return f"this Megatron's {caller} does not call {' or '.join(unused)}; {USE_TESTED}"
