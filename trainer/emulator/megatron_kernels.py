@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from everstep.trainer.emulator.imports import after_import
 
-WITH_TRITON = ("fusions.fused_row_copy", "fusions.fused_bias_swiglu")
+WITH_TRITON = (
+    "fusions.fused_row_copy",
+    "fusions.fused_bias_swiglu",
+    "fusions.fused_tokens_per_expert",
+)
 
 
 def install() -> None:

@@ -13,6 +13,7 @@ from everstep.trainer.emulator.engine import (
     fp4,
     fp8,
     gemm,
+    nccl_ep,
     norms,
     optimizers,
     packed,
@@ -50,6 +51,7 @@ _exported = {name: each for name, each in vars(enums).items() if isinstance(each
 _modules = activations, attention, fp4, fp8, gemm, norms, optimizers, packed, rope, router, softmax
 for _module in _modules:
     _exported |= kernels_of(_module)
+_exported |= {name: getattr(nccl_ep, name) for name in nccl_ep.__all__}
 globals().update(_exported)
 
 __all__ = [*_exported, "FP8TensorMeta", "get_cublasLt_version", "get_cudnn_version"]
