@@ -10,6 +10,7 @@ from dataclasses import asdict
 from typing import Any
 
 from everstep.trainer.config.megatron import ModelSizesConfig
+from everstep.trainer.megatron_loop.adapter.dispatchers import flex_backend
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import keeps_swiglu
 from everstep.trainer.megatron_loop.adapter.layer_patterns import (
     other_layer,
@@ -49,7 +50,7 @@ def model_sizes(args: Namespace) -> dict[str, Any] | None:
             "experts_per_token": args.moe_router_topk,
             "expert_hidden": flags.get("moe_latent_size") or args.hidden_size,
             "ep_overlap": bool(flags.get("overlap_moe_expert_parallel_comm")),
-            "flex_dispatcher": flags.get("moe_token_dispatcher_type") == "flex",
+            "flex_dispatcher": bool(flex_backend(flags)),
         }
     sizes |= _attention(args) | _state(args) | _recomputation(args, counts)
     defaults = ModelSizesConfig().model_dump()

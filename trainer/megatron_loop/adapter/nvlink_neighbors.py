@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from math import gcd, lcm
 from typing import Final
 
+from everstep.trainer.megatron_loop.adapter.dispatchers import expert_ranks, flex_backend
 from everstep.trainer.megatron_loop.adapter.in_place.limits import DEEPEP_PEERS
 
 _HYBRIDEP_VARIABLES: Final = "NUM_OF_HYBRID_EP_RANKS_PER_NVLINK_DOMAIN", "NVLINK_DOMAIN_SIZE"
@@ -26,11 +27,10 @@ def neighbor_settings(args: Namespace, environment: Mapping[str, str]) -> dict[s
     tensor = args.tensor_model_parallel_size
     ranks = tensor if flags.get("tp_comm_overlap") else 1
     share_host = False
-    if args.num_experts and flags.get("moe_token_dispatcher_type") == "flex":
+    if backend := flex_backend(flags):
         # The dispatcher's group has consecutive ranks in each of Megatron's rank orders.
-        group = (args.expert_tensor_parallel_size or tensor) * args.expert_model_parallel_size
-        backend = flags.get("moe_flex_dispatcher_backend") or "deepep"
-        if backend == "deepep" or flags.get("moe_enable_deepep"):
+        group = expert_ranks(flags)
+        if backend == "deepep":
             group = min(group, DEEPEP_PEERS)
             share_host = True
         elif backend == "hybridep":

@@ -21,6 +21,7 @@ MOE = {
 }
 FLEX = {"moe_token_dispatcher_type": "flex"}
 HYBRID = FLEX | {"moe_flex_dispatcher_backend": "hybridep"}
+UNSET = {"moe_token_dispatcher_type": None, "moe_flex_dispatcher_backend": None}
 
 
 @pytest.mark.parametrize(
@@ -35,6 +36,7 @@ HYBRID = FLEX | {"moe_flex_dispatcher_backend": "hybridep"}
             {},
             (4, True),
         ),
+        (UNSET, {}, (64, False)),
         (HYBRID, {}, (64, False)),
         (HYBRID, {"NVLINK_DOMAIN_SIZE": "72"}, (64, False)),
         (HYBRID, {"NVLINK_DOMAIN_SIZE": "many"}, (64, False)),

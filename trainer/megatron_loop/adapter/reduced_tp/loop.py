@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn, Protocol
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.dispatchers import without_flex
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8, loop_changes
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
@@ -54,7 +55,6 @@ _CHANGED: Final[dict[str, Any]] = {
     "defer_embedding_wgrad_compute": False,
     "overlap_moe_expert_parallel_comm": False,
     "delay_wgrad_compute": False,
-    "moe_enable_deepep": False,
 }
 """The Megatron arguments that override the script's in a reduced-TP guest replica. Not every
 Megatron version has all of them. `limits` lists the arguments that such a replica can
@@ -223,12 +223,5 @@ def _override(args: Namespace) -> None:
 
 def overrides(args: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments, other than sizes, that replace the script's `args` in a guest."""
-    changed = _CHANGED | fp8.guest_flags(args)
-    if args["moe_token_dispatcher_type"] == "flex":
-        # The flex dispatcher has kernels only for some numbers of ranks.
-        changed["moe_token_dispatcher_type"] = "alltoall"
-    if args.get("moe_flex_dispatcher_backend") == "ncclep":
-        # Megatron rejects NCCL EP's settings with any other dispatcher.
-        changed["moe_flex_dispatcher_backend"] = "deepep"
-        changed |= dict.fromkeys(("moe_dispatch_fwd_dtype", "moe_combine_bwd_dtype"), "bf16")
-    return changed
+    # The flex dispatcher has kernels only for some numbers of ranks.
+    return _CHANGED | fp8.guest_flags(args) | without_flex(args)

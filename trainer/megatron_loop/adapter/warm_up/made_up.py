@@ -21,6 +21,7 @@ from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.dispatchers import without_flex
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import imported_version
 from everstep.trainer.megatron_loop.adapter.steps import arguments
@@ -162,7 +163,6 @@ def _changes(flags: Namespace) -> dict[str, object]:
     microbatches = min(2, max(1, flags.global_batch_size // samples))
     if flags.virtual_pipeline_model_parallel_size:
         microbatches = vars(flags).get("microbatch_group_size_per_vp_stage") or stages
-    dispatcher = flags.moe_token_dispatcher_type
     return {
         "rank": int(os.environ["RANK"]),
         "local_rank": int(os.environ["LOCAL_RANK"]),
@@ -172,7 +172,7 @@ def _changes(flags: Namespace) -> dict[str, object]:
         "iterations_to_skip": [],
         "use_checkpoint_args": False,
         "tp_comm_overlap": False,
-        "moe_token_dispatcher_type": "alltoall" if dispatcher == "flex" else dispatcher,
+        **without_flex(vars(flags)),
     }
 
 
