@@ -20,7 +20,7 @@ def how_ranks_recover(megatron: MegatronConfig) -> str:
     """Say whether healthy ranks will keep their processes, for a dry run."""
     if why := megatron.why_new_processes or megatron.without_snapshots:
         return f"Every recovery starts all ranks as new processes, because {why}."
-    neighbors = " Those that share DeepEP or Userbuffers with a lost rank get new ones."
+    neighbors = " Those that share DeepEP, NCCL EP or Userbuffers with a lost rank get new ones."
     healthy = "Healthy ranks keep their processes through a recovery, but not through an update."
     return healthy + neighbors if megatron.neighbors else healthy
 

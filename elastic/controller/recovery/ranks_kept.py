@@ -80,7 +80,7 @@ def _why_new(job: Job, plan: Plan) -> list[str]:
     gave_up = {member for member, answer in answers.items() if answer.why_new}
     for member in sorted(plan.members.difference(job.quiescence.resting) | gave_up):
         if member in neighbors:
-            why = "DeepEP or Userbuffers lost a neighbor"
+            why = "DeepEP, NCCL EP or Userbuffers lost a neighbor"
         elif member in answers:
             why = answers[member].why_new or "it was not in a step that it could leave"
         else:

@@ -1,4 +1,4 @@
-"""A job with NCCL EP and a rank capacity factor recovers and shrinks, in new processes."""
+"""A job with NCCL EP and a rank capacity factor recovers and shrinks."""
 
 from functools import partial
 
@@ -9,7 +9,7 @@ from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.guests import FLAGS, check_like_stock, degrees, run_with_guests
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 
-JOB = f"""{FLAGS} --train-iters 8 --use-distributed-optimizer --num-experts 4 --moe-router-topk 2
+JOB = f"""{FLAGS} --train-iters 10 --use-distributed-optimizer --num-experts 4 --moe-router-topk 2
 --swiglu --disable-bias-linear --moe-aux-loss-coeff 0.1 --moe-grouped-gemm --moe-router-dtype fp32
 --expert-model-parallel-size 2 --moe-token-dispatcher-type flex
 --moe-flex-dispatcher-backend ncclep"""

@@ -13,8 +13,8 @@ rebuilt, and so are all groups after a hang or an unexplained error of NCCL.
 While nothing fails, all this costs about 2 microseconds for each collective.
 
 Only real GPUs can confirm that many communicators are still in step when hosts run far ahead of
-their GPUs. The kernels of Userbuffers and DeepEP are not counted, so peers that stop at different
-points may need new processes.
+their GPUs. The kernels of Userbuffers, DeepEP and NCCL EP are not counted, so peers that stop at
+different points may need new processes.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 from everstep.trainer.megatron_loop.base.interruption import REVOKED, in_background
-from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d
+from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d, nccl_ep
 from everstep.trainer.megatron_loop.communicators.aborts import Aborts
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
 from everstep.trainer.megatron_loop.communicators.groups import NEW_MEMBER, Groups
@@ -61,6 +61,8 @@ OUT_OF_STEP: Final = "the members of some communicators had stopped at different
 STUCK_CONNECTING: Final = "it was connecting to another rank, which cannot be aborted"
 BLOCKED: Final = "a rank was blocked in a kernel launch"
 IN_CAPTURE: Final = "it was capturing a CUDA graph"
+IN_NCCL_EP: Final = "NCCL EP cannot be released once its communicator is aborted"
+BEHIND_NCCL_EP: Final = "it seemed to wait in NCCL EP for a rank that had stopped earlier"
 OPEN_GROUP: Final = "torch cannot use NCCL again after a failed message or all-to-all"
 
 
@@ -117,6 +119,10 @@ class Teardown:
         groups.connections.shut_down()
         if groups.why_cannot_stay:
             raise CannotStay(groups.why_cannot_stay)
+        # NCCL EP may have been setting itself up during an abort.
+        for communicator in self._why_aborted:
+            self._check_not_borrowed(communicator)
+        nccl_ep.release()
         for communicator in groups.communicators.values():
             communicator.release_store()
         for communicator in self._why_aborted:
@@ -223,6 +229,9 @@ class Teardown:
             self._abort(communicator, "the members of some communicators did not answer in time")
 
     def _abort_all_unless_drained(self) -> None:
+        # No count shows that a peer has stopped before a dispatch, for which this rank now waits.
+        if nccl_ep.is_set_up() and not self._is_drained.wait(QUEUE_SECONDS):
+            self._give_up(BEHIND_NCCL_EP)
         if not self._is_drained.wait(DRAIN_SECONDS):
             for communicator in self._groups.distinct():
                 self._abort(communicator, f"a rank was still busy after {DRAIN_SECONDS:.0f} s")
@@ -236,6 +245,7 @@ class Teardown:
 
         if not (communicator.can_abort_kernels or self._is_drained.is_set()):
             self._give_up(f"torch {torch.__version__} cannot abort the messages of a pipeline")
+        self._check_not_borrowed(communicator)
         self._why_aborted.setdefault(communicator, why)
         self._aborts.start(communicator, abort, f"{communicator}, because {why}")
         if store := self._stores.get(communicator):
@@ -245,7 +255,14 @@ class Teardown:
         """Abort the process groups that have no `Communicator`."""
         self._groups.gate.wait_until_unused(None)
         for group in self._groups.others():
+            if nccl_ep.has_borrowed(group):
+                self._give_up(IN_NCCL_EP)
             self._aborts.start(group, partial(_abort_group, group), f"group {group.group_desc}")
+
+    def _check_not_borrowed(self, communicator: Communicator) -> None:
+        for group, each in list(self._groups.communicators.items()):
+            if each is communicator and nccl_ep.has_borrowed(group):
+                self._give_up(IN_NCCL_EP)
 
     def _synchronize(self) -> None:
         if torch.cuda.is_initialized():

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
+
+from everstep.trainer.megatron_loop.adapter.dispatchers import expert_ranks, flex_backend
 
 DEEPEP_PEERS: Final = 8
 """DeepEP's NUM_MAX_NVL_PEERS. So many ranks open each other's buffers through CUDA IPC."""
@@ -13,6 +16,8 @@ _FLAGS: Final = {
         ("nccl_ub", "gtp_remat_nccl_ub", "gtp_expert_remat_nccl_ub", "symmetric_ar_type"),
         _REGISTERS,
     ),
+    **dict.fromkeys(("moe_ncclep_zero_copy", "moe_ncclep_use_symm_mem"), _REGISTERS),
+    "moe_megakernel_backend": "has buffers that everstep cannot release",
     "use_sharp": "works only for the first communicator of a process",
     "perform_rl_step": "runs an inference server in each rank",
 }
@@ -24,15 +29,13 @@ def why_not_in_place(args: Namespace) -> str:
         if (value := getattr(args, name, None)) and value != "none":
             flag = "use-nccl-ub" if name == "nccl_ub" else name.replace("_", "-")
             return f"--{flag} {effect}"
-    is_flex = getattr(args, "moe_token_dispatcher_type", None) == "flex"
-    return _why_not_dispatcher(args) if is_flex and args.num_experts else ""
+    return _why_not_dispatcher(vars(args))
 
 
-def _why_not_dispatcher(args: Namespace) -> str:
-    backend = getattr(args, "moe_flex_dispatcher_backend", None) or "deepep"
-    if backend not in ("deepep", "hybridep"):
+def _why_not_dispatcher(flags: Mapping[str, Any]) -> str:
+    backend = flex_backend(flags)
+    if backend not in ("", "deepep", "hybridep", "ncclep"):
         return f"everstep cannot release the buffers of --moe-flex-dispatcher-backend {backend}"
-    tensor = args.expert_tensor_parallel_size or args.tensor_model_parallel_size
-    if backend == "deepep" and tensor * args.expert_model_parallel_size > DEEPEP_PEERS:
+    if backend == "deepep" and expert_ranks(flags) > DEEPEP_PEERS:
         return "DeepEP across nodes waits for a lost rank when it frees its buffers"
     return ""
