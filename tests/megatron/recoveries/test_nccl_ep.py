@@ -3,6 +3,7 @@
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL
+from tests.megatron.support.bridge_jobs import STOCK, run_recipe
 from tests.megatron.support.jobs import check_in_place, kill, run_job
 from tests.megatron.support.spares import check_warm_spare_joined, wait_for_warm_up
 
@@ -58,3 +59,15 @@ def test_a_spare_warms_up_without_nccl_ep(stock, tmp_path):
     job = run(tmp_path, kill(4, "optimizer"), gpus=5, spares=1, patches=[wait_for_warm_up])
     check_in_place(job, stock(FLAGS, ranks=4, **ENGINE), kept=[2])
     check_warm_spare_joined(job)
+
+
+@pytest.mark.chaos
+def test_ranks_of_bridge_get_new_processes(stock, tmp_path):
+    given = """train.train_iters=6 train.global_batch_size=8 model.num_moe_experts=4
+    model.expert_model_parallel_size=2 model.add_bias_linear=False
+    model.moe_token_dispatcher_type='flex'
+    model.moe_flex_dispatcher_backend='ncclep' mixed_precision='bf16_mixed'"""
+    fault = kill(3, "optimizer", heal_at_step=0)
+    job = run_recipe(tmp_path, given, gpus=4, faults=[fault], settings=SAME_SIZE)
+    check_in_place(job, stock(given, ranks=4, **STOCK), kept=[0])
+    assert not job.entries("in_place_failed")

@@ -59,11 +59,12 @@ def test_other_dispatchers_stay():
         ({}, ""),
         ({"moe_ncclep_zero_copy": True}, "--moe-ncclep-zero-copy registers"),
         ({"moe_megakernel_backend": "mok"}, "--moe-megakernel-backend has buffers"),
+        ({"bridge": True}, "Bridge chooses the GPU"),
         ({BACKEND: "deepepv2"}, "deepepv2"),
         ({BACKEND: "deepep"}, "DeepEP across nodes"),
         ({BACKEND: "deepep", RANKS: 8}, ""),
     ],
 )
-def test_only_buffers_that_cannot_be_released_need_new_processes(flags, why):
+def test_which_dispatchers_need_new_processes(flags, why):
     found = why_not_in_place(Namespace(**UNSET | flags))
     assert why in found and bool(found) == bool(why)

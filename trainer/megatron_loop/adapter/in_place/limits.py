@@ -36,6 +36,9 @@ def _why_not_dispatcher(flags: Mapping[str, Any]) -> str:
     backend = flex_backend(flags)
     if backend not in ("", "deepep", "hybridep", "ncclep"):
         return f"everstep cannot release the buffers of --moe-flex-dispatcher-backend {backend}"
+    if backend == "ncclep" and flags.get("bridge"):
+        # It narrows CUDA_VISIBLE_DEVICES, and would then ask a kept process for a hidden GPU.
+        return "Bridge chooses the GPU for NCCL EP before CUDA starts, unlike for alltoall"
     if backend == "deepep" and expert_ranks(flags) > DEEPEP_PEERS:
         return "DeepEP across nodes waits for a lost rank when it frees its buffers"
     return ""
