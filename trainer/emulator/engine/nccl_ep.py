@@ -67,7 +67,7 @@ class _Context:
         routes = with_zeros[_rows(handle, len(received))]
         own = routes.new_empty(self.max_tokens * top_k, *received.shape[1:])
         self._launch(self.backend._make.reduce_scatter(own, [routes], dist.ReduceOp.SUM))
-        return own.unflatten(0, (self.max_tokens, top_k))
+        return own.view(self.max_tokens, top_k, *received.shape[1:])
 
     def _launch(self, operation: Any) -> None:
         self.backend._communicator().launch([operation], asynchronous=False)
