@@ -169,12 +169,18 @@ SMALL_GPT := --num-layers 2 --hidden-size 32 --num-attention-heads 4 --tensor-mo
 	--mock-data --tokenizer-type NullTokenizer --vocab-size 255 --num-workers 0 --eval-iters 0 --eval-interval 100 \
 	--no-gradient-accumulation-fusion
 PRETRAIN_GPT := $(abspath $(wildcard $(MEGATRON_LM)/pretrain_gpt.py))
+MODEL ?= dense
+VERIFIED_dense := $(PRETRAIN_GPT) $(SMALL_GPT)
+VERIFIED_moe := $(VERIFIED_dense) --num-experts 4 --expert-model-parallel-size 2 --expert-tensor-parallel-size 1 \
+	--sequence-parallel --disable-bias-linear --bf16 --moe-aux-loss-coeff 0.01
+VERIFIED_config := tests/gpu/next_megatron/pretrain_without_flags.py
 verify-megatron: $(if $(PRETRAIN_GPT),conda-install engine-install) ## Run everstep verify on emulated GPUs, with the checkout in MEGATRON_LM (needs micromamba)
 	$(if $(PRETRAIN_GPT),,$(error MEGATRON_LM must name a checkout of Megatron-LM, but '$(MEGATRON_LM)' has no pretrain_gpt.py))
+	$(if $(VERIFIED_$(MODEL)),,$(error MODEL must be dense, moe or config, and not '$(MODEL)'))
 	rm -rf runs/$@
 	PATH="$(abspath $(CONDA))/bin:$$PATH" CUDA_DEVICE_MAX_CONNECTIONS=1 $(call path,$(dir $(PRETRAIN_GPT))) \
 		python -m tests.emulator --gpus 4 --transformer-engine -- \
-		python -m everstep verify --nproc-per-node 4 --run-dir runs/$@ $(PRETRAIN_GPT) $(SMALL_GPT)
+		python -m everstep verify --nproc-per-node 4 --run-dir runs/$@ $(VERIFIED_$(MODEL))
 	@! grep -qE '"result":"(skipped|not_verified)"' runs/$@/verify.json \
 		|| { echo "Not every recovery could be verified with this Megatron. The table says why."; exit 1; }
 
@@ -280,7 +286,7 @@ test-conformance: $(STAMP) conda-setup
 
 # The runs of stock Megatron, and the other tests that need its scripts.
 test-stock-megatron: conda-setup
-	$(call conda-pytest) tests/gpu/stock_megatron tests/e2e/scripts/test_dry_runs.py
+	$(call conda-pytest) tests/gpu/stock_megatron tests/gpu/next_megatron tests/e2e/scripts/test_dry_runs.py
 
 test-oldest-megatron: conda-setup
 	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/megatron/scripts/test_any_version.py

@@ -32,7 +32,7 @@ SEPARATE_SUITES = {
     ),
     "e2e/installed": "test-wheel",
     "gpu/conformance": "test-conformance",
-    "gpu/next_megatron": "chaos-next-megatron",
+    "gpu/next_megatron": "test-stock-megatron chaos-next-megatron",
     "gpu/real_nccl": "test-real-nccl",
     "gpu/stock_megatron": "test-stock-megatron",
     "gpu/transformer_engine": "chaos-engine",

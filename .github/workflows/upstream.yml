@@ -21,6 +21,7 @@ jobs:
       fail-fast: false
       matrix:
         ref: ${{ fromJSON(inputs.ref && format('[{0}]', toJSON(inputs.ref)) || '["main", "dev"]') }}
+        model: [dense, moe, config]
     container:
       image: python:3.11-bookworm
       options: --init --shm-size 4g
@@ -41,7 +42,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: make -C everstep verify-megatron MEGATRON_LM=../Megatron-LM
+      - run: make -C everstep verify-megatron MEGATRON_LM=../Megatron-LM MODEL=${{ matrix.model }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
