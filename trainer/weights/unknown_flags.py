@@ -29,6 +29,31 @@ _NO_FLAGS: Final = """
     virtual_pipeline_model_parallel_size world_size
 """
 """What Megatron itself adds to the arguments."""
+_UNRELEASED_DEFAULTS: Final = {
+    **dict.fromkeys(("bind_to_gpu_numa_node", "dsa_compact_indexer_workspace_sharing"), True),
+    **dict.fromkeys(("global_cp_layout", "linear_attention_cp_layout"), "auto"),
+    "attn_res_impl": "fla",
+    "dsa_indexer_precision": "bf16",
+    "fsdp_buffer_count": 2,
+    "gated_attention_proj_granularity": "elementwise",
+    "gdp_backend": "cudnn",
+    "gdp_batch_invariant_block_size": 16,
+    "gdp_checkpoint_every_n_tokens": 192,
+    "gtp_storage_placement": "row_shard",
+    "inference_dynamic_batching_dsa_backend": "triton",
+    "inference_flashinfer_backend": "trtllm",
+    "main_params_rounding": "nearest",
+    "main_params_rounding_seed": 0,
+    "moe_router_qb_bias_space": "score",
+    "moe_router_qb_logit_initial_bound": 16.0,
+    "mtp_loss_type": "cross_entropy",
+    "muon_h_eps": 1e-15,
+    "situ_glu_beta1": 4.0,
+    "situ_glu_beta2": 25.0,
+    "strict_runtime_validation_frequency": "always",
+}
+"""The defaults on NVIDIA's `main` and `dev`, for a checkpoint whose Megatron is not at hand. If one
+is missing here, the export asks for that Megatron."""
 _NOT_OF_MODEL: Final = re.compile(
     r"_.*|(wandb|mlflow|comet|tensorboard|log(?!_n_)|profile|save|ckpt|checkpoint|exit|eval|lr"
     r"|data|dataset|dataloader|tokenizer)_.+|.+_(dir|directory|workers|timeout|port|url|lr)"
@@ -58,6 +83,9 @@ def unknown_flags(checkpoint: Path) -> UnknownFlags:
     ):
         defaults = FlagDefaults(files)
         verdicts |= {name: defaults.is_default(name, arguments) for name in names}
+    for name in verdicts.keys() & _UNRELEASED_DEFAULTS:
+        if verdicts[name] is None and arguments[name] == _UNRELEASED_DEFAULTS[name]:
+            verdicts[name] = True
     flags = {name: f"--{name.replace('_', '-')}" for name in verdicts}
     return UnknownFlags(
         chosen={flags[it]: arguments[it] for it in verdicts if not verdicts[it]},

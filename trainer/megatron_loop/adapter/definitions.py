@@ -10,9 +10,11 @@ import inspect
 import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache, lru_cache
 from itertools import takewhile
 from pathlib import Path
+from pkgutil import resolve_name
 from types import FunctionType, ModuleType
 from typing import Final
 
@@ -42,14 +44,26 @@ def importers_of(owner: object, attribute: str) -> list[Place]:
         return []
     function = getattr(owner, attribute)
     namesakes = _places_by_name(len(sys.modules)).get(getattr(function, "__name__", ""), ())
+    is_defined_here = getattr(function, "__module__", None) == owner.__name__
+    is_bridges = is_defined_here and owner.__name__.startswith(BRIDGE)
     return [
         (module, name)
         for module, name in namesakes
-        if vars(module).get(name) is function and _is_akin(module.__name__, owner.__name__)
+        if vars(module).get(name) is function
+        and (is_bridges or _is_akin(module.__name__, owner.__name__))
     ]
 
 
-def module_defining(name: str, expected: str) -> str:
+@cache
+def moved_to(module: str, name: str) -> str:
+    """Return the module that defines a function or class which `module` lacks, or ""."""
+    with suppress(Exception):  # The module may be gone too.
+        resolve_name(f"{module}:{name}")
+        return ""
+    return _module_defining(name, module)
+
+
+def _module_defining(name: str, expected: str) -> str:
     """Return the module nearest to `expected` that defines `name`, or "" if none is."""
     found = [
         module.__name__
@@ -75,7 +89,7 @@ def _as_defined(function: object) -> object:
 
 
 def _is_akin(module: str, other: str) -> bool:
-    """Return whether both modules are Megatron's. Bridge's are hooked where Bridge calls them."""
+    """Return whether both modules are Megatron's. What Bridge imports is hooked only there."""
     if module.startswith(BRIDGE) or other.startswith(BRIDGE):
         return module == other
     return module.startswith("megatron.") and other.startswith("megatron.")

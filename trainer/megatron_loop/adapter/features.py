@@ -6,6 +6,7 @@ runs without hooks.
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from collections.abc import Container, Iterable
 from pathlib import Path
@@ -159,12 +160,19 @@ def why_no_hooks() -> str:
     """Return why everstep cannot follow the script's steps, or "". Ask as it calls `pretrain`."""
     needed = (feature for feature in in_order() if not feature.without)
     flags = library.parsed_flags()
-    if manager := getattr(flags, "custom_manager_class", None):
+    if manager := getattr(flags, "custom_manager_class", None) or _installed_manager():
         return (
             f"{manager} saves and loads its checkpoints, which everstep can neither find nor "
-            "choose; leave out --custom-manager-class"
+            "choose; use Megatron's default checkpoint manager"
         )
     return _why_off(needed, flags=flags) or order.why_not_followed()
+
+
+def _installed_manager() -> str:
+    """Name the class of the script's that it has passed to `set_checkpoint_manager`, if any."""
+    managers = sys.modules.get("megatron.training.checkpoint_manager")
+    kind = type(getattr(managers, "_checkpoint_manager", None))
+    return "" if kind.__module__.startswith(("megatron.", "builtins")) else kind.__name__
 
 
 def why_no_snapshots(flags: Namespace, *, has_fsdp: bool) -> str:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import sys
 from argparse import Namespace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
+from everstep.trainer.megatron_loop.adapter import definitions
 from everstep.trainer.megatron_loop.adapter.container import View
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -85,7 +86,7 @@ class Library:
         """Return Megatron's `args` itself, in which a script or a fork may keep its own values."""
         from megatron.training import get_args
 
-        args: Namespace = get_args() or MadeFlags.args
+        args: Namespace = get_args() or cast(Namespace, MadeFlags.args)
         return args
 
     def training_settings(self) -> list[Any]:
@@ -137,7 +138,8 @@ class Library:
 
 def _of_async_saves(name: str) -> Any:
     """Return a function, or None. Only the jobs with --async-save require that it exists."""
-    return getattr(sys.modules.get("megatron.training.async_utils"), name, None)
+    module = "megatron.training.async_utils"
+    return getattr(sys.modules.get(definitions.moved_to(module, name) or module), name, None)
 
 
 _current = Library()

@@ -71,7 +71,8 @@ class Name(NamedTuple):
 
     def moved_to(self) -> str:
         """Return the module that defines the name if the declared one lacks it, or ""."""
-        return _moved_to(self.module, self.path.partition(".")[0]) if self.may_have_moved else ""
+        outermost = self.path.partition(".")[0]
+        return definitions.moved_to(self.module, outermost) if self.may_have_moved else ""
 
     def home(self) -> Place:
         """Return where Megatron defines the function."""
@@ -168,14 +169,6 @@ def _missing(name: Name) -> str:
     if all(p.endswith("?") for p in name.parameters):
         return ""
     return _missing_parameter(name, _signature(owner, attribute), spelled)
-
-
-@cache
-def _moved_to(module: str, name: str) -> str:
-    with suppress(Exception):
-        resolve_name(f"{module}:{name}")
-        return ""
-    return definitions.module_defining(name, module)
 
 
 def _missing_parameter(name: Name, signature: inspect.Signature, spelled: str) -> str:

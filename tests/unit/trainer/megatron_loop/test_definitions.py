@@ -20,7 +20,8 @@ def define(monkeypatch):
     fresh = {"_installed": set(), "_patches": {}, "_attached": {}, "_replaced": ExitStack()}
     for name, value in (fresh | {"_known": []}).items():
         monkeypatch.setattr(hooks, name, value)
-    for owner, name in (names, "_missing"), (names, "_moved_to"), (definitions, "_places_by_name"):
+    cached = (names, "_missing"), (definitions, "moved_to"), (definitions, "_places_by_name")
+    for owner, name in cached:
         monkeypatch.setattr(owner, name, cache(getattr(owner, name).__wrapped__))
     for name in [name for name in sys.modules if name.startswith("megatron")]:
         monkeypatch.delitem(sys.modules, name)
@@ -73,6 +74,14 @@ def test_a_hook_is_around_a_scripts_wrapper_that_the_loop_imports_late(define):
     hooks.follow_script()
     assert loop.run() == "hook(own(saved))"
     assert hooks.is_changed_by_script(f"{SAVING}:save")
+
+
+def test_bridges_other_loop_passes_the_hooks_of_what_it_imports_from_the_first(define):
+    define("megatron.bridge")
+    define("megatron.bridge.train", "def save(): return 'saved'")
+    other = define("megatron.bridge.other", "from megatron.bridge.train import save")
+    hook("megatron.bridge.train:save")
+    assert other.save() == "hook(saved)"
 
 
 def test_two_equally_near_namesakes_are_no_substitute(define):

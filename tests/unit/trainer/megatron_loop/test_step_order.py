@@ -62,6 +62,9 @@ def test_a_loop_may_try_a_step_again():
     assert order.unended_before(3) is None
 
 
-def test_a_loop_that_logs_a_step_but_has_never_called_train_step_is_refused():
+def test_a_loop_that_updates_but_has_never_called_train_step_is_refused():
+    order = StepOrder(pytest.fail)
+    order.log(0)
+    order.has_updated = True
     with pytest.raises(Bypassed, match="without calling Megatron's train_step"):
-        StepOrder(pytest.fail).log(0)
+        order.log(1)

@@ -128,3 +128,9 @@ def test_a_damaged_copy_of_the_code_is_passed_over(tmp_path, checkout):
     Path("saved/run").mkdir()
     Path("saved/run/code.zip").write_text("damaged")
     assert not unknown_flags(folder).chosen
+
+
+@pytest.mark.parametrize(("tokens", "chosen"), [(192, 0), (64, 1)])
+def test_a_default_of_megatrons_main_counts_without_its_code(tmp_path, tokens, chosen):
+    found = unknown_flags(saved(tmp_path, gdp_checkpoint_every_n_tokens=tokens))
+    assert len(found.chosen) == chosen

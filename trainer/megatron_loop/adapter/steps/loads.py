@@ -114,10 +114,11 @@ class MegatronLoads:
     def load(self, call: Call) -> Any:
         """Load the plan's state in place of the job's checkpoint, but not of a teacher's."""
         given = call.arguments
-        is_own = given.get("optimizer") is not None or (
-            library.current().arguments().skip_train and not self._has_loaded
-        )
-        if not (is_own and self._is_starting):
+        args = library.current().arguments()
+        is_own = given.get("optimizer") is not None or (args.skip_train and not self._has_loaded)
+        # Up to 0.20, RL loads its reference model in `train`, and then the job's weights again.
+        is_of_rl = self._restore is None and getattr(args, "perform_rl_step", False)
+        if not (is_of_rl or (is_own and self._is_starting)):
             return call()
         self._has_loaded = True
         if self._restore is None:

@@ -421,6 +421,7 @@ class MegatronLoop(TrainingLoop):
 
     def advance_schedule(self, call: Call) -> Any:
         """Notice a loop that passes no other hook at all, by its first update."""
+        self._order.has_updated = self._has_begun
         if not self._order.has_stepped and _is_in_step_of_loop():
             raise Bypassed("has taken a step", "train_step")
         return call()

@@ -82,7 +82,8 @@ class StepOrder:
         self._begun: int | None = None
         self._logged = self._ended = -1
         self._has_passes = False
-        self.has_stepped = False
+        self.has_stepped = self.has_updated = False
+        """Whether `train_step` has been called, and whether the learning rate has advanced."""
 
     def unended_before(self, step: int) -> int | None:
         """Return the earlier step that the loop has left without ending it, if there is one."""
@@ -106,7 +107,8 @@ class StepOrder:
 
     def log(self, step: int) -> bool:
         """Note that a step is logged, and return whether that is the first time."""
-        if not self.has_stepped:
+        # RL may log steps that only generate.
+        if self.has_updated and not self.has_stepped:
             raise Bypassed("has taken a step", "train_step")
         is_first = step != self._logged
         self._logged = step
