@@ -78,8 +78,8 @@ def start(monkeypatch):
     monkeypatch.setattr(snapshot_schedule, "Snapshots", WithoutGpu)
     for name in "NetworkNote", "around":
         monkeypatch.setattr(snapshot_schedule, name, Mock())
-    monkeypatch.setattr(snapshots, "stream_for", Mock())
-    monkeypatch.setattr(snapshots, "torch", Mock())
+    for name in "stream_for", "torch", "use_gpu":
+        monkeypatch.setattr(snapshots, name, Mock())
     monkeypatch.setattr(pinned_buffers, "OF_PROCESS", buffers := pinned_buffers.Buffers())
     buffers.pause_pinning = buffers.resume_pinning = Mock()
     with ExitStack() as resources:

@@ -9,6 +9,11 @@ from everstep.trainer.megatron_loop.adapter.steps import skips
 FROM_ZERO = "if iteration in args.iterations_to_skip:\n    skip()\n"
 
 
+@pytest.fixture(autouse=True)
+def with_dummy_train_step(monkeypatch):
+    monkeypatch.setattr(skips.Name, "missing", lambda _: "")
+
+
 @pytest.mark.parametrize(
     ("source", "first"),
     [

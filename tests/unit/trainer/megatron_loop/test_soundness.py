@@ -18,10 +18,10 @@ from everstep.trainer.megatron_loop.votes.votes import Votes
 
 @pytest.fixture
 def gpu_is_done(monkeypatch):
-    done, stream = threading.Event(), Mock()
-    stream.record_event().query = done.is_set
+    done = threading.Event()
+    monkeypatch.setattr(soundness, "use_gpu", Mock())
     monkeypatch.setattr(soundness, "torch", Mock())
-    monkeypatch.setattr(soundness, "current_stream", lambda: stream)
+    monkeypatch.setattr(soundness, "marker", lambda: Mock(synchronize=done.wait))
     return done
 
 
