@@ -32,6 +32,7 @@ OTHER_NAMES = {
     "logits_load_dir": "logits_load_directory",
     "logits_save_dir": "logits_save_directory",
     "moe_n_hash_layers": "moe_num_hash_layers",
+    "moe_ncclep_use_symm_mem": "moe_ncclep_zero_copy",
     "moe_use_legacy_grouped_gemm": None,
     "offload_optimizer_states": None,
     "use_custom_fsdp": None,

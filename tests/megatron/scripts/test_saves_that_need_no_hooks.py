@@ -8,7 +8,7 @@ from tests.megatron.support.plain_script import SCRIPT
 
 FLAGS = *TINY, "--train-iters 100000 --save saved --load saved --save-interval 10"
 REFUSES_EXCLUSIVE_FILES = """
-import errno, os, sys
+import errno, os, pathlib, sys
 
 has_hooks = "everstep.trainer.megatron_loop.rank.rank" in sys.modules
 starts = pathlib.Path("plain starts of rank " + os.environ["RANK"])
