@@ -29,7 +29,7 @@ class Operator(NamedTuple):
 
 
 SYNCHRONIZE = Operator("synchronize")
-"""The host waits for the GPU: for a stream, an event, a value or a blocking copy."""
+"""The host waits for a stream, a value or a blocking copy, or the training waits for an event."""
 
 
 # Steps launch the same operators again and again, so their traces can share them.

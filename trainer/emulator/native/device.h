@@ -87,7 +87,8 @@ struct DeviceGuard : c10::impl::DeviceGuardImplInterface {
     return !event || query(Clock(static_cast<Event*>(event)->clock));
   }
   void synchronizeEvent(void* event) const override {
-    if (event) synchronize(Clock(static_cast<Event*>(event)->clock));
+    if (event)
+      synchronize(Clock(static_cast<Event*>(event)->clock), /*is_traced=*/is_training_thread());
   }
   double elapsedTime(void* start, void* end, c10::DeviceIndex) const override {
     return static_cast<Event*>(end)->milliseconds - static_cast<Event*>(start)->milliseconds;

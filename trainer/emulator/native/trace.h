@@ -2,8 +2,11 @@
 #pragma once
 
 #include <ATen/core/Tensor.h>
+#include <pthread.h>
+#include <unistd.h>
 
 #include <atomic>
+#include <string_view>
 
 #include "process.h"
 
@@ -25,6 +28,13 @@ inline void trace_access(int64_t stream, int64_t tick, const std::string& operat
   if (!trace.is_on) return;
   add_to_trace(c10::str(stream < kMostDevices ? 0 : stream, '\t', tick, '\t', operation, '\t',
                         writes ? "writes" : "reads", '\t', tensor.scalar_type(), tensor.sizes()));
+}
+
+// Whether this is the main thread or one of autograd's. Another may sleep on an event at no cost.
+inline bool is_training_thread() {
+  char name[16] = "";
+  pthread_getname_np(pthread_self(), name, sizeof name);
+  return gettid() == getpid() || std::string_view(name).rfind("pt_autograd", 0) == 0;
 }
 
 inline void trace_synchronization() {
