@@ -83,4 +83,6 @@ if __name__ == "__main__":
     dist.init_process_group("nccl")
     dist.all_reduce(value := torch.ones(1, device="cuda"))
     assert value.item() == 2
-    dist.destroy_process_group()
+    # The stubs' kernels send nothing through NCCL's sockets, and a destroy would wait for that.
+    dist.barrier()
+    os._exit(0)
