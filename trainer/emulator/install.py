@@ -75,7 +75,8 @@ def _count_gpus(gpu_count: Any) -> None:
         visible = os.environ.get("CUDA_VISIBLE_DEVICES")
         return present if visible is None else min(present, len(visible.replace(",", " ").split()))
 
-    if gpu_count.count_accelerators.__module__ == gpu_count.__name__:
+    # Shared GPUs have their own count.
+    if not getattr(gpu_count.count_accelerators, "__module__", "").endswith(".sharing"):
         gpu_count.count_accelerators = count_accelerators
 
 
