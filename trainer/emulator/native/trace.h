@@ -30,7 +30,7 @@ inline void trace_access(int64_t stream, int64_t tick, const std::string& operat
                         writes ? "writes" : "reads", '\t', tensor.scalar_type(), tensor.sizes()));
 }
 
-// Whether this is the main thread or one of autograd's. Another may sleep on an event at no cost.
+// Whether this is the main thread or one of autograd's. Only their waits for events are traced.
 inline bool is_training_thread() {
   char name[16] = "";
   pthread_getname_np(pthread_self(), name, sizeof name);

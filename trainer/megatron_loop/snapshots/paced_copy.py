@@ -28,6 +28,8 @@ def copy_pieces(
     """Launch the copies on the current stream, and return the `marker` behind the last.
 
     Once training `is_awaited`, it has no copies of its own, and the rest is launched at once.
+    Training still waits for the piece that this thread is asleep on. That is short, unless the host
+    is a whole step ahead, so that the GPU has yet to finish the update that is being copied.
     """
     stream = current_stream()
     in_flight = deque[torch.cuda.Event]()
