@@ -58,7 +58,8 @@ def test_gpu_check_finds_that_ranks_recover_in_place(tmp_path):
     run("everstep", "gpu-check", "--cpu", "--only", "in place", "--output", output)
     assert {row["verdict"] for row in json.loads(output.read_text())["rows"]} == {
         "holds",
-        "measured",
+        "not a measurement",
+        "not tried",  # A blocked launch needs real NCCL, and fewer connections need six GPUs.
     }
 
 
