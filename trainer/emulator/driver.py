@@ -52,6 +52,10 @@ class StreamBase(_C.Stream):
             return super().__new__(cls, **existing)
         return super().__new__(cls, _C.device("cuda", library.get_device()))
 
+    @staticmethod
+    def priority_range() -> tuple[int, int]:
+        return 0, -3
+
     def query(self) -> bool:
         check_gil("Stream.query")
         return super().query()
@@ -173,7 +177,9 @@ def sleep(cycles: int) -> None:
 def memory_stats(_device: int) -> dict[str, object]:
     allocated = {"current": library.allocated_bytes(), "peak": library.peak_bytes()}
     reserved = dict.fromkeys(("current", "peak"), library.reserved_bytes())
-    return {"allocated_bytes": {"all": allocated}, "reserved_bytes": {"all": reserved}}
+    # Megatron logs the number of blocks, which the emulator does not count.
+    stats = {"allocated_bytes": allocated, "reserved_bytes": reserved, "allocation": {"current": 0}}
+    return {name: {"all": values} for name, values in stats.items()}
 
 
 def host_register(address: int, size: int, _flags: int) -> CudaError:
