@@ -13,7 +13,7 @@ timeout setting:
 
 Progress deadlines are learned from the worker's finished spans (see `health.policy`). A span in or
 right after a recovery discards what was learned, because the batch split or the layout may have
-changed. Waiting for data has a fixed deadline instead.
+changed. Waiting for data has a fixed deadline instead, except where a loader may have to seek.
 
 A waiting worker is never blamed, because another worker is blocking it, perhaps on another node. If
 all workers of a node wait too long, the node cannot know the cause. It reports `stalled`, and the
@@ -156,20 +156,28 @@ class _Worker:
         if current.activity is Activity.AWAITING_STEP:
             # A limit learned from evaluations and saves would delay the report of every hang.
             return Deadline(settings.progress_floor_seconds, "health.progress_floor_seconds")
-        if current.activity is Activity.DATA:
-            # It is never learned, as a data set may be fast for days and then open a new shard.
-            deadline = Deadline(settings.data_timeout_seconds, "health.data_timeout_seconds")
-            is_late = taken_seconds > deadline.seconds + settings.progress_floor_seconds
-            return deadline if is_late else None
         known = () if current.cold else self.spans.get(current.activity, ())
         # An activity has several spans in a step, and a short first one does not predict the rest.
         durations = [seconds(span) for span in known if span.step != current.step]
         deadline = progress_deadline(settings, durations)
+        if current.activity is Activity.DATA:
+            # It is never learned, as a data set may be fast for days and then open a new shard.
+            if taken_seconds <= settings.data_timeout_seconds + settings.progress_floor_seconds:
+                return None
+            if not current.cold or deadline.seconds < settings.data_timeout_seconds:
+                deadline = Deadline(settings.data_timeout_seconds, "health.data_timeout_seconds")
         if deadline.seconds < patience:
-            if patience == settings.heartbeat_timeout_seconds:
-                return Deadline(patience, "health.heartbeat_timeout_seconds")
-            return Deadline(patience, "--distributed-timeout-minutes, outside a steady step")
+            return Deadline(patience, self._basis_of(patience, settings))
         return deadline if taken_seconds > deadline.seconds else None
+
+    def _basis_of(self, patience: float, settings: LivenessSettings) -> str:
+        assert self.newest is not None
+        if patience == settings.heartbeat_timeout_seconds:
+            return "health.heartbeat_timeout_seconds"
+        timeout = max(self.newest.timeout_seconds, self.newest.longest_timeout_seconds)
+        if timeout and patience > max(timeout, settings.progress_initial_seconds):
+            return "raised after earlier hangs"
+        return "--distributed-timeout-minutes, outside a steady step"
 
 
 class Liveness:

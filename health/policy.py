@@ -78,6 +78,17 @@ class Deadline:
     basis: str
 
 
+def patience_after_hangs(settings: LivenessSettings, step: int, hung: Collection[int]) -> float:
+    """Return the least time for any wait in `step`, after plans were ended in the steps `hung`.
+
+    A wait that outlasts its deadline twice may only be long, and torchrun would sit it out. So from
+    the third attempt on, each has four times the patience, until the job has got past that step.
+    """
+    # A rank may have been one step ahead of what it had reported.
+    hangs = sum(step <= each + 1 for each in hung)
+    return settings.progress_initial_seconds * 4.0 ** min(hangs - 1, 10) if hangs > 1 else 0.0
+
+
 def progress_deadline(settings: LivenessSettings, durations: Collection[float]) -> Deadline:
     """Return an activity's deadline from its recent `durations`, in seconds and in any order.
 

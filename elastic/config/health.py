@@ -76,7 +76,8 @@ class HealthConfig(Settings):
     a collective still ends at its own timeout (docs/recovery.md)."""
     data_timeout_seconds: Seconds = 600.0
     """Seconds that a rank may wait for its data loader. It is killed after this time plus
-    health.progress_floor_seconds, unless a file system hangs (docs/recovery.md)."""
+    health.progress_floor_seconds, unless a file system hangs. The first two steps after a start,
+    and evaluations, get at least health.progress_initial_seconds (docs/recovery.md)."""
     spawn_attempts: int = Field(default=3, ge=1, le=1000)
     """Number of consecutive worker processes that may fail to start on a GPU before the job stops
     waiting for it. The GPU is then tried again after pauses that double from 2 s to 10 minutes."""

@@ -145,6 +145,8 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     rendezvous: dict[int, str] = msgspec.field(default_factory=dict)
     """The host:port of the rendezvous store of each node that has ranks, if these may stay. They
     compare there what they have launched in each communicator."""
+    hung_steps: tuple[int, ...] = ()
+    """The step of each earlier plan that was ended as hung, unless the job has got past it."""
     rollbacks: tuple[RollbackEntry, ...] = ()
     """The job's recent rollbacks and skipped batches, oldest first."""
     abandoned: int = 0

@@ -447,12 +447,16 @@ class FailurePolicy:
         return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
 
     def annotate_plan(self, plan: Plan) -> Plan:
-        """Tell the ranks of `plan` which features they must not use, and which copies to read."""
+        """Tell the ranks of `plan` what the earlier failures mean for them."""
         error = self.evidence.first
         before = self._job.plan.megatron if self._job.plan else None
         switches = bool(error and error.is_in_load and before and not before.reads_other_copies)
         banned = self.banned_features()
-        megatron_part = replace(plan.megatron, banned_features=banned, reads_other_copies=switches)
+        hangs = (it.step for it in self.record.attempts if it.error.kind is ErrorKind.HANG)
+        hung = tuple(step for step in hangs if step >= plan.resume_step)
+        megatron_part = replace(
+            plan.megatron, banned_features=banned, reads_other_copies=switches, hung_steps=hung
+        )
         return replace(plan, megatron=megatron_part)
 
     def ban(self, ban: Ban) -> None:

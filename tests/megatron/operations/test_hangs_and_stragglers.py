@@ -1,5 +1,6 @@
 """A rank that hangs or is slow is named, and no other one."""
 
+import os
 import subprocess
 import time
 from functools import partial
@@ -121,27 +122,28 @@ def test_a_rank_without_heartbeats_is_named(stock, tmp_path):
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
 
-def delay_a_read(seconds):
-    """A patch: the loader of rank 1 takes so long for a microbatch of step 4, the first time."""
+def delay_a_read(seconds, rank=1, *, in_each_process=False):
+    """A patch: the loader of a rank takes so long for a microbatch of step 4, the first time."""
     from pathlib import Path
 
     from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 
     install = RankMonitor.attach
 
-    def install_over_a_slow_loader(watch):
+    def install_over_a_slow_loader(watch, *arguments):
         from megatron.core.rerun_state_machine import RerunDataIterator
 
         read = RerunDataIterator.__next__
 
         def slow_read(iterator):
-            if (watch._assignment.rank, watch.step) == (1, 4) and not Path("was-slow").exists():
-                Path("was-slow").touch()
+            mark = Path(f"was-slow-{os.getpid() * in_each_process}")
+            if (watch._assignment.rank, watch.step) == (rank, 4) and not mark.exists():
+                mark.touch()
                 time.sleep(seconds)
             return read(iterator)
 
         RerunDataIterator.__next__ = slow_read
-        install(watch)
+        install(watch, *arguments)
 
     RankMonitor.attach = install_over_a_slow_loader
 
@@ -155,6 +157,16 @@ def test_a_data_loader_has_a_deadline_of_its_own(stock, tmp_path, seconds, failu
     assert not job.entries("stalled")
     assert blamed(job) == failures
     check_same_bits(job, stock(*FLAGS, ranks=2))
+
+
+@pytest.mark.chaos
+def test_a_read_that_always_outlasts_its_deadline_is_sat_out_in_the_third_attempt(stock, tmp_path):
+    settings = (*IMPATIENT, "health.data_timeout_seconds=1", "health.progress_initial_seconds=10")
+    patch = partial(delay_a_read, 20, rank=0, in_each_process=True)
+    job = run_job(tmp_path, *FLAGS, gpus=1, settings=settings, patches=[patch])
+
+    assert blamed(job) == [("node0/0", "hang")] * 2
+    check_same_bits(job, stock(*FLAGS, ranks=1))
 
 
 @pytest.mark.chaos

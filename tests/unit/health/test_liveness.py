@@ -15,7 +15,7 @@ from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal
 from everstep.health.events import DeviceId
 from everstep.health.heartbeat import RECENT_SPANS, Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness, Stalled
-from everstep.health.policy import Deadline, look_seconds
+from everstep.health.policy import Deadline, look_seconds, patience_after_hangs
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100)
 SETTINGS = HealthConfig(
@@ -351,6 +351,27 @@ def test_user_code_has_its_own_deadline_however_fast_it_was_before(activity, lim
     assert liveness.stalled() is None
     [signal] = asked(liveness, heartbeat(activity=activity, own=limit + 11))
     assert signal.deadline.seconds == limit and signal.deadline.basis.endswith("_timeout_seconds")
+
+
+@pytest.mark.parametrize(("cold", "patience", "limit"), [(True, 0, 3600), (False, 14400, 14400)])
+def test_a_loader_that_may_seek_or_has_hung_before_gets_longer(cold, patience, limit):
+    liveness = Liveness(HealthConfig(), 0.0)
+    liveness.started(FIRST, 1, 0.0)
+    reading = heartbeat(activity=Activity.DATA, own=limit, cold=cold)
+    assert asked(liveness, replace(reading, patience_seconds=patience)) == []
+    reading = heartbeat(activity=Activity.DATA, own=limit + 1, cold=cold)
+    [signal] = asked(liveness, replace(reading, patience_seconds=patience))
+    assert signal.deadline.seconds == limit
+
+
+def test_patience_grows_from_the_third_attempt_until_the_hung_step_is_passed():
+    assert [patience_after_hangs(SETTINGS, 5, [7] * hangs) for hangs in range(4)] == [
+        0,
+        0,
+        240,
+        960,
+    ]
+    assert patience_after_hangs(SETTINGS, 9, [7, 7]) == 0
 
 
 def test_a_short_span_does_not_set_the_deadline_of_the_rest_of_its_step():

@@ -4,7 +4,7 @@ everstep cannot see when Megatron waits for other ranks. A rank therefore report
 waiting, so that no agent kills it for being slow. Reading a microbatch counts as progress. If no
 rank progresses within a timeout learned from earlier steps, the controller finds the hung rank from
 the ranks' stack traces. The exception is time in the data loader, which counts against the rank
-itself and is limited by health.data_timeout_seconds.
+itself and is limited by health.data_timeout_seconds, except in the first steps and in evaluations.
 
 Outside `train_step`, a script may do anything at any interval, so earlier steps predict nothing.
 There it gets at least the timeout of Megatron's process groups, as it does under torchrun. So does
@@ -47,7 +47,7 @@ from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.error_causes import ErrorCause
 from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import UNLIMITED_SECONDS, Activity, ActivityLog, Heartbeat
-from everstep.health.policy import progress_deadline
+from everstep.health.policy import patience_after_hangs, progress_deadline
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.steps.attention import time_attention
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
@@ -148,7 +148,10 @@ class RankLog(ActivityLog):
         )
         if since is None:
             return beat
-        reading = replace(beat.current, activity=Activity.DATA, own_seconds=max(0.0, now - since))
+        # A stream may reach its place by reading past all the samples that the run has used.
+        may_seek = beat.current.cold or beat.current.activity is Activity.VALIDATION
+        seconds = max(0.0, now - since)
+        reading = replace(beat.current, activity=Activity.DATA, own_seconds=seconds, cold=may_seek)
         return structs.replace(beat, current=reading, waiting_seconds=None)
 
 
@@ -343,13 +346,17 @@ class RankMonitor:
 
     def _patience(self) -> float:
         """Return the time that the rank's current work may take, whatever earlier steps took."""
-        if self.is_after_training and self._activity not in _IDLE:
+        if self._activity in _IDLE:
+            return 0.0
+        if self.is_after_training:
             return UNLIMITED_SECONDS
-        seconds = max(self.megatrons_timeout, self._locator.timer.longest_timeout)
+        health = self._assignment.spec.health
+        least = patience_after_hangs(health, self.step, self._assignment.megatron.hung_steps)
+        seconds = max(least, self.megatrons_timeout, self._locator.timer.longest_timeout)
         if self._activity is Activity.SAVING:
-            return max(seconds, self._assignment.spec.health.progress_initial_seconds)
+            return max(seconds, health.progress_initial_seconds)
         is_steady = self._in_step_since and self._locator.host_worked_at < self._log.waits_since
-        return 0.0 if self._activity in _IDLE or is_steady else seconds
+        return least if is_steady else seconds
 
     def _report_patience(self) -> None:
         """Report a change at once, as a write that stalls with the GIL stops the heartbeats."""

@@ -36,6 +36,15 @@ def test_all_time_is_a_wait_but_that_for_the_data_loader(log):
     assert log.heartbeat(log.waits_since).waiting_seconds == 0
 
 
+def test_only_the_first_steps_and_evaluations_may_seek(log):
+    def may_seek(activity, cold):
+        log.begin(activity, 7, log.waits_since, generation=1, cold=cold)
+        return log.read(lambda: log.heartbeat(log.reads_since)).current.cold
+
+    assert may_seek(Activity.COMPUTING, cold=True) and may_seek(Activity.VALIDATION, cold=False)
+    assert not may_seek(Activity.COMPUTING, cold=False)
+
+
 def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
     stand_in = StandIn(1.0, patience=120.0)
     stand_in.heard(log.heartbeat(log.waits_since + 3), 10.0)
