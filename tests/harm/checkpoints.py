@@ -9,7 +9,6 @@ import os
 import re
 import zipfile
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -119,7 +118,12 @@ class SaveFolder:
         self._read_trackers()
         self._compare()
         self._add_complete()
-        goes_back = partial(self._journal.goes_back, may_start_over=flags.may_start_over)
+
+        def goes_back(iteration, since):
+            if flags.upcycles and iteration == 1:
+                return True
+            return self._journal.goes_back(iteration, since, may_start_over=flags.may_start_over)
+
         for tracker, old, new in self._moves_back:
             # A recovery repeats the non-persistent save of the very iteration that it returns to.
             before = old.iteration if self._is_persistent else old.iteration + 1

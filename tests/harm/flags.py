@@ -27,6 +27,11 @@ class Flags:
         )
         return bool(fine_tunes) or self.text("load") != self.text("save")
 
+    @property
+    def upcycles(self):
+        """Whether Megatron saves an iteration 1 without an optimizer, and then trains from 0."""
+        return "--moe-use-upcycling" in self._line.split()
+
     def let_go(self, iteration, saved):
         """Whether retention may delete a checkpoint. `saved` is as from `Journal.checkpoints`."""
         replaced = saved.get(iteration, [])

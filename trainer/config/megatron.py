@@ -31,10 +31,9 @@ class LoadConfig(Settings):
     step: int | None = Field(default=None, ge=0, le=10**9)
     """The script's `--ckpt-step`."""
     finetune: bool = False
-    """Whether the script loads only the weights, as with `--finetune`."""
+    """Whether the script loads only the weights, as with `--finetune` or `--moe-use-upcycling`."""
     iteration: int | None = Field(default=None, ge=0, le=10**9)
-    """Iteration at which training starts regardless of the loaded checkpoint. It is the script's
-    `--override-ckpt-iteration`, or 1 with `--moe-use-upcycling`."""
+    """The script's `--override-ckpt-iteration`."""
     pretrained: Text | None = None
     """The script's `--pretrained-checkpoint`, as an absolute path."""
     resets: tuple[Text, ...] = Field(default=(), max_length=100)

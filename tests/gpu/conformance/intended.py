@@ -191,7 +191,8 @@ def finished_runs_stay(it):
 
 def newer_state_moves_aside(it):
     """**Going back overwrites nothing.** Newer checkpoints move to `everstep/skipped` in
-    `--save`, and W&B gets [a new run](monitoring.md#tensorboard-and-wb) in the same group."""
+    `--save`, and W&B gets [a new run](monitoring.md#tensorboard-and-wb) in the same group. The
+    checkpoint that `--moe-use-upcycling` saves before training moves there too."""
     if not any(start.may_go_back for start in it.history):
         return False
     if "everstep/skipped" in str(it.name):

@@ -283,13 +283,12 @@ def _load(args: Namespace) -> dict[str, Any]:
     if args.non_persistent_ckpt_type == "global":
         inside = args.load and f"{args.load}/non_persistent"
         non_persistent = args.non_persistent_global_ckpt_dir or inside
-    iteration = 1 if args.moe_use_upcycling else getattr(args, "override_ckpt_iteration", None)
     found = {
         "folder": absolute_path(args.load),
         "non_persistent": absolute_path(non_persistent),
         "step": args.ckpt_step or None,
-        "finetune": args.finetune or None,
-        "iteration": iteration,
+        "finetune": args.finetune or args.moe_use_upcycling or None,
+        "iteration": getattr(args, "override_ckpt_iteration", None),
         "pretrained": absolute_path(args.pretrained_checkpoint),
         "resets": checkpoint_flags.given(checkpoint_flags.Treatment.RESETS, vars(args)) or None,
     }

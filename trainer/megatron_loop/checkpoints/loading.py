@@ -155,13 +155,19 @@ def check_load(assignment: RankContext, iteration: int) -> None:
 
 
 def move_skipped(
-    assignment: RankContext, iteration: int, in_full: tuple[bool, bool] = (False, False)
+    assignment: RankContext,
+    iteration: int,
+    in_full: tuple[bool, bool] = (False, False),
+    *,
+    has_saved: bool = False,
 ) -> None:
     """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
 
     A job that can load nothing thus leaves them where they are. No rank can save a later iteration
     before rank 0 is done with this. It also records the skipped iterations, and the load, in
     which a replica reads its weights and its optimizer's state `in_full` or not.
+
+    If the script `has_saved` in its setup, as upcycling does, that is no state to resume from.
     """
     plan = assignment.plan
     config = assignment.config
@@ -191,6 +197,11 @@ def move_skipped(
         _keep_base(assignment)
     skips = _skips_of_rollbacks(assignment)
     record = partial(roll_back, save, abandoned, skips, plan.generation)
+    if has_saved and not iteration and not load.has_base_in(save):
+        for folder in _in_save(assignment, partial(set_aside, save, 0)):
+            say(
+                f"The script has saved before its first iteration. That checkpoint is now {folder}."
+            )
     for folder in _in_save(assignment, record) + _move_newer(assignment, iteration):
         say(
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "

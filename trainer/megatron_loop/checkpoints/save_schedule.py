@@ -30,6 +30,7 @@ UNSAVED: Final = "unsaved iterations"
 """The key of `RankSaver.unsaved` among a snapshot's values."""
 BEING_SAVED: Final = "step being saved"
 """The key of the step whose asynchronous save was under way when a snapshot was taken."""
+NO_STATE: Final = "no state"
 
 
 class Steps(Protocol):
@@ -39,6 +40,10 @@ class Steps(Protocol):
     votes_cast: int
     done: int
     has_loop_ended: bool
+
+    @property
+    def awaits_first_update(self) -> bool:
+        """Whether this rank's optimizer has yet to create its state."""
 
     def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have found the state fit to be saved."""
@@ -86,6 +91,7 @@ class SaveSchedule:
         """Whether the save that is running is an extra one."""
         self._is_retrying = False
         self._has_awaited_files = False
+        self.postpones_early_save = False
 
     # Requests.
 
@@ -186,10 +192,13 @@ class SaveSchedule:
 
     def save_early_if_wanted(self, step: int) -> None:
         """Watch one save before the first snapshot, if the saving code may add anything."""
-        if not self._files.wants_early_save:
+        if not (self._files.wants_early_save or self.postpones_early_save):
             return
+        self.postpones_early_save = not self._is_loadable()
         if (
-            self._saver.is_vacant(step)
+            not self.postpones_early_save
+            and self._files.unwatched_code
+            and self._saver.is_vacant(step)
             and self._may_save_extra()
             and self._files.claim_early_save()
         ):
@@ -256,7 +265,7 @@ class SaveSchedule:
 
     def _save_extra(self) -> None:
         """Save and keep a checkpoint, as far as the script's own files allow that."""
-        if not self._may_save_extra():
+        if not (self._is_loadable() and self._may_save_extra()):
             return
         self._save()
         step = self._steps.done
@@ -264,6 +273,11 @@ class SaveSchedule:
             self._files.warn_of_missing_files(step + 1)
         else:
             self._saver.take_back(step, "the script has not saved its own files with it")
+
+    def _is_loadable(self) -> bool:
+        """Return whether Megatron could load a save of this moment. It needs Adam's moments."""
+        ballot = [NO_STATE] if self._steps.awaits_first_update else []
+        return NO_STATE not in self._steps.votes.cast("optimizer state", ballot).result().flags
 
     def _may_save_extra(self) -> bool:
         return self._files.allows_extra_save() or self._must_save()

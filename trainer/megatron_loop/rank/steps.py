@@ -305,7 +305,7 @@ class StepCoordinator:
         assignment = self._assignment
         self._confirm_resume()
         self._state.optimizer.find_again()
-        move_skipped(assignment, self.done + 1, read_in_full())
+        move_skipped(assignment, self.done + 1, read_in_full(), has_saved=self._loop.has_saved)
         self._saver.training_begins()
         self._snapshots = self._schedule.start(
             self._state.optimizer, self._loggers, self._resources
@@ -486,6 +486,11 @@ class StepCoordinator:
         with self._saves.saving(step), self._flips.saving(step):
             yield
 
+    @property
+    def awaits_first_update(self) -> bool:
+        """Whether this rank's optimizer has yet to create its state."""
+        return self._state.awaits_first_update
+
     def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have vouched for the state (`soundness`) and seen its loss."""
         self.exchange_metrics("sound")
@@ -543,7 +548,8 @@ class StepCoordinator:
         self._heed_exit_signal()
         agreed = self._count_vote()
         self._observe(step, agreed)
-        if self.takes_snapshots and self._schedule.has_begun and not is_last:
+        wants_snapshots = self.takes_snapshots or self._saves.postpones_early_save
+        if wants_snapshots and self._schedule.has_begun and not is_last:
             self._saves.save_early_if_wanted(step)
         facts = Facts(
             agreed=agreed,

@@ -13,7 +13,7 @@ from everstep.elastic.protocol.messages import Quiesce, SaveRequested, SnapshotR
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
-from everstep.trainer.megatron_loop.checkpoints.save_schedule import SaveSchedule
+from everstep.trainer.megatron_loop.checkpoints.save_schedule import NO_STATE, SaveSchedule
 from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
 from everstep.trainer.megatron_loop.votes.step_end import SAVE
 
@@ -51,6 +51,7 @@ def rank(*votes_of_others):
         setattr(steps, name, MagicMock())
     steps._assignment.save_request = None
     steps.done = 6
+    steps._state = Namespace(awaits_first_update=False)
     steps.votes = Namespace(cast=cast)
     steps._files.allows_extra_save.return_value = False
     steps._saves = SaveSchedule(
@@ -94,6 +95,27 @@ def test_only_an_order_on_demand_repeats_a_save_that_was_lost_before_it_came(is_
     with steps._saves.saving(7):
         pass
     assert steps._saves.ballot() == []
+
+
+@pytest.mark.parametrize("others", [(), (NO_STATE,)])
+def test_no_rank_saves_while_any_optimizer_lacks_its_state(others):
+    steps = rank(*others)
+    steps._files.allows_extra_save.return_value = True
+    steps._state.awaits_first_update = not others
+    steps._saves._save_extra()
+    assert not steps._loop.save.called
+
+
+def test_the_early_save_waits_for_the_first_update():
+    steps = rank()
+    steps._files.allows_extra_save.return_value = True
+    steps._state.awaits_first_update = True
+    steps._saves.save_early_if_wanted(0)
+    assert steps._saves.postpones_early_save and not steps._loop.save.called
+    steps._state.awaits_first_update = steps._files.wants_early_save = False
+    steps._saves.save_early_if_wanted(1)
+    steps._saves.save_early_if_wanted(2)
+    assert steps._loop.save.call_count == 1
 
 
 def test_a_rank_saves_if_only_another_has_heard_of_the_stop():

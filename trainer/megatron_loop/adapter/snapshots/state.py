@@ -127,6 +127,17 @@ class TrainingState:
         scale: Tensor = self._outermost.get_loss_scale()
         return scale
 
+    @property
+    def awaits_first_update(self) -> bool:
+        """Whether an optimizer has yet to create its state, as while a loss scale overflows."""
+        for optimizer in (leaf.optimizer for leaf in self._leaves):
+            # SGD without momentum never has any.
+            groups = (it for it in optimizer.param_groups if it.get("momentum") != 0)
+            weights = [weight for group in groups for weight in group["params"]]
+            if weights and not any(map(optimizer.state.get, weights)):
+                return True
+        return False
+
     def additions(self) -> dict[str, Addition]:
         """Return the places where a fork or a script may keep more state, by name.
 
@@ -270,12 +281,16 @@ class TrainingState:
                 f"Only the {who} has a dynamic loss scale. Unlike a checkpoint, a snapshot cannot "
                 "follow a change of --fp16 or --loss-scale."
             )
+        # Loading a scheduler rewrites the groups, which only the flags of an override may do.
+        is_overridden = getattr(self._scheduler, "override_opt_param_scheduler", False)
+        if not is_overridden:
+            self._load_scheduler(values)
         self._load_groups(values["groups"])
+        if is_overridden:
+            self._load_scheduler(values)
         for groups, steps in zip(self._inner_groups, values["offloaded steps"], strict=True):
             for group in groups if steps else ():
                 group["step"] = steps
-        if self._scheduler is not None:
-            self._load_scheduler(values)
         for scaler, saved in zip(self._scalers, values["loss scalers"], strict=True):
             vars(scaler).update(saved)
         for name, extra in values["extra state"].items():
@@ -367,6 +382,8 @@ class TrainingState:
         return {"scheduler": copy.copy(state)}
 
     def _load_scheduler(self, values: dict[str, Any]) -> None:
+        if self._scheduler is None:
+            return
         state = from_plain(values.get("plain scheduler")) or copy.deepcopy(values["scheduler"])
         if hasattr(self._scheduler, "num_steps"):
             # Megatron adds the loaded steps to those that the scheduler has.
