@@ -48,6 +48,7 @@ from everstep.trainer.megatron_loop.adapter.recomputation.feature import Recompu
 from everstep.trainer.megatron_loop.adapter.replay.taped_steps import TapedSteps
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
+from everstep.trainer.megatron_loop.adapter.snapshots.random_states import RepeatedCapture
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
     FinishedData,
@@ -313,6 +314,7 @@ class StepCoordinator:
         hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
         if self._resume is not None:
             self._state.load_random_states()
+            hooks.attach(RepeatedCapture())
             if assignment.megatron.commits_on_load:
                 self.exchange_metrics("loaded")
                 self.report(self.done)

@@ -10,6 +10,7 @@ from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.snapshots.audit import SavedEntries
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
 from everstep.trainer.megatron_loop.adapter.snapshots.outputs import Outputs
+from everstep.trainer.megatron_loop.adapter.snapshots.random_states import RepeatedCapture
 
 _SHARDED = "use_distributed_optimizer use_layer_wise_distributed_optimizer"
 _SPIKES = "check_for_spiky_loss check_for_large_grads"
@@ -26,6 +27,9 @@ SNAPSHOTS: Final = Feature(
         Outputs: {
             "megatron.core.dist_checkpointing:save(sharded_state_dict)?": Outputs.save,
             "evaluate_and_print_results?": Outputs.evaluate,
+        },
+        RepeatedCapture: {
+            "megatron.core.pipeline_parallel.schedules:create_cudagraphs?": RepeatedCapture.capture
         },
     },
     uses=(
@@ -62,6 +66,8 @@ SNAPSHOTS: Final = Feature(
             "get_rerun_state_machine",
         ),
         "megatron.core.tensor_parallel.random:get_cuda_rng_tracker",
+        "megatron.core.transformer.moe.moe_utils:RandomSTEShared._cache "
+        "for moe_router_force_biased",
     ),
     of_torch=torch_names.FOR_SNAPSHOTS,
 )

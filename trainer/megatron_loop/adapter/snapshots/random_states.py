@@ -1,18 +1,41 @@
-"""The states of the random number generators that Megatron keeps in a checkpoint."""
+"""The states of the random number generators that Megatron keeps in a checkpoint.
+
+A process draws some numbers only once, so that a resume from a checkpoint draws them again. A
+recovery from a snapshot must not.
+"""
 
 from __future__ import annotations
 
 import random
 import struct
+import sys
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+
+
+class RepeatedCapture:
+    """Undoes the draws of --cuda-graph-impl local, which warms up when it captures its graphs."""
+
+    def __init__(self) -> None:
+        self._has_captured = False
+
+    def capture(self, call: Call) -> Any:
+        if self._has_captured:
+            return call()
+        self._has_captured = True
+        before = random_states()
+        result = call()
+        load_random_states(before)
+        return result
+
 
 def random_states() -> dict[str, Any]:
-    """Return the states of this rank's generators. This does not wait for the GPU."""
+    """Return the states of this rank's generators. Few jobs wait for the GPU here."""
     from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
     version, words, gaussian = random.getstate()
@@ -28,6 +51,7 @@ def random_states() -> dict[str, Any]:
             name: rng if isinstance(rng, Tensor) else rng.get_state()
             for name, rng in tracked.items()
         },
+        "router biases": {layer: bias.cpu() for layer, bias in _router_biases().items()},
     }
 
 
@@ -52,6 +76,14 @@ def load_random_states(saved: dict[str, Any]) -> None:
             states[name] = live[name] if name in live else generators[0].clone_state()
             states[name].set_state(state)
     tracker.set_states(states)
+    for layer, bias in saved.get("router biases", {}).items():
+        _router_biases().setdefault(layer, bias.cuda()).copy_(bias)
+
+
+def _router_biases() -> dict[int, Tensor]:
+    """Return what a negative --moe-router-force-biased has drawn for each layer."""
+    module = sys.modules.get("megatron.core.transformer.moe.moe_utils")
+    return getattr(getattr(module, "RandomSTEShared", None), "_cache", {})
 
 
 def _words(text: str) -> tuple[int, ...]:
