@@ -282,7 +282,7 @@ test-megatron-loop: $(STAMP) conda-setup
 # Scripts under torchrun and under everstep. Asynchronous saves need nvidia-resiliency-ext.
 CONFORMANCE = $(call conda-pytest,$(CONDA)/packages/nvrx) tests/gpu/conformance
 test-conformance: $(STAMP) conda-setup
-	$(CONFORMANCE)
+	$(CONFORMANCE) tests/gpu/sweep
 
 # The runs of stock Megatron, and the other tests that need its scripts.
 test-stock-megatron: conda-setup

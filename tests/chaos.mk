@@ -3,10 +3,10 @@
 
 MEGATRON_AREAS := recoveries guests shrinking state operations lifecycle scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
-CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy \
+CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy flags \
 	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day one-gpu kubernetes cluster slurm mounts simulation properties \
-	weights engine rest)
-.PHONY: $(CHAOS_PARTS) chaos-real-nccl
+	weights engine rest $(if $(MEGATRON_LM),nvidia-cases))
+.PHONY: $(CHAOS_PARTS) chaos-real-nccl chaos-nvidia-cases
 
 # Real jobs, with a part for each folder of tests/megatron.
 
@@ -44,6 +44,17 @@ chaos-combinations: $(STAMP) conda-setup
 # EVERSTEP_SEED is the first seed.
 chaos-healthy: $(STAMP) conda-setup
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos $(HEALTHY_JOBS)
+
+# EVERSTEP_SEED moves each job to another story. NVIDIA's cases need a checkout in MEGATRON_LM.
+SWEEP = $(call conda-pytest,$(1) $(addprefix $(CONDA)/packages/,nvrx optional)) -m 'chaos or not chaos'
+
+chaos-flags: $(STAMP) conda-setup
+	$(call SWEEP) tests/gpu/sweep/test_flags.py
+
+chaos-nvidia-cases: $(STAMP) conda-setup
+	$(if $(PRETRAIN_GPT),,$(error MEGATRON_LM must name a checkout of Megatron-LM, but '$(MEGATRON_LM)' has no pretrain_gpt.py))
+	$(MAKE) -C $(MEGATRON_LM)/megatron/core/datasets PATH="$(abspath $(CONDA))/bin:$$PATH"
+	MEGATRON_LM=$(abspath $(MEGATRON_LM)) $(call SWEEP,$(MEGATRON_LM)) tests/gpu/sweep/test_nvidia_cases.py
 
 chaos-next-megatron: $(STAMP) conda-setup
 	$(call conda-pytest) -s -m chaos tests/gpu/next_megatron

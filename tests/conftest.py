@@ -35,6 +35,7 @@ SEPARATE_SUITES = {
     "gpu/next_megatron": "test-stock-megatron chaos-next-megatron",
     "gpu/real_nccl": "test-real-nccl",
     "gpu/stock_megatron": "test-stock-megatron",
+    "gpu/sweep": "test-conformance chaos-flags chaos-nvidia-cases",
     "gpu/transformer_engine": "chaos-engine",
 }
 """Folders that need megatron-core 0.19 or newer, and the targets of make that run them."""

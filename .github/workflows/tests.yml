@@ -64,4 +64,4 @@ jobs:
       - run: make "$TARGET"
         env:
           TARGET: ${{ matrix.target }}
-          EVERSTEP_SEED: ${{ (contains(matrix.target, 'marathon') || matrix.target == 'chaos-healthy' || matrix.target == 'chaos-planted') && github.run_number || 0 }}
+          EVERSTEP_SEED: ${{ (contains(matrix.target, 'marathon') || matrix.target == 'chaos-healthy' || matrix.target == 'chaos-flags' || matrix.target == 'chaos-planted') && github.run_number || 0 }}

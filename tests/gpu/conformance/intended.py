@@ -230,6 +230,10 @@ def full_checkpoints(_):
     few [other flags](torchrun.md#flags-and-variables) are switched off too."""
 
 
+def other_spans(_):
+    """**With `--fim-data`, a recovery fills in other spans**, as any resume does."""
+
+
 def missing_switches(_):
     """**A [forgotten switch](torchrun.md#flags-and-variables) is set**, with a message, where
     Megatron would stop and ask for it."""
@@ -240,6 +244,7 @@ INTENDED = (
     early_save,
     unseen_files,
     fewer_gpus,
+    other_spans,
     curves_are_trimmed,
     sigterm_saves_first,
     substitutes,

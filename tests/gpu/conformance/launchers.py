@@ -66,10 +66,7 @@ def play(scenario, launch, folder):
         if start.edit:
             start.edit(job)
         records.append(record := folder / f"start-{number}")
-        (record / "hardware").mkdir(parents=True)
-        orders = {"habits": scenario.habits.split(), "events": start.at, "spike": scenario.spike}
-        orders["tensorboard"] = str(add_on("optional"))
-        (record / "orders.json").write_text(json.dumps(orders))
+        prepare(scenario, start, record)
         command = words(*script, FLAGS, scenario.flags, start.flags)
         size = replace(scenario, ranks=start.ranks or scenario.ranks)
         with scenario.neighbor(job):
@@ -78,8 +75,17 @@ def play(scenario, launch, folder):
     return seen
 
 
+def prepare(scenario, start, record):
+    """Make the folder of a start, with the orders for the script's probe."""
+    (record / "hardware").mkdir(parents=True)
+    orders = {"habits": scenario.habits.split(), "events": start.at, "spike": scenario.spike}
+    orders["tensorboard"] = str(add_on("optional"))
+    (record / "orders.json").write_text(json.dumps(orders))
+
+
 def _size(scenario, spares=0):
-    return f"--nnodes {scenario.nodes} --nproc-per-node {scenario.ranks + spares} --max-restarts 2"
+    size = f"--nnodes {scenario.nodes} --nproc-per-node {scenario.ranks + spares}"
+    return f"{size} --max-restarts {scenario.restarts}"
 
 
 def torchrun_server(scenario):
@@ -95,6 +101,7 @@ def torchrun(scenario, _start, command, job, record):
     own = {"RECORD": str(record), "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     # The emulator's watchdog would end a rank in the abort with which Bridge exits.
     own["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+    own |= scenario.variables
     launches = [(line, job, own, record / f"node{node}.out") for node in range(scenario.nodes)]
     _note_launchers(record, forks.ask(launches, LIMIT_SECONDS))
     return forks.answer(LIMIT_SECONDS)
@@ -117,7 +124,7 @@ def everstep(scenario, start, command, job, record, patches=()):
     with ExitStack() as stack:
         stack.enter_context(_oracle(scenario, start, command, job))
         stack.enter_context(bridge.with_bridge() if scenario.bridge else nullcontext())
-        stack.enter_context(patch.dict(os.environ, _variables(record)))
+        stack.enter_context(patch.dict(os.environ, _variables(record) | scenario.variables))
         stack.enter_context(chdir(job))
 
         def launch(options, log):

@@ -56,6 +56,9 @@ class Scenario:
     ranks: int = 1
     """On each node, which has its own launcher."""
     spares: int = 0
+    restarts: int = 2
+    variables: dict = field(default_factory=dict)
+    """For the launchers' environment."""
     bridge: bool = False
     megatron: str = ""
     """A folder with another Megatron than the installed one."""
