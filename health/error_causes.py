@@ -82,6 +82,8 @@ OF_BACKEND: Final = re.compile(
 
 # Storage.
 
+OF_BUCKET: Final = re.compile(r" object\(s\) at |^RetryableError: |Failed to download file ")
+"""The errors of the Multi-Storage Client, most of which are no OSErrors."""
 _OF_STORAGE: Final = re.compile(
     r"\b(BlockingIOError|TimeoutError|BrokenPipeError|SIGBUS|URLError|gaierror)\b"
     r"|(Connection\w*|SSL\w*|HTTP|MaxRetry|Retryable|Protocol)Error|(Read|Connect)Timeout"
@@ -89,6 +91,7 @@ _OF_STORAGE: Final = re.compile(
     r"|Remote I/O error|Read-only file system|Host is down|No route to host|is unreachable"
     r"|Bus error|SlowDown|Service ?Unavailable|IncompleteRead|DataLoader timed out"
     r"|PytorchStream\w+ failed|\((InternalError|RequestTimeout|50[0234])\) when calling"
+    rf"|{OF_BUCKET.pattern}"
 )
 _OF_MISSING_FILE: Final = re.compile(
     "FileNotFoundError|PermissionError|No such file or directory|files cannot be found"

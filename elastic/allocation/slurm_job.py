@@ -26,6 +26,7 @@ from everstep.elastic.allocation.requeues import Partition, Requeue, RequeueReco
 from everstep.elastic.allocation.single_jobs import SingleJobs
 from everstep.elastic.allocation.single_nodes import SingleNodes
 from everstep.elastic.allocation.time_limit import UNKNOWN, TimeLimit
+from everstep.elastic.checkpoint.paths import BucketPath, path_of
 from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.launch.run_spec import RunSpec
@@ -384,6 +385,10 @@ def _is_training(stats: JobStats) -> bool:
 def _is_writable(folder: str) -> bool:
     if not folder:
         return False
-    with suppress(OSError), tempfile.TemporaryFile(dir=folder, buffering=0) as file:
-        return file.write(b"x") == 1
+    with suppress(OSError):
+        if isinstance(path := path_of(folder), BucketPath):
+            path.try_write()
+            return True
+        with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+            return file.write(b"x") == 1
     return False

@@ -6,7 +6,6 @@ then, every start finds the same change of flags or tracker, and carries it out 
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -16,6 +15,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
     tracked_iteration,
 )
+from everstep.elastic.checkpoint.paths import path_of
 
 LAST_LOAD: Final = "everstep/last_load.json"
 
@@ -63,14 +63,14 @@ class LastLoad(msgspec.Struct, frozen=True):
 def read_last_load(save: str) -> LastLoad | None:
     """Return the record, or None if it is missing or damaged. Raises OSError."""
     try:
-        return msgspec.json.decode(Path(save, LAST_LOAD).read_bytes(), type=LastLoad)
+        return msgspec.json.decode(path_of(save, LAST_LOAD).read_bytes(), type=LastLoad)
     except (FileNotFoundError, NotADirectoryError, ValueError, msgspec.DecodeError):
         return None
 
 
 def write_last_load(save: str, load: LastLoad) -> None:
     """Replace the record atomically. Raises OSError."""
-    path = Path(save, LAST_LOAD)
+    path = path_of(save, LAST_LOAD)
     path.parent.mkdir(parents=True, exist_ok=True)
     replace_tracker(path, msgspec.json.encode(load) + b"\n")
 
@@ -79,5 +79,5 @@ def newest_non_persistent(save: str, folder: str | None) -> int:
     """Return the iteration to load from `folder`, as `LastLoad` names it, or 0. Raises OSError."""
     if folder is None:
         return 0
-    tracked = tracked_iteration(Path(save, folder)) or 0
-    return tracked if tracked in complete_iterations(Path(save, folder)) else 0
+    tracked = tracked_iteration(path_of(save, folder)) or 0
+    return tracked if tracked in complete_iterations(path_of(save, folder)) else 0

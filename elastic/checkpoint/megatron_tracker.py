@@ -17,12 +17,19 @@ from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
+from everstep.elastic.checkpoint.paths import (
+    LAST_WRITTEN,
+    existing,
+    is_in_bucket,
+    path_of,
+    subfolders,
+)
+
 TRACKER: Final = "latest_checkpointed_iteration.txt"
 TRAIN_STATE: Final = "latest_train_state.pt"
 
 # The files that a save in one of the distributed formats writes last.
-METADATA = ".metadata"
-BACKENDS = "metadata.json"
+BACKENDS, METADATA = LAST_WRITTEN
 
 # The files that Bridge, and Megatron from version 0.21 on, then add to the checkpoint.
 RUN_CONFIG = "run_config.yaml"
@@ -47,10 +54,10 @@ def latest_iteration(folder: str | Path) -> int | None:
     """
     text = None
     with suppress(FileNotFoundError, NotADirectoryError):
-        text = Path(folder, TRACKER).read_text(errors="replace").strip()
+        text = path_of(folder, TRACKER).read_text(errors="replace").strip()
     if text == "release":
         return 0
-    if (iteration := _step_in(Path(folder, TRAIN_STATE))) is not None:
+    if (iteration := _step_in(path_of(folder, TRAIN_STATE))) is not None:
         return iteration
     if text is not None and not text.isdecimal():
         raise DamagedTracker(
@@ -69,7 +76,7 @@ def tracked_iteration(save: str | Path) -> int | None:
 
 def folder_of(save: str | Path, iteration: int) -> Path:
     """Return the directory of an iteration's checkpoint."""
-    return Path(save, f"iter_{iteration:07}")
+    return path_of(save, f"iter_{iteration:07}")
 
 
 def is_checkpoint_file(path: str | Path) -> bool:
@@ -80,23 +87,23 @@ def is_checkpoint_file(path: str | Path) -> bool:
 def iterations(save: str | Path) -> list[int]:
     """Return the iterations that have a directory, complete or not, in order. Raises OSError."""
     with suppress(FileNotFoundError, NotADirectoryError):
-        names = (re.fullmatch(r"iter_(\d{7,})", path.name) for path in Path(save).iterdir())
-        return sorted(int(name[1]) for name in names if name)
+        found = subfolders(path_of(save), r"iter_\d{7,}")
+        return sorted(int(path.name.removeprefix("iter_")) for path in found)
     return []
 
 
 def complete_iterations(save: str | Path) -> list[int]:
     """Return the iterations whose own files show that their save has finished. Raises OSError."""
-    return [
-        number
-        for number in iterations(save)
-        if any((folder_of(save, number) / name).exists() for name in (METADATA, BACKENDS))
-    ]
+    found = unfinished = iterations(save)
+    for name in METADATA, BACKENDS:
+        has_file = existing([folder_of(save, number) / name for number in unfinished])
+        unfinished = [number for number, has in zip(unfinished, has_file, strict=True) if not has]
+    return sorted({*found} - {*unfinished})
 
 
 def has_release(save: str | Path) -> bool:
     """Return whether `save` has initial weights, which a tracker names as ``release``."""
-    return Path(save, "release").is_dir()
+    return path_of(save, "release").is_dir()
 
 
 def point_tracker_at(
@@ -113,8 +120,8 @@ def point_tracker_at(
         text = b"%d" % iteration
         with suppress(FileNotFoundError):
             state = (folder_of(save, iteration) / OWN_TRAIN_STATE).read_bytes()
-    replace_tracker(Path(save, TRACKER), text, check)
-    replace_tracker(Path(save, TRAIN_STATE), state, check)
+    replace_tracker(path_of(save, TRACKER), text, check)
+    replace_tracker(path_of(save, TRAIN_STATE), state, check)
 
 
 def mend_tracker(save: str | Path, iteration: int) -> None:
@@ -122,8 +129,8 @@ def mend_tracker(save: str | Path, iteration: int) -> None:
 
     Many ranks may do this at once, but not during a save.
     """
-    text = Path(save, TRACKER)
-    state = Path(save, TRAIN_STATE)
+    text = path_of(save, TRACKER)
+    state = path_of(save, TRAIN_STATE)
     is_empty = text.exists() and not text.read_bytes().strip()
     is_torn = state.exists() and _step_in(state) is None
     tracked = tracked_iteration(save)
@@ -140,6 +147,10 @@ def replace_tracker(
     """
     if content is None:
         path.unlink(missing_ok=True)
+        return
+    if is_in_bucket(path):
+        check()
+        path.write_bytes(content)
         return
     partial = path.with_name(f"{path.name}.{uuid4().hex}.partial")
     try:

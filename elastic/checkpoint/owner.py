@@ -1,4 +1,4 @@
-"""Ownership of a directory on any fsspec file system, without locks or a common clock.
+"""Ownership of a directory on a file system or in a bucket, without locks or a common clock.
 
 A job has a file NAME.owner in the directory, and rewrites it every few seconds. A new job first
 writes its own file and then looks for others, so if two jobs start together, at least one sees the
@@ -26,7 +26,8 @@ from uuid import uuid4
 
 from xxhash import xxh3_64_hexdigest
 
-from everstep.elastic.checkpoint.folder import join, open_location, read_file
+from everstep.elastic.checkpoint.folder import join
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.linux.file_systems import raising_only_outages, refresh_names
 from everstep.elastic.linux.threads import Beats, heartbeat
 
@@ -70,18 +71,18 @@ class Owner:
     def write(self, state: str = CLAIMS) -> bool:
         """Rewrite the owner file, and return whether that succeeded."""
         own = self.path
-        with suppress(Exception):  # Each fsspec backend raises its own exceptions.
+        with suppress(OSError, UnicodeError):
             # A mount that cannot change a file in place gets a new one.
             with raising_only_outages(), Path(own).open("r+b", buffering=0) as file:
                 _overwrite(file.fileno(), self._content(state, self._address_line(own)))
                 return True
-            files, path = open_location(own)
-            files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            path = path_of(own)
+            path.parent.mkdir(parents=True, exist_ok=True)
             try:
-                files.pipe_file(path, self._content(state, self._address_line(own)))
+                path.write_bytes(self._content(state, self._address_line(own)))
             except OSError:
                 # The next job would wait for the owner of an empty file.
-                if not files.size(path):
+                if not path.stat().st_size:
                     self.remove()
                 raise
             self._leave_stand_ins(but=own)
@@ -96,9 +97,8 @@ class Owner:
 
     def remove(self) -> None:
         """Remove the owner file."""
-        with suppress(Exception):
-            files, path = open_location(join(self.folder, self.name + SUFFIX))
-            files.rm_file(path)
+        with suppress(OSError):
+            path_of(self.folder, self.name + SUFFIX).unlink()
         self._leave_stand_ins()
 
     def _leave_stand_ins(self, but: str = "") -> None:
@@ -262,16 +262,15 @@ def _owner_files(folder: str) -> dict[str, str] | None:
 def _owner_files_in(folder: str) -> dict[str, str] | None:
     found = {}
     try:
-        files, root = open_location(folder)
-        for path in files.ls(root, detail=False):
-            if (name := path.rpartition("/")[2]).endswith(SUFFIX):
+        for path in path_of(folder).iterdir():
+            if (name := path.name).endswith(SUFFIX):
                 with suppress(FileNotFoundError, IsADirectoryError):
-                    text = read_file(join(folder, name)).decode(errors="replace")
+                    text = path.read_bytes().decode(errors="replace")
                     if _CONTENT.match(text):
                         found[name.removesuffix(SUFFIX)] = text
     except (FileNotFoundError, NotADirectoryError):
         return {}
-    except Exception:
+    except OSError:
         return None
     return found
 

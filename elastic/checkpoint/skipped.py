@@ -14,6 +14,7 @@ from typing import Final
 
 from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import (
+    METADATA,
     complete_iterations,
     folder_of,
     has_release,
@@ -21,6 +22,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     point_tracker_at,
     tracked_iteration,
 )
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 
 SKIPPED: Final = "everstep/skipped"
 NON_PERSISTENT: Final = "non_persistent"
@@ -33,8 +35,10 @@ def set_aside(save: str, iteration: int) -> list[Path]:
     stays, such as the base of a fine-tuning run. Raises OSError, and may then be repeated.
     """
     tracked = tracked_iteration(save) or 0
-    skipped = Path(save, SKIPPED)
-    return _move_checkpoints(Path(save), skipped, iteration, tracked) if tracked > iteration else []
+    skipped = path_of(save, SKIPPED)
+    return (
+        _move_checkpoints(path_of(save), skipped, iteration, tracked) if tracked > iteration else []
+    )
 
 
 def set_abandoned_aside(save: str, iteration: int, last: int) -> list[Path]:
@@ -47,25 +51,29 @@ def set_abandoned_aside(save: str, iteration: int, last: int) -> list[Path]:
     moved = set_non_persistent_aside(save, NON_PERSISTENT, iteration)
     if (load := read_last_load(save)) is not None and load.non_persistent:
         moved += set_non_persistent_aside(save, load.non_persistent, iteration)
-    return moved + _move_checkpoints(Path(save), Path(save, SKIPPED), iteration, last)
+    return moved + _move_checkpoints(path_of(save), path_of(save, SKIPPED), iteration, last)
 
 
 def keep_as_release(save: str, iteration: int) -> Path:
     """Make a checkpoint the initial weights in `save`, which no save overwrites. Raises OSError."""
-    release = Path(save, "release")
-    if folder_of(save, iteration).is_dir():
+    release = path_of(save, "release")
+    folder = folder_of(save, iteration)
+    # In a bucket, an earlier call may have been cut short while it deleted what it had copied.
+    if is_in_bucket(save) and has_release(save) and not (folder / METADATA).exists():
+        move_into(folder, path_of(save, SKIPPED))
+    elif folder.is_dir():
         if has_release(save):
-            move_into(release, Path(save, SKIPPED))
-        folder_of(save, iteration).rename(release)
+            move_into(release, path_of(save, SKIPPED))
+        folder.rename(release)
     point_tracker_at(save, None)
     return release
 
 
 def set_non_persistent_aside(save: str, folder: str, iteration: int) -> list[Path]:
     """Do as `set_aside` for the checkpoints in `folder`, which may be relative to `save`."""
-    source = Path(save, folder)
+    source = path_of(save, folder)
     if folder == NON_PERSISTENT:
-        return _move_checkpoints(source, Path(save, SKIPPED, folder), iteration, sys.maxsize)
+        return _move_checkpoints(source, path_of(save, SKIPPED, folder), iteration, sys.maxsize)
     # It may be on another file system, and Megatron deletes old iter_* at any depth in it.
     return _move_checkpoints(source, source, iteration, sys.maxsize, prefix="skipped_")
 

@@ -17,6 +17,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.checkpoint.paths import is_in_bucket
+
 MIB: Final = 1 << 20
 
 MAX_FILE_BYTES: Final = 8 * MIB
@@ -63,8 +65,9 @@ class LimitExceeded(ValueError):
 
 def read_limited(path: Path, most_bytes: int = MAX_FILE_BYTES) -> bytes:
     """Read a file or pipe up to a size limit. Raises OSError, or LimitExceeded with its name."""
-    with open(path, "rb", buffering=0, opener=_open_at_once) as file:
-        is_regular = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+    is_object = is_in_bucket(path)
+    with path.open("rb", 0) if is_object else open(path, "rb", 0, opener=_open_at_once) as file:
+        is_regular = is_object or stat.S_ISREG(os.fstat(file.fileno()).st_mode)
         parts = iter(lambda: file.read(MIB), b"") if is_regular else _streamed(file.fileno(), path)
         content = bytearray()
         for part in parts:

@@ -3,9 +3,9 @@
 This touches no storage, and none of the files in /proc that need a process's mmap_lock, which a
 page fault may hold. A process in `exec` can still block a read, so call it in a thread.
 
-A read over a socket is not recognized, and neither is any wait in a sandbox that hides `wchan` and
-`syscall`. If Python is on the storage, an uncached page of one of its libraries can still stop a
-process. Before Python 3.11.5, so can starting a program from there.
+A read over a socket is only recognized by the name of its thread, and no wait is in a sandbox that
+hides `wchan` and `syscall`. If Python is on the storage, an uncached page of one of its libraries
+can still stop a process. Before Python 3.11.5, so can starting a program from there.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ import psutil
 
 READ_AHEAD: Final = "read-ahead"
 """The name of the threads whose waits hold up nobody."""
+IN_BUCKET: Final = "object-storage"
+"""The name of a thread while it calls the client of a bucket."""
 _SLEEPS: Final = re.compile("futex|poll|select|nanosleep|pipe|do_wait$")
 """The kernel functions in which nearly all threads are, so that one read rules them out."""
 _OF_STORAGE: Final = re.compile(
@@ -86,7 +88,8 @@ def _awaited(thread: str) -> str:
     """Return the file that a thread waits for, or else the kind of its wait for storage, or ""."""
     function = read_proc(f"{thread}/wchan")
     if _SLEEPS.search(function):
-        return ""
+        is_request = "poll" in function and read_proc(f"{thread}/comm").strip() == IN_BUCKET
+        return "object storage" if is_request else ""
     # A thread is `running`, or in the call -1 if it has faulted.
     words = read_proc(f"{thread}/syscall").split()
     call = int(words[0]) if len(words) > 1 else None

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.skipped import SKIPPED, move_into, set_abandoned_aside
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry
@@ -64,7 +65,7 @@ class Record(msgspec.Struct, frozen=True):
 
 def read_record(save: str) -> Record:
     """Return the record in `save`, which is empty before the first rollback. Raises OSError."""
-    path = Path(save, RECORD)
+    path = path_of(save, RECORD)
     try:
         return msgspec.json.decode(path.read_bytes(), type=Record)
     except (FileNotFoundError, NotADirectoryError):
@@ -93,7 +94,9 @@ def roll_back(
         moved = set_abandoned_aside(save, abandoned.start, abandoned.stop)
         for each in shards_on_disk(save):
             if each.snapshot.step >= abandoned.start:
-                moved.append(move_into(Path(each.snapshot.folder_in(save)), Path(save, SKIPPED)))
+                moved.append(
+                    move_into(path_of(each.snapshot.folder_in(save)), path_of(save, SKIPPED))
+                )
     if abandoned is not None or iterations or before != Record():
         _write(save, Record(iterations, generation, went_back_in))
     return moved
@@ -108,6 +111,6 @@ def finish_rollbacks(save: str, journaled: Journaled) -> None:
 
 
 def _write(save: str, record: Record) -> None:
-    path = Path(save, RECORD)
+    path = path_of(save, RECORD)
     path.parent.mkdir(parents=True, exist_ok=True)
     replace_tracker(path, msgspec.json.encode(record) + b"\n")

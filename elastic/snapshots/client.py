@@ -13,9 +13,11 @@ import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from io import BufferedReader
 from pathlib import Path
-from typing import BinaryIO, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.protocol.snapshots import RankSetup, SnapshotId
 from everstep.elastic.snapshots import files
@@ -245,7 +247,7 @@ class SnapshotReader:
         self._unreachable: set[int] = set()
         self._busy: Channel | None = None
         self._is_aborted = False
-        self._files = _from_disk(Path(plan.folder), _list_shards) if plan.folder else []
+        self._files = _from_disk(path_of(plan.folder), _list_shards) if plan.folder else []
         self.world_size = len(self._files or plan.holders)
 
     def index(self, rank: int) -> bytes:
@@ -287,7 +289,7 @@ class SnapshotReader:
         def read(path: Path) -> Result:
             # Each attempt opens the file again, as a stale NFS handle never recovers.
             with path.open("rb") as file:
-                return use(_CopyOnDisk(file))
+                return use(_CopyOnDisk(file, is_object=is_in_bucket(path)))
 
         try:
             return _from_disk(self._files[rank], read)
@@ -400,8 +402,9 @@ class _CopyInMemory:
 class _CopyOnDisk:
     """A snapshot shard in a file."""
 
-    def __init__(self, file: BinaryIO) -> None:
+    def __init__(self, file: BufferedReader, *, is_object: bool) -> None:
         self._file = file
+        self._is_object = is_object
         self._checksums = files.read_header(file)
         self._buffer_at = file.tell() + self._checksums.index_size
 
@@ -417,7 +420,12 @@ class _CopyOnDisk:
         offset = self._buffer_at + number * BLOCK_BYTES
         # A read that an I/O error interrupts returns fewer bytes, which would look like damage.
         while target:
-            if not (count := os.preadv(self._file.fileno(), [target], offset)):
+            if self._is_object:
+                self._file.seek(offset)
+                count = self._file.readinto(target)
+            else:
+                count = os.preadv(self._file.fileno(), [target], offset)
+            if not count:
                 raise OSError(errno.EIO, f"the read ended early, at byte {offset:,}")
             target = target[count:]
             offset = offset + count

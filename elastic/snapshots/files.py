@@ -12,7 +12,6 @@ import hashlib
 import os
 import re
 import secrets
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from everstep.elastic.checkpoint.paths import BucketPath, path_of, remove_tree
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots.channel import MAX_MESSAGE_BYTES
 from everstep.elastic.snapshots.checksums import Checksums, Damaged, blocks_of
@@ -64,7 +64,7 @@ def remove_up_to(save: str, step: int) -> None:
     """
     for snapshot in _on_disk(save):
         if snapshot.step <= step:
-            shutil.rmtree(snapshot.folder_in(save), ignore_errors=True)
+            remove_tree(path_of(snapshot.folder_in(save)), ignore_errors=True)
 
 
 def shard_files(folder: str) -> list[Path]:
@@ -78,9 +78,9 @@ def shard_files(folder: str) -> list[Path]:
 def _files_by_launch(folder: str) -> list[tuple[int, dict[int, Path]]]:
     """Return the world size and each rank's file, for every launch that wrote to a directory."""
     launches: dict[tuple[int, str], dict[int, Path]] = {}
-    for found in _matching(Path(folder), _FILE):
+    for found in _matching(path_of(folder), _FILE):
         if (rank := int(found[1])) < (world_size := int(found[2])):
-            launches.setdefault((world_size, found[3]), {})[rank] = Path(folder, found[0])
+            launches.setdefault((world_size, found[3]), {})[rank] = path_of(folder, found[0])
     return [(world_size, files) for (world_size, _), files in sorted(launches.items())]
 
 
@@ -100,12 +100,17 @@ def write_shard(path: Path, checksums: Checksums, index: bytes, buffer: memoryvi
     Raises Damaged if the shard does not match its checksums, and OSError if the write fails.
     """
     checksums.verify_index(index)
+    head = MAGIC + frame(msgspec.msgpack.encode(checksums)) + index
+    if isinstance(path, BucketPath):
+        for number, block in enumerate(blocks_of(buffer)):
+            checksums.verify_block(number, block)
+        path.write_joined(head, buffer)
+        return
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(f"{path.name}.{secrets.token_hex(4)}.partial")
     try:
         with partial.open("wb") as file:
-            file.write(MAGIC + frame(msgspec.msgpack.encode(checksums)))
-            file.write(index)
+            file.write(head)
             for number, block in enumerate(blocks_of(buffer)):
                 checksums.verify_block(number, block)
                 file.write(block)
@@ -129,14 +134,16 @@ def read_header(file: BinaryIO) -> Checksums:
         checksums = msgspec.msgpack.decode(file.read(min(size, MAX_MESSAGE_BYTES)), type=Checksums)
     except msgspec.DecodeError as error:
         raise Damaged(f"its header cannot be read: {error}") from error
-    expected = file.tell() + checksums.index_size + checksums.size
-    if (found := os.fstat(file.fileno()).st_size) != expected:
+    end = file.tell()
+    expected = end + checksums.index_size + checksums.size
+    if (found := file.seek(0, os.SEEK_END)) != expected:
         raise Damaged(f"it has {found:,} bytes instead of {expected:,}")
+    file.seek(end)
     return checksums
 
 
 def _on_disk(save: str) -> Iterator[SnapshotId]:
-    for found in _matching(Path(save, "everstep"), _FOLDER):
+    for found in _matching(path_of(save, "everstep"), _FOLDER):
         yield SnapshotId(generation=int(found[2]), step=int(found[1]))
 
 

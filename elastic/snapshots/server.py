@@ -24,12 +24,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from queue import SimpleQueue
 from typing import assert_never
 
 import msgspec
 
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.linux.numa_nodes import allocating_on, avoiding_gpu_memory
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.protocol.messages import (
@@ -662,7 +662,7 @@ class SnapshotServer:
 
     def _write(self, order: WriteSnapshot, rank: int) -> None:
         shard = self._find(order.snapshot, rank)
-        path = Path(order.folder, files.shard_name(rank, len(order.writers), self._token))
+        path = path_of(order.folder, files.shard_name(rank, len(order.writers), self._token))
         with shard.memory.being_saved:
             if path.exists():
                 return
