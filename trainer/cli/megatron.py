@@ -58,7 +58,8 @@ RunDir = Annotated[
     typer.Option(
         parser=path,
         help="The directory for the run's logs and other files. The default is SAVE/run if the "
-        "script has --save. Otherwise it is runs/JOB-TIME, or runs/SCRIPT on several hosts. "
+        "script has --save. Otherwise it is runs/JOB-TIME (runs/NAME-HASH for a bucket), or "
+        "runs/SCRIPT on several hosts. "
         "With --slurm or under torchrun, it is always runs/SCRIPT.",
     ),
 ]
@@ -178,7 +179,9 @@ def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
 
 
 def _run_here(launch: Launch) -> None:
+    from everstep.elastic.checkpoint.paths import is_in_bucket
     from everstep.trainer.launch.reading.read_job import with_faults
+    from everstep.trainer.launch.reading.run_dirs import known_save
     from everstep.trainer.launch.reading.script_job_file import job_file, job_notes, job_to_run
 
     with refusing(ValueError):
@@ -192,6 +195,11 @@ def _run_here(launch: Launch) -> None:
             say(note)
         config, faults = job_to_run(job, launch)
         run_dir = launch.run_dir or job.run_dir
+        if launch.run_dir is None and is_in_bucket(known_save(config)):
+            say(
+                f"--save is in a bucket, so the run's own files go to {run_dir}. If that does not "
+                "outlast this machine, give a --run-dir on a shared file system."
+            )
         run_and_exit(config, faults, run_dir, follows_save=launch.run_dir is None)
 
 

@@ -51,6 +51,11 @@ Loop = Annotated[str, typer.Option(hidden=True, callback=_only_megatron)]
 
 def path(text: str) -> Path:
     """Parse a path without typer's look at the file, which may hang before a start can say so."""
+    if "://" in text:
+        refuse(
+            f"{text} is a URL, but a run's directory and its job file must be on a file system "
+            "that all nodes see. Only --save and --load may be in object storage."
+        )
     return Path(text)
 
 

@@ -20,6 +20,7 @@ import msgspec
 import torch
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
+from everstep.elastic.checkpoint.paths import is_in_bucket
 from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.planning.explain import few
@@ -169,7 +170,9 @@ class _Read:
 
 def _unseen_load(args: Namespace) -> str:
     """Return --load if the launcher would miss it there, as when the script stages it, or ""."""
-    if not args.load or (args.save and is_same_folder(args.load, args.save)):
+    if not args.load or is_in_bucket(args.load):
+        return ""
+    if args.save and is_same_folder(args.load, args.save):
         return ""
     # Unlike `os`, this module sees the real files.
     return "" if posix.access(Path(args.load, TRACKER), os.F_OK) else str(args.load)

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from everstep.elastic.checkpoint.paths import BucketPath, path_of
 from everstep.elastic.config.device_rules import RulesRefused, load_rules
 from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.config.store import StoreConfig
@@ -209,15 +210,16 @@ def _checkpoints(start: Start) -> Iterator[str]:
         return
     save = start.config.checkpoint.location
     path = save.removeprefix("file://")
-    problem = None
-    if "://" in path:
-        problem = (
-            "This is a URL, but everstep needs the checkpoints in a directory that all nodes see"
-        )
-    elif _unwritable(start.run_dir) is None:  # Otherwise that may be the only real problem.
-        # The components of the path before a `..` may not exist yet.
-        problem = _unwritable(Path(os.path.normpath(path)))
-    if problem is not None:
+    if isinstance(bucket := path_of(save), BucketPath):
+        try:
+            bucket.try_write()
+        except OSError as error:
+            yield f"--save {save}: Nothing can be written there. {error}."
+    elif "://" in path:
+        yield f"--save {save}: Give object storage as msc://PROFILE/PATH, with --enable-msc."
+    # The components of the path before a `..` may not exist yet. An unwritable run directory may
+    # be the only real problem.
+    elif not _unwritable(start.run_dir) and (problem := _unwritable(Path(os.path.normpath(path)))):
         yield f"--save {save}: {problem}. Choose another directory."
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import join
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.config.paths import located
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.migration.manifest import (
@@ -28,7 +29,7 @@ def holds_frozen_checkpoints(where: str | Path) -> bool:
     where = _absolute(where)
     if "://" not in where and not Path(where).is_dir():
         return False
-    if is_checkpoint(Path(where)) or save_directory(where):
+    if is_checkpoint(path_of(where)) or save_directory(where):
         return False
     return bool(checkpoint_id(Path(where).name)) or any(map(folders, locations_of(where)))
 

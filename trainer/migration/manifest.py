@@ -20,6 +20,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import join, open_location, read_file
 from everstep.elastic.checkpoint.ids import CheckpointId
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 
 MANIFEST: Final = "manifest.json"
 
@@ -139,9 +140,12 @@ def checkpoint_id(name: str) -> CheckpointId | None:
 
 def folders(location: str) -> dict[str, CheckpointId]:
     """Return the checkpoint directories at a path or URL by name, complete or not, newest first."""
-    files, root = open_location(location)
     try:
-        names = [path.rstrip("/").rpartition("/")[2] for path in files.ls(root, detail=False)]
+        if is_in_bucket(location):
+            names = [path.name for path in path_of(location).iterdir()]
+        else:
+            files, root = open_location(location)
+            names = [path.rstrip("/").rpartition("/")[2] for path in files.ls(root, detail=False)]
     except FileNotFoundError:
         return {}
     found = [(own.generation, own, name) for name in names if (own := checkpoint_id(name))]

@@ -30,6 +30,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     is_checkpoint_file,
     latest_iteration,
 )
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.elastic.snapshots import files
@@ -103,13 +104,13 @@ def save_directory(where: str | Path) -> Path | None:
 
     Returns None if `where` is neither a --save directory nor a Megatron job's run.
     """
-    path = Path(where)
+    path = path_of(where)
     if (path / INPUTS[0]).exists():
         match read_config(path):
             case {"megatron": {"plain_save": str(location)}}:
-                return path / location
+                return path_of(path, location)
             case {"script": {"loop": "megatron"}, "checkpoint": {"location": str(location)}}:
-                return path / location
+                return path_of(path, location)
         return None
     has_tracker = (path / TRACKER).exists() or (path / TRAIN_STATE).exists()
     return path if has_tracker or any(path.glob("iter_[0-9]*")) or _snapshots(path) else None
@@ -126,7 +127,7 @@ def stored_in(save: Path) -> list[Stored]:
     The checkpoint that the tracker file names is listed even if it is missing.
     """
     latest = latest_iteration(save)
-    folders = set(filter(is_checkpoint, save.glob("*")))
+    folders = set(filter(is_checkpoint, map(path_of, save.glob("*"))))
     newest = None if latest is None else save / f"iter_{latest:07}"
     if newest is not None:
         newest = save / "release" if latest == 0 and newest not in folders else newest
@@ -208,7 +209,7 @@ def _snapshots(save: Path) -> list[Stored]:
     return [
         Stored(folder, int(found[1]) + 1, SNAPSHOT, bool(files.shard_files(str(folder))))
         for folder in save.glob("everstep/snapshot-*")
-        if (found := _SNAPSHOT.fullmatch(folder.name))
+        if (found := _SNAPSHOT.fullmatch(folder.name)) and path_of(folder).exists()
     ]
 
 
@@ -269,8 +270,10 @@ def _of_shards(folder: Path, intact: set[Path], in_full: Callable[[Path], bool])
     if any("/shard_" in key for key in keys):
         needed = [BACKENDS] if COMMON_ENTRY in keys else [BACKENDS, COMMON_FILE]
         yield from (f"{folder / name}: missing" for name in needed if not (folder / name).exists())
+    # In a bucket, this saves a request for each file.
+    listed = {path: path for path in folder.glob("*.distcp")}
     for path in sorted(by_file.keys() - intact):
-        problems = _of_shard(path, by_file[path], in_full(path))
+        problems = _of_shard(listed.get(path, path), by_file[path], in_full(path))
         yield from (f"{path}: {problem}" for problem in problems)
 
 
@@ -308,7 +311,7 @@ class _WatchedFile(io.BufferedReader):
 
 
 def _of_file(path: Path, in_full: bool) -> list[str]:
-    with _WatchedFile(io.FileIO(path)) as file:
+    with _WatchedFile(path.open("rb", buffering=0)) as file:
         problems = list(_of_archive(file, in_full))
     if file.failure is not None:
         raise file.failure

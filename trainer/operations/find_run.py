@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from everstep.elastic.checkpoint.last_load import read_last_load
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import JOURNAL
 
@@ -14,6 +15,8 @@ def find_run_dir(path: Path) -> Path:
     """Return the directory of the latest run whose --save is `path`, or else `path` itself."""
     # A path that cannot be read is left for the command to report.
     with suppress(OSError):
+        if is_in_bucket(path):
+            return _recorded_run_dir(path_of(path)) or path
         if not path.is_dir() or (path / JOURNAL).exists() or read_config(path):
             return path
         candidates = (path / "run", _recorded_run_dir(path))

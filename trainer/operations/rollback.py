@@ -18,6 +18,7 @@ import typer
 from everstep.elastic.checkpoint.last_load import LAST_LOAD
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, tracked_iteration
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.protocol.journal.encoding import encode_entry
@@ -173,7 +174,7 @@ class Rollback:
         try:
             if has_launcher:
                 locks.enter_context(held(run_dir))
-            if Path(self._save).is_absolute() and Path(self._save).is_dir():
+            if path_of(self._save).is_absolute() and path_of(self._save).is_dir():
                 who = f"`everstep rollback` on {socket.gethostname()}"
                 owner = Owner(self._save, f"rollback-{uuid4().hex[:8]}", who)
                 locks.callback(owner.remove)
@@ -211,8 +212,8 @@ class Rollback:
         typer.echo(_returns_to(answers[0].resume_step, request))
         if _wait(job, lambda: trained[-1] > answers[0].generation):
             typer.echo("It is training again.")
-        if self._save and Path(self._save, SKIPPED).is_dir():
-            typer.echo(f"Abandoned checkpoints are in {Path(self._save, SKIPPED)}.")
+        if self._save and path_of(self._save, SKIPPED).is_dir():
+            typer.echo(f"Abandoned checkpoints are in {path_of(self._save, SKIPPED)}.")
         return True
 
     def _refusal(self, request: RollbackRequested, reason: str) -> str:
@@ -250,7 +251,7 @@ class Rollback:
         save = self._save
         if not save:
             raise ValueError("The job has stopped and has no --save, so it has no earlier state.")
-        if not Path(save).is_dir():
+        if not path_of(save).is_dir():
             raise ValueError(f"--save {save} is missing. Check that the storage is mounted.")
         _check_is_no_copy(run_dir, Path(save))
 

@@ -10,6 +10,7 @@ from uuid import uuid4
 import typer
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.protocol.journal.requests import SaveRefusedEntry, SaveServedEntry
 from everstep.elastic.protocol.messages import CheckpointRequested
 from everstep.elastic.run_files.job_stats import Condition
@@ -27,7 +28,7 @@ Answer = SaveServedEntry | SaveRefusedEntry
 def run_dir_of(config: RunConfig) -> Path:
     """Return the run directory of a job, which its --save names. Raises ValueError."""
     _require_saves(config)
-    save = Path(config.checkpoint.location)
+    save = path_of(config.checkpoint.location)
     run_dir = find_run_dir(save)
     if not save.is_absolute() or not (run_dir / JOURNAL).exists():
         raise ValueError(
@@ -76,9 +77,10 @@ def save_on_demand(run_dir: Path) -> ExitCode:
             "call of save_checkpoint, or set megatron.stateless_saves if they hold no state."
         )
     elif retention := _retention(job.config):
+        how = f"run `cp -al {shlex.quote(folder)} DESTINATION`, which makes hard links"
         _say(
-            f"WARNING: With {retention}, a later save may delete this checkpoint. To keep it, run "
-            f"`cp -al {shlex.quote(folder)} DESTINATION`, which makes hard links."
+            f"WARNING: With {retention}, a later save may delete this checkpoint. To keep it, "
+            f"{'copy it with `msc sync`' if is_in_bucket(folder) else how}."
         )
     typer.echo(folder)
     return ExitCode.COMPLETED

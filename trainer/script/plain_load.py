@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import NamedTuple
 
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.config.command_line import differences, field_name, last_values
 from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, trains_nothing
@@ -41,7 +41,7 @@ def on_command_line(arguments: Sequence[str]) -> PlainLoad | None:
         return None
     step = given.get("ckpt_step", "")
     return PlainLoad(
-        str(Path(given["save"]).absolute()),
+        str(path_of(given["save"]).absolute()),
         given.get("load") or None,
         int(step) if step.isdecimal() else None,
         bool(given.get("finetune") or given.get("override_ckpt_iteration")),

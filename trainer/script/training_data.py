@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, latest_iteration
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.config.command_line import differences, field_name, last_values
 from everstep.trainer.config.megatron import LoadConfig
 
@@ -44,7 +45,7 @@ def initial_weights(load: LoadConfig) -> str:
         with suppress(OSError):
             if (latest := latest_iteration(folder)) is not None:
                 iteration = load.step or latest
-                chosen = folder_of(folder, iteration) if iteration else Path(folder, "release")
+                chosen = folder_of(folder, iteration) if iteration else path_of(folder, "release")
                 shards = [*chosen.glob("*.distcp"), *chosen.glob("mp_rank_*/model_*.pt")]
                 # All shards of a model begin alike, whatever its weights.
                 return _sampled(min(shards), in_middle=True) if shards else ""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from pathlib import Path
 
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.trainer.model.megatron_checkpoints import (
     Stored,
     is_checkpoint,
@@ -25,8 +25,8 @@ def found_in(where: str) -> list[Stored] | None:
 
     Returns None if the path is none of these. Raises OSError if it cannot be read.
     """
-    if is_checkpoint(Path(where)):
-        return [stored_at(Path(where))]
+    if is_checkpoint(path_of(where)):
+        return [stored_at(path_of(where))]
     save = save_directory(where)
     return None if save is None else stored_in(save)
 

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from textwrap import shorten
 
 import torch
 
+from everstep.elastic.checkpoint.paths import BucketPath
 from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer, open_tokenizer
 from everstep.trainer.weights.adapters import Adapters
 from everstep.trainer.weights.bridge import write_bridges_checkpoint
@@ -61,8 +64,8 @@ def export(
         raise ValueError(
             "Megatron Bridge's export takes neither --dtype nor --tokenizer. Remove these options."
         )
-    with whole_or_absent(out, 0) as folder:
-        write_bridges_checkpoint(checkpoint, base, folder)
+    with whole_or_absent(out, 0) as folder, _on_disk(checkpoint, out.parent) as local:
+        write_bridges_checkpoint(local, base, folder)
     print(f"Wrote {out} with Megatron Bridge.")
 
 
@@ -76,8 +79,8 @@ def export_adapters(
             f"{checkpoint} has no Megatron Bridge adapters. Use --to hf to export a full model."
         )
     print(f"Reading {checkpoint} and its base model with Megatron Bridge.", file=sys.stderr)
-    with whole_or_absent(out, 0) as folder:
-        adapters.write(base, folder)
+    with whole_or_absent(out, 0) as folder, _on_disk(checkpoint, out.parent) as local:
+        replace(adapters, folder=local).write(base, folder)
     print(f"Wrote {out}. Load it with peft.PeftModel.from_pretrained.")
 
 
@@ -114,6 +117,17 @@ def sample(
     for prompt in encoded:
         new = continued(model, prompt, found.ends, tokens, temperature, seed)
         print(tokenizer.decode([*prompt, *new]))
+
+
+@contextmanager
+def _on_disk(checkpoint: Path, scratch: Path) -> Iterator[Path]:
+    """Yield a checkpoint's directory for Bridge. One in a bucket is downloaded into `scratch`."""
+    if not isinstance(checkpoint, BucketPath):
+        yield checkpoint
+        return
+    with TemporaryDirectory(prefix=".download-", dir=scratch) as folder:
+        checkpoint.download(local := Path(folder, checkpoint.name))
+        yield local
 
 
 def _whole_model(where: str | Path, step: int | None) -> Path:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.model.megatron_checkpoints import (
     SNAPSHOT,
@@ -27,7 +28,7 @@ def find_checkpoint(where: str | Path, step: int | None = None) -> Path:
 
     `where` is a run directory, the --save directory, or one iteration.
     """
-    path = Path(where).expanduser().resolve()
+    path = path_of(where).expanduser().resolve()
     if is_checkpoint(path) or save_directory(path):
         return _iteration(path, step)
     if hf_model(where) or (path / "config.json").exists():

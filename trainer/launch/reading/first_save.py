@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.config.command_line import last_values
 from everstep.elastic.config.log_names import log_names, without_log_names
 from everstep.elastic.linux.file_systems import raising_only_outages
@@ -69,7 +71,7 @@ def with_first_save(
     """Return the settings with `first` as --save, or None unless the script alone changed it."""
     now = _save_in(read)
     given = given_save(script)
-    if now in ("", first, given) or not Path(first).is_absolute():
+    if now in ("", first, given) or not path_of(first).is_absolute():
         return None
     appends = bool(given) and now.startswith(given)
     if appends and not first.startswith(given):
@@ -99,14 +101,14 @@ def given_save(script: Script) -> str:
     given = ""
     for before, word in pairwise(("", *script.arguments)):
         if before == "--save" or word.startswith("--save="):
-            given = str(Path(word.removeprefix("--save=")).absolute())
+            given = str(path_of(word.removeprefix("--save=")).absolute())
     return given
 
 
 def save_of_bridge(script: Script) -> str:
     """Return Bridge's checkpoint.save on the command line as an absolute path, or ""."""
     given = last_values(script.arguments, "checkpoint.save")
-    return str(Path(given[0]).absolute()) if given and given[0] not in ("", "null") else ""
+    return str(path_of(given[0]).absolute()) if given and given[0] not in ("", "null") else ""
 
 
 def shared_run_dir(script: Script, *, prefers_save: bool = True) -> Path:
@@ -121,6 +123,14 @@ def shared_run_dir(script: Script, *, prefers_save: bool = True) -> Path:
     if earlier and Path(earlier).resolve() == Path(save).resolve():
         return by_name
     return Path(save, "run")
+
+
+def run_dir_for(save: str) -> Path:
+    """Return the default run directory of a --save. That of a bucket is in ./runs."""
+    if not is_in_bucket(save):
+        return Path(save, "run")
+    url = path_of(save)
+    return Path("runs", f"{url.name}-{xxh3_64_hexdigest(os.fsencode(url))[:8]}")
 
 
 def _checkpoint_folder(script: Script) -> str:

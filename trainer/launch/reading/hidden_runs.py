@@ -11,9 +11,10 @@ from pathlib import Path
 
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.config.script import Script, job_name
-from everstep.trainer.launch.reading.first_save import given_save, save_of_bridge
+from everstep.trainer.launch.reading.first_save import given_save, run_dir_for, save_of_bridge
 
 
 def named_save(script: Script) -> str:
@@ -23,7 +24,7 @@ def named_save(script: Script) -> str:
 
 def leave_pointer(script: Script, save: str) -> None:
     """Note a command's --save in ./runs if possible, unless its command line gives it."""
-    if Path(save).is_absolute() and Path(save) != Path(named_save(script)):
+    if path_of(save).is_absolute() and Path(save) != Path(named_save(script)):
         with suppress(OSError):
             Path("runs").mkdir(exist_ok=True)
             _pointer(script).write_bytes(os.fsencode(save))
@@ -32,7 +33,7 @@ def leave_pointer(script: Script, save: str) -> None:
 def pointed_save(script: Script) -> str:
     """Return the --save of this command's last start if that has a run, or else ""."""
     save = _target(_pointer(script))
-    return save if save and read_config(Path(save, "run")) else ""
+    return save if save and read_config(run_dir_for(save)) else ""
 
 
 def has_similar_run(script: Script) -> bool:
@@ -40,7 +41,7 @@ def has_similar_run(script: Script) -> bool:
     save = named_save(script)
     # The script may add to the name. Earlier releases left no pointer, so search a few levels.
     patterns = (f"{glob.escape(save)}*/{'*/' * depth}run" for depth in range(4 if save else 3))
-    pointed = (Path(_target(it), "run") for it in Path("runs").glob(f".{job_name(script)}-*.save"))
+    pointed = (run_dir_for(_target(it)) for it in Path("runs").glob(f".{job_name(script)}-*.save"))
     for run_dir in chain(pointed, map(Path, chain.from_iterable(map(glob.iglob, patterns)))):
         earlier = read_config(run_dir).get("script", {})
         before = replace(script, arguments=tuple(earlier.get("arguments", ())))

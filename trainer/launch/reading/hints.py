@@ -28,6 +28,7 @@ from everstep.trainer.launch.reading import flags as megatron_flags
 from everstep.trainer.launch.reading.first_save import (
     given_save,
     has_new_arguments,
+    run_dir_for,
 )
 from everstep.trainer.launch.reading.flags import Flags, check_against_flags, without_hooks
 from everstep.trainer.launch.reading.hidden_runs import has_similar_run, named_save, pointed_save
@@ -60,7 +61,7 @@ def hint_for_command(
         return without_hooks(script, why, flags.plain_load) if why else flags
     known_save = flags.own_save or ("" if run_dir else pointed_save(script))
     save = known_save or named_save(script)
-    run_dir = run_dir or (Path(save, "run") if save else None)
+    run_dir = run_dir or (run_dir_for(save) if save else None)
     guess = _guess(read, script, run_dir) if may_guess else None
     if guess is not None:
         return _as_guess(guess, failure)
@@ -90,7 +91,7 @@ def _may_hide_run(script: Script, flags: Flags, error: str) -> bool:
         # Megatron needs GPUs, so this command is not one of its runs.
         return False
     if save := named_save(script):
-        return not read_config(Path(save, "run")) and has_similar_run(script)
+        return not read_config(run_dir_for(save)) and has_similar_run(script)
     # A command whose read always fails has had its runs here.
     latest = _latest_in_runs(script)
     earlier = read_config(latest) if latest else {}

@@ -29,6 +29,7 @@ from everstep.trainer.launch.reading.first_save import (
     first_save,
     given_save,
     has_new_arguments,
+    run_dir_for,
     save_of_first_node,
     shared_run_dir,
 )
@@ -57,8 +58,8 @@ class ScriptJob(NamedTuple):
     @property
     def run_dir(self) -> Path | None:
         """The default run directory. A job without hooks must not bypass a run in its --save."""
-        if self.flags.own_save and has_steps(Path(self.flags.own_save, "run")):
-            return Path(self.flags.own_save, "run")
+        if self.flags.own_save and has_steps(run_dir_for(self.flags.own_save)):
+            return run_dir_for(self.flags.own_save)
         return default_run_dir(self.config)
 
 

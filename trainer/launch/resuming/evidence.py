@@ -21,6 +21,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     latest_iteration,
     tracked_iteration,
 )
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.retries import is_transient
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -61,7 +62,7 @@ def read_case(
         saved=saved,
         iterations=there,
         untracked=_newest_whole(save, there) if saved is None and earlier is None else None,
-        has_skipped=bool(iterations(Path(save, SKIPPED))),
+        has_skipped=bool(iterations(path_of(save, SKIPPED))),
         is_by_another=run.is_own and _is_by_another(save, named, run.snapshot, history),
     )
     return Case(_command(config, run_dir, run, history, code), run, tracker)
@@ -234,7 +235,7 @@ def why_other_run(earlier: EarlierRun | None, config: RunConfig, run_dir: Path) 
     megatron = earlier.config.get("megatron", {})
     if megatron.get("why_no_hooks"):
         location = megatron.get("plain_save") or save
-    before = location if Path(location).is_absolute() else ""
+    before = location if path_of(location).is_absolute() else ""
     # A run directory inside --save was moved together with the checkpoints.
     places = (before, str(run_dir.absolute().parent)) if before and save else ()
     if before == save or any(is_same_folder(place, save) for place in places):
@@ -289,7 +290,7 @@ def _non_persistent(
     if folder is None or history.unfinished or (last is None and history.is_rolled_back_since(0)):
         return None
     iteration = newest_non_persistent(save, folder)
-    source = str(Path(save, folder))
+    source = str(path_of(save, folder))
     return State(iteration, source, history.checkpoint_of(iteration)) if iteration else None
 
 
@@ -355,8 +356,8 @@ def _is_by_another(
     """
     if not (tracked and snapshot and (folder := folder_of(save, tracked)).is_dir()):
         return False
-    written_at = _modified(Path(snapshot.folder_in(save)))
-    if max(_modified(Path(save, name)) for name in (TRACKER, TRAIN_STATE)) <= written_at:
+    written_at = _modified(path_of(snapshot.folder_in(save)))
+    if max(_modified(path_of(save, name)) for name in (TRACKER, TRAIN_STATE)) <= written_at:
         return False
     if tracked not in history.sound_before(tracked + 1):
         return not history.is_corrupt(tracked)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import tracked_iteration
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.snapshots.files import shards_on_disk
 from everstep.trainer.config.megatron import LoadConfig, is_same_folder
 from everstep.trainer.launch.resuming.history import History
@@ -46,7 +47,7 @@ class SavedStates:
         bases = self._bases(tracked)
         return {
             each.iteration: each.folder
-            for each in stored_in(Path(self._save))
+            for each in stored_in(path_of(self._save))
             if each.format != SNAPSHOT and each.is_complete and 0 < each.iteration <= tracked
             if not self._history.is_corrupt(each.iteration) and each.iteration not in bases
         }

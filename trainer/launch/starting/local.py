@@ -15,6 +15,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.faults.network import Network, NetworkRefused
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.local import RunResult, run_local
@@ -48,7 +49,12 @@ from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.reading.earlier_facts import settings_that_hold
 from everstep.trainer.launch.reading.hidden_runs import leave_pointer
-from everstep.trainer.launch.reading.run_dirs import default_run_dir, own_run_dir, run_dir_or_new
+from everstep.trainer.launch.reading.run_dirs import (
+    default_run_dir,
+    known_save,
+    own_run_dir,
+    run_dir_or_new,
+)
 from everstep.trainer.launch.resuming.start import StartingPoint
 from everstep.trainer.launch.starting.prepare import RunRefused, prepare
 from everstep.trainer.script import code_archive
@@ -95,8 +101,8 @@ def run_job(
 
 
 def _point_to_save(config: RunConfig) -> None:
-    if run_dir := default_run_dir(config):
-        leave_pointer(config.script.called, str(run_dir.parent))
+    if save := known_save(config):
+        leave_pointer(config.script.called, save)
 
 
 @contextlib.contextmanager
@@ -158,7 +164,7 @@ def _owner(run: RunSpec) -> Owner:
     location = run.checkpoint.location
     run_dir = run.run_dir.resolve()
     who = f"job {run.job} in {run_dir} on {socket.gethostname()}"
-    is_within = Path(location).resolve().is_relative_to(run_dir)
+    is_within = path_of(location).resolve().is_relative_to(run_dir)
     return Owner(location, "run" if is_within else xxh3_64_hexdigest(os.fsencode(who)), who)
 
 

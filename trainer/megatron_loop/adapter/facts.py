@@ -9,10 +9,10 @@ import inspect
 import os
 from argparse import Namespace
 from math import lcm
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.config.base import MAX_STEPS
 from everstep.trainer.config import checkpoint_flags
 from everstep.trainer.config.errors import InputRefused
@@ -183,6 +183,7 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
 
 
 def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]:
+    arguments.check_buckets(args)
     if checkpoint_flags.trains_nothing(vars(args)):
         # --save belongs to the run that this job only reads.
         return {"every_seconds": None}
@@ -299,4 +300,5 @@ def absolute_path(directory: str | None) -> str | None:
     """Return a flag's directory as an absolute path or a URL, or None if the flag is unset."""
     if not directory:
         return None
-    return directory if "://" in str(directory) else str(Path(directory).absolute())
+    is_other_url = "://" in str(directory) and not is_in_bucket(directory)
+    return directory if is_other_url else str(path_of(directory).absolute())

@@ -7,9 +7,10 @@ in `sys.exit()`. So the rank looks at the files itself.
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     iterations,
 )
 from everstep.elastic.checkpoint.retries import StorageUnreadable, is_transient
+from everstep.elastic.checkpoint.storage_client import PACKAGE, package
+from everstep.health.error_causes import OF_BUCKET
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base.errors import causes_of, is_lost_peer
 from everstep.trainer.model.megatron_checkpoints import TORCH, Stored, stored_at, verify
@@ -39,7 +42,7 @@ def diagnosed(folder: Path | None) -> Iterator[None]:
     error of the script, such as flags that do not fit the checkpoint.
     """
     try:
-        with _stat_raises(), _errors_name_files():
+        with _stat_raises(), _errors_name_files(FileSystem), _strict_client():
             yield
     # torch's CheckpointException does not derive from Exception, and Megatron exits on some errors.
     except (Exception, CheckpointException, SystemExit) as error:
@@ -58,9 +61,9 @@ def diagnosed(folder: Path | None) -> Iterator[None]:
 
 
 def _is_of_storage(error: BaseException) -> bool:
-    return (
-        is_transient(error) if isinstance(error, OSError) else isinstance(error, StorageUnreadable)
-    )
+    if isinstance(error, OSError) and (error.errno or not OF_BUCKET.search(str(error))):
+        return is_transient(error)
+    return isinstance(error, StorageUnreadable) or bool(OF_BUCKET.search(str(error)))
 
 
 def _damage(folder: Path, causes: list[BaseException]) -> str:
@@ -129,9 +132,9 @@ def _stat_raises() -> Iterator[None]:
 
 
 @contextmanager
-def _errors_name_files() -> Iterator[None]:
+def _errors_name_files(kind: type[FileSystem]) -> Iterator[None]:
     """Add the file that torch.distributed.checkpoint was reading to any exception."""
-    create_stream = FileSystem.create_stream
+    create_stream = kind.create_stream
 
     @contextmanager
     def named_stream(files: FileSystem, path: str, mode: str) -> Iterator[Any]:
@@ -142,5 +145,26 @@ def _errors_name_files() -> Iterator[None]:
             error.add_note(f"The file was {path}.")
             raise
 
-    with patch.object(FileSystem, "create_stream", named_stream):
+    with patch.object(kind, "create_stream", named_stream):
+        yield
+
+
+@contextmanager
+def _strict_client() -> Iterator[None]:
+    """Do both for the Multi-Storage Client, whose `is_file` and `is_dir` also hide an outage."""
+    if PACKAGE not in sys.modules:
+        yield
+        return
+    msc = package()
+
+    def strict(plain: Callable[..., bool]) -> Callable[..., bool]:
+        def asked(path: Any, *args: Any, **kwargs: Any) -> bool:
+            return plain(path, *args, **kwargs) or (path.exists() and plain(path, *args, **kwargs))
+
+        return asked
+
+    with (
+        patch.multiple(msc.Path, is_file=strict(msc.Path.is_file), is_dir=strict(msc.Path.is_dir)),
+        _errors_name_files(msc.torch.filesystem.MultiStorageFileSystem),
+    ):
         yield

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 from contextlib import suppress
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -16,6 +15,7 @@ from everstep.elastic.checkpoint.last_load import (
     write_last_load,
 )
 from everstep.elastic.checkpoint.megatron_tracker import iterations, tracked_iteration
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.run_files.output import say
 from everstep.trainer.config.checkpoint_flags import SAVE, just_resumes, load_flags
 from everstep.trainer.config.parallel_sizes import parallel_sizes
@@ -47,7 +47,7 @@ def record_load(assignment: RankContext, iteration: int, in_full: tuple[bool, bo
         if before is not None and before.parallel_sizes not in ({}, record.parallel_sizes):
             # The next start would set this job's snapshot aside.
             with suppress(OSError):
-                Path(save, LAST_LOAD).unlink()
+                path_of(save, LAST_LOAD).unlink()
 
 
 def _record_of(assignment: RankContext, iteration: int, in_full: tuple[bool, bool]) -> LastLoad:

@@ -17,6 +17,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     point_tracker_at,
     tracked_iteration,
 )
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.checkpoint.skipped import (
     NON_PERSISTENT,
@@ -61,12 +62,12 @@ def prepare_load(
     )
     load = assignment.config.megatron.load
     own = load.own_non_persistent(save)
-    source = Path(save)
+    source = path_of(save)
     if assignment.megatron.restore is None and (plan.checkpoint or (own and folders.is_loaded)):
         folders = folders._replace(non_persistent=0)
         if own and _in_save(assignment, partial(_is_only_in, save, own, plan.resume_step)):
             folders = folders._replace(non_persistent=plan.resume_step)
-            source = Path(save, own)
+            source = path_of(save, own)
     verify_once = cache(partial(_verify_repeat, assignment, votes, source))
 
     @contextmanager
@@ -106,7 +107,7 @@ def _verify_repeat(assignment: RankContext, votes: Votes, source: Path) -> None:
     if assignment.megatron.restore is not None or not plan.resume_step:
         return
     if plan.checkpoint is not None:
-        seals = Seals(save, None if source == Path(save) else source)
+        seals = Seals(save, None if source == path_of(save) else source)
     elif flags.folder and not flags.renumbers:
         seals = Seals(flags.folder)
     else:
@@ -138,7 +139,7 @@ def _return_to_release(save: str, abandoned: int) -> None:
 
 
 def _is_only_in(save: str, non_persistent: str, iteration: int) -> bool:
-    is_there = folder_of(Path(save, non_persistent), iteration).is_dir()
+    is_there = folder_of(path_of(save, non_persistent), iteration).is_dir()
     return is_there and iteration not in complete_iterations(save)
 
 

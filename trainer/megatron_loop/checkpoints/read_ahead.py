@@ -25,6 +25,7 @@ from setproctitle import setproctitle, setthreadtitle
 
 from everstep.elastic.checkpoint.last_load import LastLoad, read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import METADATA, folder_of
+from everstep.elastic.checkpoint.paths import is_in_bucket
 from everstep.elastic.linux import numa_nodes
 from everstep.elastic.linux.storage_waits import READ_AHEAD
 from everstep.elastic.linux.system_calls import is_cached
@@ -58,7 +59,8 @@ def reads_for_node(assignment: RankContext) -> bool:
     """Return whether this rank's worker should call `read_ahead`. This does no I/O."""
     plan = assignment.megatron
     has_checkpoint = plan.restore is None and assignment.plan.checkpoint is not None
-    if assignment.guest or assignment.config.megatron.why_no_hooks:
+    config = assignment.config
+    if assignment.guest or config.megatron.why_no_hooks or is_in_bucket(config.checkpoint.location):
         return False
     return bool(plan.folder or has_checkpoint) and assignment.rank == assignment.ranks_on_node[0]
 

@@ -6,13 +6,13 @@ from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import cached_property
-from pathlib import Path
 from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
 from everstep.trainer.megatron_loop.base.assignment import RankContext
@@ -255,7 +255,7 @@ class SaveVerdicts:
 
     def _read_record(self) -> OwnFilesRecord:
         with suppress(FileNotFoundError, msgspec.DecodeError):
-            return OwnFilesRecord.decode(Path(self._location, RECORD).read_bytes())
+            return OwnFilesRecord.decode(path_of(self._location, RECORD).read_bytes())
         return self.record
 
     def _read(self, loaded: int) -> tuple[OwnFilesRecord, dict[str, str]]:
@@ -275,7 +275,7 @@ class SaveVerdicts:
         record = self.record
 
         def write() -> None:
-            path = Path(self._location, RECORD)
+            path = path_of(self._location, RECORD)
             path.parent.mkdir(exist_ok=True)
             replace_tracker(path, msgspec.json.encode(record))
             self._stored = record

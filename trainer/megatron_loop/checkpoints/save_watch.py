@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.output import say
 from everstep.health.heartbeat import Activity
@@ -366,10 +367,10 @@ class SaveWatch:
     def _as_listed(self, path: Path) -> Path:
         """Return a path as a listing has it. A link may lead into --save, or out of it."""
         save = self._harmless.save
-        for spelling in save, Path(self._assignment.config.checkpoint.location):
+        for spelling in save, path_of(self._assignment.config.checkpoint.location):
             if path.is_relative_to(spelling):
                 return save / path.relative_to(spelling)
-        return Path(os.path.realpath(path))
+        return path if is_in_bucket(path) else Path(os.path.realpath(path))
 
     @cached_property
     def _harmless(self) -> HarmlessFiles:

@@ -19,12 +19,14 @@ from typing import Any, Final
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.elastic.checkpoint.paths import is_in_bucket
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.controller.base.errors import ENDS_RANK
 from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.output import say
+from everstep.elastic.run_files.redaction import redacted
 from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
@@ -209,7 +211,7 @@ class RankSaver:
         """Return whether a save of `step` would replace nothing, such as a converted model."""
         with self._watch.during(Activity.SAVING):
             folder = folder_of(self._assignment.config.checkpoint.location, step + 1)
-            is_taken = self._assignment.rank == 0 and os.path.lexists(folder)
+            is_taken = self._assignment.rank == 0 and _may_exist(folder)
             return not self._agree([SAVED] if is_taken else [])
 
     @contextmanager
@@ -376,7 +378,10 @@ class RankSaver:
         if step + 1 in self._repeats:
             self._kept.keep_for_now(iteration)
             return 0
-        self._kept.deletion_begins([iteration])
+        config = self._assignment.config
+        # Megatron-LM fails to delete from a bucket, so no later plan need check what is left.
+        if config.megatron.bridge or not is_in_bucket(config.checkpoint.location):
+            self._kept.deletion_begins([iteration])
         return iteration
 
     def _most_recent(self, folder: str, count: int, newest: int | None) -> int:
@@ -477,7 +482,7 @@ class RankSaver:
         # Rank 0 is asked first, because a list of all ranks is too large to send to each.
         witnesses = self._agree(witness if rank == 0 else []) or self._agree(witness)
         if rank == min(map(int, witnesses), default=0):
-            reason = (problem or "a write failed")[:MAX_REASON_CHARACTERS]
+            reason = redacted(problem or "a write failed")[:MAX_REASON_CHARACTERS]
             reason = reason.encode(errors="replace").decode()
             say(f"WARNING: {what} failed: {reason}", err=True)
             if step is not None and not self._errors.is_trial:
@@ -539,6 +544,12 @@ class RankSaver:
     def _tidy(self, work: Callable[[], object]) -> None:
         """Do `work` that the job can do without, and leave it behind if storage fails or stalls."""
         self._watch.interruption.wait(in_background(work, "tidying"), seconds=TIDYING_SECONDS)
+
+
+def _may_exist(folder: Path) -> bool:
+    with suppress(OSError):
+        return folder.exists() if is_in_bucket(folder) else os.path.lexists(folder)
+    return True
 
 
 def _flag(name: str) -> Any:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.trainer.config.checkpoint_flags import SAVE, TRAINS_NOTHING, load_flags
 from everstep.trainer.config.facts import Sections, facts_in
 from everstep.trainer.config.from_flags import FROM_FLAGS
@@ -73,7 +74,7 @@ class Comparison:
         if self.is_second or (self.resumes and not self._is_unread):
             return True
         values = (word.rpartition("=")[2] for word in self.hint.script.arguments)
-        is_given = any(Path(value).absolute() == Path(real) for value in values)
+        is_given = any(path_of(value).absolute() == path_of(real) for value in values)
         is_misread = not self.resumes and any(self._of_sizes(facts))
         hinted = self.hint.checkpoint.location
         # A read has run the same script in the same environment. An older hint may be that of
@@ -81,7 +82,7 @@ class Comparison:
         is_new_name = is_renamed(hinted, real) if self._is_unread else _has_new_id(hinted, real)
         if is_given or is_misread or not is_new_name:
             return False
-        return not Path(real, TRACKER).exists()
+        return not path_of(real, TRACKER).exists()
 
     def differences(self, facts: Sections, in_load: int | None) -> list[str]:
         """Describe where `settled` facts contradict the hint. --load has iteration `in_load`."""

@@ -19,6 +19,7 @@ import torch.serialization
 from torch.distributed.checkpoint.filesystem import FileSystem
 
 from everstep.elastic.checkpoint.megatron_tracker import is_checkpoint_file
+from everstep.elastic.checkpoint.storage_client import before_opens
 from everstep.elastic.linux.file_systems import refresh_names
 from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
 
@@ -37,7 +38,13 @@ def exclusive_files(writer: SaveWriter) -> Iterator[None]:
         writer.check()
         remove(files, path)
 
+    def open_object(url: str, mode: str) -> None:
+        # A bucket takes an object by its name, so only a seal shows a shard that came late.
+        if "w" in mode and is_checkpoint_file(url) and not url.endswith(".distcp"):
+            writer.check()
+
     with (
+        before_opens(open_object),
         patch("builtins.open", partial(_open, writer, open)),
         patch.object(Path, "open", open_path),
         patch.object(FileSystem, "rm_file", remove_index),

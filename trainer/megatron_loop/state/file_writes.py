@@ -17,6 +17,8 @@ from unittest.mock import patch
 import psutil
 import torch.serialization
 
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
+from everstep.elastic.checkpoint.storage_client import is_calling
 from everstep.trainer.megatron_loop.state.own_files import Moment
 from everstep.trainer.script.file_changes import WRITING
 
@@ -99,17 +101,17 @@ class FileWrites:
         """Yield the files written anew. Copies of old or harmless ones are unrelated."""
         for name, moment in self._written.copy().items():
             with suppress(KeyError, OSError):
-                source = Path(self._copies[name]).resolve()
+                source = path_of(self._copies[name]).resolve()
                 is_old = source.stat().st_mtime < psutil.Process().create_time()
                 if is_old or is_harmless(source):
                     moment = Moment.UNRELATED
-            yield Path(name), moment
+            yield path_of(name), moment
 
     def appended(self) -> Iterator[tuple[Path, Moment]]:
         """Yield the files that were only continued, as logs are."""
         for name, moment in self._appended.copy().items():
             if name not in self._written:
-                yield Path(name), moment
+                yield path_of(name), moment
 
     def find_background_work(self) -> None:
         """Note the threads and child processes that were started with the save, and still run."""
@@ -139,6 +141,8 @@ class FileWrites:
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open" and args[2] & WRITING:
+            if is_calling() and not is_in_bucket(args[0]):
+                return
             self._note(args[0], appends=bool(args[2] & os.O_APPEND))
         elif event == "os.rename" and _name_of(args[0]) in self._written:
             self._note(args[1])
@@ -154,11 +158,13 @@ class FileWrites:
             thread = threading.current_thread()
             files[name] = Moment.IN_CALL if thread in self._helpers else self.moment
             if thread in self._bystanders:
-                self.of_bystanders.add(Path(name))
+                self.of_bystanders.add(path_of(name))
 
 
 def _name_of(file: object) -> str:
-    """Return the absolute path of a file, or "" for a descriptor or a buffer."""
+    """Return the absolute path or URL of a file, or "" for a descriptor or a buffer."""
+    if isinstance(file, str) and is_in_bucket(file):
+        return file
     # An error here would be raised in the script.
     with suppress(OSError):
         if isinstance(file, str | bytes | os.PathLike):

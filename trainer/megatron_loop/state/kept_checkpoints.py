@@ -5,7 +5,6 @@ Only rank 0 does this. The record outlasts the job, so a later start finishes wh
 
 from __future__ import annotations
 
-import shutil
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator
@@ -24,6 +23,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
     tracked_iteration,
 )
+from everstep.elastic.checkpoint.paths import path_of, remove_tree
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, move_into
 from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.state.save_record import SaveRecord
@@ -157,7 +157,7 @@ class KeptCheckpoints:
             outdated = [each for each in older if not record.is_permanent(each, retain_interval)]
         for iteration in outdated:
             with suppress(OSError):
-                self._remove(iteration, shutil.rmtree)
+                self._remove(iteration, remove_tree)
 
     def remove_partial(self) -> None:
         """Remove what interrupted saves and deletions have left."""
@@ -183,23 +183,23 @@ class KeptCheckpoints:
         """
         with self._editing() as record, suppress(OSError):
             own = set(iterations(location))
-            if Path(location) != Path(self._location, NON_PERSISTENT):
+            if path_of(location) != path_of(self._location, NON_PERSISTENT):
                 own &= record.non_persistent
             for iteration in own - {spared, latest_iteration(location)}:
                 folder = folder_of(location, iteration)
                 if not stored_at(folder).is_complete:
                     self._check()
-                    shutil.rmtree(folder)
+                    remove_tree(folder)
                     _say_removed(folder)
             record.non_persistent &= {spared}
 
     def _clear_away(self, folder: Path) -> None:
         if stored_at(folder).format and looks_whole(folder):
             # It may lack a file, but torchrun may also have completed it since.
-            moved = move_into(folder, Path(self._location, SKIPPED))
+            moved = move_into(folder, path_of(self._location, SKIPPED))
             say(f"A save that may not have finished is in {moved}.", err=True)
         else:
-            shutil.rmtree(folder)
+            remove_tree(folder)
             _say_removed(folder)
 
     def _is_whole(self, iteration: int) -> bool:
@@ -221,7 +221,7 @@ class KeptCheckpoints:
     @contextmanager
     def _editing(self) -> Iterator[SaveRecord]:
         """Yield the record, and store it. While storage fails, changes wait for the next call."""
-        path = Path(self._location, RECORD)
+        path = path_of(self._location, RECORD)
         with self._lock:
             if self._stored is None:
                 with suppress(OSError):
@@ -262,7 +262,7 @@ def remove_repeated_non_persistent(
             earlier = [each for each in complete_iterations(location) if each < iteration]
             check()
             point_tracker_at(location, max(earlier, default=None), check)
-            shutil.rmtree(folder_of(location, iteration))
+            remove_tree(folder_of(location, iteration))
             return True
     return False
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.elastic.checkpoint.paths import path_of, scan
 from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
 
 MAX_FILES: Final = 500
@@ -71,7 +72,7 @@ def kind_of(pattern: str) -> str:
 
 def example_of(pattern: str, folder: str) -> str | None:
     """Return the path of a file that a pattern stands for, if `folder` still has any."""
-    matches = Path(folder).glob("*".join(map(glob.escape, re.split(r"\*+", pattern))))
+    matches = path_of(folder).glob("*".join(map(glob.escape, re.split(r"\*+", pattern))))
     return min(map(str, matches), default=None)
 
 
@@ -139,7 +140,7 @@ class SaveTree:
         has_checkpoints = folder in (self.harmless.save, self.harmless.non_persistent)
         # A large job has tens of thousands of these, while all of its ranks wait.
         has_shards = self.harmless.by_name(folder / "__0_0.distcp")
-        with suppress(FileNotFoundError, PermissionError), os.scandir(folder) as entries:
+        with suppress(FileNotFoundError, PermissionError), scan(folder) as entries:
             for entry in entries:
                 if has_shards and entry.name.endswith(".distcp"):
                     continue
@@ -151,7 +152,7 @@ class SaveTree:
                     if is_older or (is_checkpoint and int(number[1]) != iteration):
                         continue
                 if is_folder or entry.is_file(follow_symlinks=False):
-                    path = Path(entry.path)
+                    path = entry if isinstance(entry, Path) else Path(entry.path)
                     if not self.harmless.by_name(path, is_folder=is_folder):
                         yield path, is_folder
 

@@ -26,6 +26,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     latest_iteration,
     replace_tracker,
 )
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.run_files.output import say
 from everstep.trainer.model.megatron_checkpoints import ZIP_START, stored_at, verify
@@ -110,7 +111,7 @@ class Seals:
 
     def __init__(self, save: str, non_persistent: str | Path | None = None) -> None:
         self._checkpoints = non_persistent or save
-        self._folder = Path(save, SEALS)
+        self._folder = path_of(save, SEALS)
         self._suffix = ".non_persistent.json" if non_persistent else ".json"
 
     def iterations(self) -> set[int]:
@@ -166,7 +167,7 @@ class Seals:
 
 def _fingerprint(path: Path) -> _Fingerprint:
     with path.open("rb") as file:
-        found = os.fstat(file.fileno())
+        found = path.stat()
         digest = xxh3_64(seed=found.st_size)
         for start in 0, found.st_size // 2, max(0, found.st_size - SAMPLE_BYTES):
             file.seek(start)

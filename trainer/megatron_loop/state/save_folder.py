@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import io
-import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 from unittest.mock import patch
 
 from everstep.elastic.checkpoint.last_load import read_last_load
@@ -21,6 +19,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
     tracked_iteration,
 )
+from everstep.elastic.checkpoint.paths import path_of, remove_tree
+from everstep.elastic.checkpoint.storage_client import before_opens
 from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
 
 # What a save that raised has left: a checkpoint, one that the tracker does not name, or none.
@@ -64,17 +64,20 @@ def atomic_trackers(
     """
     plain_open = open
 
-    def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    def open_tracker(file: Any, mode: str) -> IO[Any] | None:
         name = Path(file).name if isinstance(file, str | Path) else ""
         if displaced and (name, mode) == (TRACKER, "r"):
-            text = Path(file).read_text(encoding="utf-8")
+            text = path_of(file).read_text(encoding="utf-8")
             return io.StringIO(str(displaced(int(text))) if text.strip().isdecimal() else text)
         if mode not in ("w", "wb") or name not in (TRACKER, TRAIN_STATE):
-            return plain_open(file, mode, *args, **kwargs)
-        content = _Replacement(Path(file).resolve(), check)
+            return None
+        content = _Replacement(path_of(file).resolve(), check)
         return content if mode == "wb" else io.TextIOWrapper(content, "utf-8")
 
-    with patch("builtins.open", open_file):
+    def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        return open_tracker(file, mode) or plain_open(file, mode, *args, **kwargs)
+
+    with patch("builtins.open", open_file), before_opens(open_tracker):
         yield
 
 
@@ -151,8 +154,8 @@ class SaveFolder:
         """Return the bytes in the checkpoint of `step`, as far as they can be counted."""
         size = 0
         with suppress(OSError):
-            for folder, _, names in os.walk(self._folder(step)):
-                size += sum(Path(folder, name).stat().st_size for name in names)
+            for path in self._folder(step).rglob("*"):
+                size += 0 if path.is_dir() else path.stat().st_size
         return size
 
     def _remove_partial(self) -> None:
@@ -161,11 +164,11 @@ class SaveFolder:
                 # A save can fail after Megatron has named it, and deleted the one before.
                 if tracked_iteration(self._location) != step + 1 and self._folder(step).exists():
                     self._check()
-                    shutil.rmtree(self._folder(step))
+                    remove_tree(self._folder(step))
                 self._partial.remove(step)
 
     def _tracker_version(self) -> object:
-        paths = (Path(self._location, name) for name in (TRACKER, TRAIN_STATE))
+        paths = (path_of(self._location, name) for name in (TRACKER, TRAIN_STATE))
         found = (path.stat() for path in paths if path.exists())
         return [(each.st_ino, each.st_mtime_ns) for each in found]
 

@@ -10,11 +10,11 @@ import errno
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final
 from uuid import uuid4
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, replace_tracker
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.linux.file_systems import refresh_names
 
 WRITERS: Final = "everstep/writers.txt"
@@ -38,13 +38,13 @@ class SaveWriter:
 
     def take_over(self) -> None:
         """Try to replace all other writers. The caller must know that it has not been dropped."""
-        path = Path(self.save, WRITERS)
+        path = path_of(self.save, WRITERS)
         with suppress(OSError):
             earlier = [name for name in self._names()[-MAX_WRITERS:] if name != self.name]
             path.parent.mkdir(parents=True, exist_ok=True)
             replace_tracker(path, "\n".join([*earlier, self.name, ""]).encode())
             # A rename that is already on its way then finds nothing to rename.
-            for file in *Path(self.save).iterdir(), *path.parent.iterdir():
+            for file in *path_of(self.save).iterdir(), *path.parent.iterdir():
                 if _REPLACEMENT.fullmatch(file.name):
                     file.unlink(missing_ok=True)
 
@@ -57,10 +57,10 @@ class SaveWriter:
             raise OSError(errno.EBUSY, "Other ranks have begun to save here", self.save)
 
     def _names(self) -> list[str]:
-        path = Path(self.save, WRITERS)
+        path = path_of(self.save, WRITERS)
         if not path.exists():
             # An NFS client may remember that from before the first save.
-            refresh_names(Path(self.save))
+            refresh_names(path_of(self.save))
             refresh_names(path.parent)
         with suppress(FileNotFoundError):
             return path.read_text(errors="replace").split()

@@ -22,6 +22,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     iterations,
     latest_iteration,
 )
+from everstep.elastic.checkpoint.paths import path_of
+from everstep.elastic.checkpoint.storage_client import NoClient
 from everstep.elastic.config.log_names import train_alike
 from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.protocol.journal.job import RestartEntry
@@ -107,7 +109,9 @@ def damage_to_repeat(config: RunConfig) -> str:
     Raises OSError.
     """
     save = save_without_hooks(config)
-    repeated = Seals(save).iterations() if save else set()
+    repeated = set[int]()
+    with suppress(NoClient):
+        repeated = Seals(save).iterations() if save else set()
     if not repeated or (newest := _newest_in(save)) not in repeated:
         return ""
     deadline = time.monotonic() + VERIFYING_SECONDS
@@ -137,7 +141,7 @@ def _has_saved_before(config: RunConfig, run_dir: Path, save: str) -> bool:
         return False
     for other in {*(Path("runs") if is_in_save else run_dir.parent).glob(name)} - {run_dir}:
         with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
-            if (other / INPUTS[0]).stat().st_mtime < Path(save, TRACKER).stat().st_mtime:
+            if (other / INPUTS[0]).stat().st_mtime < path_of(save, TRACKER).stat().st_mtime:
                 earlier = read_config(other)
                 is_same = config.script.is_command_of(earlier)
                 if is_same and earlier.get("megatron", {}).get("plain_save") in (None, save):
@@ -159,6 +163,9 @@ def _newest_in(save: str) -> int:
         return latest_iteration(save) or 0
     except DamagedTracker:
         return max(iterations(save), default=0)
+    except NoClient:
+        # Only the command may have the client of its bucket, as in a container of its own.
+        return 0
 
 
 class _Read(msgspec.Struct):

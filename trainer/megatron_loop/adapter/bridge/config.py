@@ -11,9 +11,9 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass
 from functools import cache, partial
-from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.config.base import MAX_STEPS
 from everstep.trainer.megatron_loop.adapter import installation
 from everstep.trainer.megatron_loop.adapter.bridge import mimo_config
@@ -185,7 +185,7 @@ def _start(config: Any) -> dict[str, Any]:
     checkpoint = config.checkpoint
     # PEFT always resumes from `load`, because its initial weights are the pretrained checkpoint.
     flags = {"finetune": checkpoint.finetune and config.peft is None}
-    load = Path(checkpoint.load or "")
+    load = path_of(checkpoint.load or "")
     if load.name.startswith("iter_") and load.name.removeprefix("iter_").isdecimal():
         flags |= {"load": str(load.parent), "ckpt_step": int(load.name.removeprefix("iter_"))}
     return flags

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from pathlib import Path
 from typing import Any
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.trainer.megatron_loop.adapter.bridge.config import fields_of
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import IS_RELOADED
 from everstep.trainer.megatron_loop.adapter.steps.loads import FULL_LOAD, Folders
@@ -99,7 +99,7 @@ class BridgeLoads:
             checkpoint = config.checkpoint
             if checkpoint.ckpt_step or (checkpoint.finetune and config.peft is None):
                 return
-            if Path(checkpoint.load, f"iter_{iteration:07}").is_dir():
+            if path_of(checkpoint.load, f"iter_{iteration:07}").is_dir():
                 checkpoint.ckpt_step = iteration
             elif iteration == 0 and latest_iteration(checkpoint.load):
                 checkpoint.load = None

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -32,15 +33,15 @@ _VARIABLES: Final = (
 def harmless_files(location: str, run_dir: Path) -> HarmlessFiles:
     """Describe what Megatron, its libraries and everstep write beside the checkpoints."""
     flags = library.current().arguments()
-    save = Path(location).resolve()
+    save = path_of(location).resolve()
     named = [run_dir, Path("/dev"), Path("/sys")]
     named += filter(None, (getattr(flags, name, None) for name in _FLAGS))
     named += map(Path, filter(None, map(os.environ.get, _VARIABLES)))
-    resolved = (Path(path).resolve() for path in named)
+    resolved = (path_of(path).resolve() for path in named)
     non_persistent = getattr(flags, "non_persistent_global_ckpt_dir", None)
     return HarmlessFiles(
         save,
-        Path(non_persistent).resolve() if non_persistent else save / NON_PERSISTENT,
+        path_of(non_persistent).resolve() if non_persistent else save / NON_PERSISTENT,
         [path for path in resolved if not save.is_relative_to(path)],
         is_run_dir=run_dir.resolve() == save,
     )

@@ -9,9 +9,13 @@ import signal
 import threading
 from argparse import Namespace
 from collections.abc import Callable
+from contextlib import suppress
+from pkgutil import resolve_name
 from typing import Any, ClassVar, Final
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+from everstep.elastic.checkpoint.paths import is_in_bucket
+from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import sigterm
@@ -37,6 +41,7 @@ _SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
 }
 """The Megatron flags that everstep switches off, with their default values, grouped by the reason.
 """
+_CLIENT_SWITCH: Final = "megatron.core.msc_utils:MultiStorageClientFeature"
 _LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
     "non_persistent_ckpt_type": None,
     "non_persistent_save_interval": None,
@@ -75,6 +80,24 @@ def parse(call: Call) -> Any:
     args = call()
     edit(args, switch_off)
     return args
+
+
+def check_buckets(args: Namespace) -> None:
+    """Raise InputRefused if Megatron would take the URL of a bucket for a relative path."""
+    names = "save", "load", "pretrained_checkpoint"
+    urls = [name for name in names if is_in_bucket(getattr(args, name, None))]
+    if urls and not (getattr(args, "enable_msc", False) or _is_client_enabled()):
+        raise InputRefused(
+            f"{_flag(urls[0])} {getattr(args, urls[0])}: Megatron would take this for the local "
+            "directory `msc:`. Add --enable-msc, or call MultiStorageClientFeature.enable()."
+        )
+
+
+def _is_client_enabled() -> bool:
+    # A fork without this switch may always use the client.
+    with suppress(ImportError, AttributeError):
+        return bool(resolve_name(_CLIENT_SWITCH).is_enabled())
+    return True
 
 
 def _flag(name: str) -> str:

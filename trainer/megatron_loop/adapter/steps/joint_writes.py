@@ -17,7 +17,7 @@ from typing import Any, Final
 import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
-from everstep.health.error_causes import OF_FAILED_WRITE
+from everstep.health.error_causes import OF_BUCKET, OF_FAILED_WRITE
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.base.errors import is_lost_peer
 from everstep.trainer.script.tracebacks import is_device_error
@@ -47,7 +47,7 @@ def storage_error(error: BaseException | None) -> str | None:
             return None
         return next((f"rank {rank} raised {cause}" for rank, cause in causes.items()), "")
     text = f"{type(error).__name__}: {error}"
-    if isinstance(error, OSError):
+    if isinstance(error, OSError) or OF_BUCKET.search(text):
         return text
     if isinstance(error, RuntimeError) and OF_FAILED_WRITE.search(text):
         # Older versions of Megatron log their writer's error, and pass on only its type.

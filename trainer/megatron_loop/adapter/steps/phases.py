@@ -16,8 +16,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
+from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
-from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -62,13 +63,13 @@ def _digest(value: object) -> str:
 
 
 def _record_of(save: str, transition: int) -> Path:
-    return Path(save, "everstep", f"blend-until-{transition:07}")
+    return path_of(save, "everstep", f"blend-until-{transition:07}")
 
 
 def _write(record: Path, blend: str, launch: str) -> None:
     try:
         record.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(record, f"{blend} {launch}\n".encode())
+        replace_tracker(record, f"{blend} {launch}\n".encode())
     except OSError as error:
         say(f"WARNING: The job may not notice if the next phase repeats this blend: {error}")
 
