@@ -37,6 +37,7 @@ KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
 KUBE_PROGRAMS := $(VENV)/packages/kubernetes/.kubernetes-$(KUBERNETES)-helm-$(HELM)
 CLUSTER_PROGRAMS := $(VENV)/packages/cluster/.installed-$(firstword $(shell echo $(CLUSTER_PACKAGES) | cksum))
 APPTAINER_PROGRAMS := $(VENV)/packages/apptainer/.apptainer-$(APPTAINER)
+S3_SERVER := $(CONDA)/packages/seaweedfs/.seaweedfs-$(SEAWEEDFS)
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
 VENDOR_STAMP := $(VENDOR)/.python-$(VENDOR_PYTHON)-torch-$(VENDOR_TORCH)-megatron-$(NEWEST_MEGATRON)-$(REQUIREMENTS)
 # Suites inherit this, so that a new commit does not reinstall everstep under running tests.
@@ -125,7 +126,7 @@ gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),,$(STAMP)) $(CHECK_PACKAGES)) ## Ch
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the simulation takes whatever time is still idle.
 SUITES := test-megatron-failures test-megatron-loop test-cluster test-kubernetes test-conformance test-real-nccl \
-	test-services test-slurm test-rest test-bridge-and-verify test-other-units
+	test-services test-slurm test-rest test-bridge-and-verify test-buckets test-other-units
 CONDA_SUITES := test-stock-megatron test-gpu-check test-oldest-megatron test-wheel
 SUITES += $(if $(CONDA_SUITES_HAVE_RUN),,$(CONDA_SUITES)) check-workflows
 IDLE_SUITES := test-simulation test-planted-bugs
@@ -284,6 +285,11 @@ CONFORMANCE = $(call conda-pytest,$(CONDA)/packages/nvrx) tests/gpu/conformance
 test-conformance: $(STAMP) conda-setup
 	$(CONFORMANCE) tests/gpu/sweep
 
+# Checkpoints in object storage, on a real S3 server.
+BUCKETS = $(call conda-pytest,$(addprefix $(CONDA)/packages/,msc nvrx)) tests/buckets
+test-buckets: $(STAMP) conda-setup
+	$(BUCKETS)
+
 # The runs of stock Megatron, and the other tests that need its scripts.
 test-stock-megatron: conda-setup
 	$(call conda-pytest) tests/gpu/stock_megatron tests/gpu/next_megatron tests/e2e/scripts/test_dry_runs.py
@@ -324,7 +330,7 @@ clean: ## Remove runs and caches, but keep .venv*
 
 # What `make test-all` needs in each environment.
 setup-all: $(DEV_STAMP) kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine oldest-protobuf)
-conda-setup: conda-install $(OLDEST) $(addprefix $(CONDA)/packages/,megatron19 engine optional bridge nvrx)
+conda-setup: conda-install $(OLDEST) $(S3_SERVER) $(addprefix $(CONDA)/packages/,megatron19 engine optional bridge nvrx msc)
 
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
 	$(call on-stubs,$(NEWEST_TORCH)) true
@@ -383,6 +389,12 @@ $(APPTAINER_PROGRAMS): | $(STAMP)
 	$(NEEDS_MICROMAMBA)
 	rm -rf $(@D)
 	micromamba create --yes --quiet --prefix $(abspath $(@D)) --channel conda-forge apptainer=$(APPTAINER)
+	touch $@
+
+$(S3_SERVER): | $(CONDA_STAMP)
+	$(NEEDS_MICROMAMBA)
+	rm -rf $(@D)
+	micromamba create --yes --quiet --prefix $(abspath $(@D)) --channel conda-forge seaweedfs=$(SEAWEEDFS)
 	touch $@
 
 # conda-forge's Python is common, and lacks some system calls. Stock Megatron imports triton.

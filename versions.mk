@@ -12,6 +12,7 @@ HELM := 4.2.0
 # The other programs of tests/cluster. containerd and iptables are Debian's.
 CLUSTER_PACKAGES := cni-plugins=1.3.0 coredns=1.8.4 runc=1.4.1
 APPTAINER := 1.4.5
+SEAWEEDFS := 4.18
 ACTIONLINT := 1.7.12
 
 # .venv-vendor has exactly the lower bounds of pyproject.toml, and a click that is as old as its typer.
@@ -72,6 +73,9 @@ bridge.alone = megatron-bridge==0.8.0 transformers==5.23.0 peft==0.21.0 accelera
 
 loaders.alone = megatron-energon==7.4.1 torchdata==0.11.0 webdataset==1.0.2
 loaders.with-deps = braceexpand click filetype multi-storage-client pillow rapidyaml requests
+
+# NVIDIA's Multi-Storage Client, for msc://.
+msc.with-deps = 'multi-storage-client[boto3]==1.7.0'
 
 # The last transformers 4, which must read exports as transformers 5 does.
 transformers4.alone = transformers==4.57.6 huggingface-hub==0.36.2 tokenizers==0.22.2

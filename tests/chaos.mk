@@ -4,9 +4,9 @@
 MEGATRON_AREAS := recoveries guests shrinking state operations lifecycle scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy flags \
-	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day one-gpu kubernetes cluster slurm mounts simulation properties \
+	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day one-gpu kubernetes cluster slurm mounts buckets simulation properties \
 	weights engine rest $(if $(MEGATRON_LM),nvidia-cases))
-.PHONY: $(CHAOS_PARTS) chaos-real-nccl chaos-nvidia-cases
+.PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
 # Real jobs, with a part for each folder of tests/megatron.
 
@@ -99,6 +99,9 @@ chaos-slurm: $(MEGATRON) $(VENV)/packages/engine $(APPTAINER_PROGRAMS)
 
 chaos-mounts: $(STAMP)
 	$(SUDO) env $(call path) $(PYTEST) -m chaos tests/mounts
+
+chaos-buckets: $(STAMP) conda-setup
+	$(BUCKETS) -m chaos
 
 chaos-simulation: $(STAMP)
 	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs -k "not test_sdc_simulation"

@@ -30,6 +30,7 @@ SEPARATE_SUITES = {
     "megatron": (
         "test-megatron-recovery test-megatron-failures test-megatron-loop test-bridge-and-verify"
     ),
+    "buckets": "test-buckets chaos-buckets",
     "e2e/installed": "test-wheel",
     "gpu/conformance": "test-conformance",
     "gpu/next_megatron": "test-stock-megatron chaos-next-megatron",

@@ -113,7 +113,8 @@ class Oracle(ExitStack):
         return {path for path in found if written.isdisjoint(path.parents)}
 
     def _path(self, flag):
-        text = self._flags.text(flag)
+        # A bucket is out of sight, and a directory `msc:` would hide that a job has used one.
+        text = self._flags.text(flag).replace("msc://", "bucket-")
         return (self._folder / text).resolve() if text else None
 
 

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-DELETES = re.compile(r"rmtree|\.unlink\b|os\.remove\b|\.rm(_file)?\(|[.f]truncate\(")
+DELETES = re.compile(r"rmtree|remove_tree|\.unlink\b|os\.remove\b|\.rm(_file)?\(|[.f]truncate\(")
 MAY_DELETE = {
     "files that ownership.py has judged, or their folder": """
         elastic/run_files/lines.py
@@ -57,6 +57,7 @@ MAY_DELETE = {
         trainer/megatron_loop/state/save_folder.py
         trainer/megatron_loop/state/save_writer.py
     """,
+    "what their callers name": "elastic/checkpoint/paths.py",
     "a broken link under the old name of a run": "elastic/run_files/moved_dir.py",
     "nothing, since they only name these calls": """
         trainer/megatron_loop/adapter/snapshots/saving_code.py

@@ -97,7 +97,7 @@ def rank_variables(transformer_engine, checkout=None):
     """The environment of a rank, whichever GPUs and packages the caller has in its own."""
     # These add-ons are the exception, as a whole suite runs with them or without them.
     on_path = {Path(each).resolve() for each in sys.path}
-    names = "megatron", "muon", "triton", installed_torch()[0].parent.name
+    names = "megatron", "msc", "muon", "triton", installed_torch()[0].parent.name
     kept = [each for each in map(add_on, names) if each.resolve() in on_path]
     path = os.pathsep.join(map(str, filter(None, (ROOT, checkout, *kept))))
     with patch.dict(os.environ, PYTHONPATH=path, CUDA_DEVICE_MAX_CONNECTIONS="1"):

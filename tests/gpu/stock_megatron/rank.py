@@ -5,7 +5,7 @@ import os
 import runpy
 import sys
 from importlib import import_module
-from pathlib import Path, PosixPath
+from pathlib import Path, PosixPath, PurePosixPath
 
 from tests.gpu.stock_megatron import bridge
 
@@ -44,7 +44,9 @@ def _work_around_megatron():
     # It cannot read its own checkpoints: it allows pathlib.PosixPath in their metadata, and Python
     # 3.13 pickles that class as pathlib._local.PosixPath.
     if unpickler := getattr(safe_globals, "SafeDCPUnpickler", None):  # Older versions have none.
-        unpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
+        unpickler._SAFE_CLASSES |= {
+            (it.__module__, it.__name__) for it in (PosixPath, PurePosixPath)
+        }
 
 
 def run_script(folder, command):

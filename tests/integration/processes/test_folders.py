@@ -26,7 +26,7 @@ def spec(run_dir, *settings):
     return run_spec(load(DEMO, settings), (), run_dir, Role())
 
 
-@pytest.mark.parametrize("folder", ["{}", "memory://{}", "{}/not/yet"])
+@pytest.mark.parametrize("folder", ["{}", "{}/not/yet"])
 def test_of_jobs_that_come_at_once_one_gets_the_folder(tmp_path, monkeypatch, folder):
     monkeypatch.setattr(owner, "RENEW_SECONDS", 0.05)
     monkeypatch.setattr(owner, "STALE", 1000)

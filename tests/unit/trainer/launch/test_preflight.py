@@ -198,7 +198,7 @@ def test_the_save_directory_is_tried(tmp_path: Path) -> None:
     for save, why in (
         (f"{tmp_path}/file/ckpt", f"Nothing can be written to {tmp_path}/file (Not a directory)"),
         (f"{tmp_path}/new/../file/ckpt", f"Nothing can be written to {tmp_path}/file"),
-        ("s3://bucket/ckpt", "This is a URL"),
+        ("s3://bucket/ckpt", "Give object storage as msc://PROFILE/PATH"),
     ):
         (problem,) = problems(save)
         assert problem.startswith(f"--save {save}: {why}")

@@ -63,12 +63,19 @@ def test_run_directory_follows_save(line, read_save, folder):
         ("", None),
         ("--save model.pt", None),
         (f"{SAVES} --skip-train", None),
-        ("--save msc://bucket/saved --save-interval 4", None),
-        ("", "msc://bucket/saved"),
+        ("--save s3://bucket/saved --save-interval 4", None),
+        ("", "s3://bucket/saved"),
     ],
 )
 def test_run_directory_stays_out_of_a_save_that_is_no_folder_of_the_run(line, read_save):
     assert default_run_dir(job(line, read_save)) is None
+
+
+def test_each_save_in_a_bucket_has_one_run_directory_on_a_file_system():
+    given = default_run_dir(job("--save msc://store/saved/ --save-interval 4"))
+    assert given.match("runs/saved-*")
+    assert given == default_run_dir(job("", "msc://store/saved"))
+    assert given != default_run_dir(job("", "msc://other/saved"))
 
 
 def test_job_that_does_not_train_leaves_a_run_without_hooks_alone():

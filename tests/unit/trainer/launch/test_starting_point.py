@@ -897,10 +897,16 @@ def test_snapshots_that_cannot_fit_into_host_memory_are_refused_without_save(job
         job.prepare(f"megatron.state_bytes={10**15}")
 
 
-@pytest.mark.parametrize("save", ["{}/pretrain.py/save", "msc://bucket/save"])
-def test_a_save_that_is_no_writable_folder_is_refused(job, save):
+@pytest.mark.parametrize(
+    ("save", "remedy"),
+    [
+        ("{}/pretrain.py/save", "Choose another directory"),
+        ("msc://unknown/save", "(Install it with|Set MSC_CONFIG)"),
+    ],
+)
+def test_a_save_that_is_no_writable_folder_is_refused(job, save, remedy):
     job.settings["checkpoint"]["location"] = save = save.format(job.folder)
-    with pytest.raises(RunRefused, match=f"--save {save}: .* Choose another directory"):
+    with pytest.raises(RunRefused, match=f"--save {save}: .* {remedy}"):
         job.prepare()
 
 

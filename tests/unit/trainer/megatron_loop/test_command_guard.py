@@ -62,6 +62,13 @@ def test_a_command_that_does_not_resume_halts(line, at_first_start):
     assert bool(halts(line, is_restart=False)) == at_first_start
 
 
+def test_a_command_starts_if_only_it_has_the_client_of_its_bucket():
+    line = "--save-interval 4 --save msc://unknown/saved"
+    script = Script(str(Path("train.py").absolute()), tuple(line.split()), 1)
+    config = config_of_flags(script, without_hooks(script, "it has its own loop", None))
+    assert not halts(line) and not command_guard.damage_to_repeat(config)
+
+
 @pytest.mark.parametrize(
     "line",
     [
