@@ -46,6 +46,7 @@ def test_a_job_in_a_bucket_recovers_from_its_snapshots(s3, on_s3, stock, tmp_pat
     assert job.entries("plan")[-1]["snapshot"] is not None
     assert saved(job) == iterations(on_s3) == [2, 4, 6]
     assert all(entry["bytes"] for entry in job.entries("checkpoint"))
+    assert "completed" in everstep("status", on_s3).stdout
     check_no_credentials(tmp_path, s3.objects(on_s3.removeprefix("msc://s3/")))
 
 

@@ -23,9 +23,9 @@ from everstep.trainer.cli.options import (
     Slurm,
     load_running_job,
     own_allocation,
-    path,
     refuse,
     refusing,
+    run_dir_path,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
@@ -57,7 +57,8 @@ def controller(
     run_dir: Annotated[
         Path,
         typer.Option(
-            parser=path, help="The run directory, which all controllers of a job must share."
+            parser=run_dir_path,
+            help="The run directory, which all controllers of a job must share.",
         ),
     ],
     overrides: Overrides = None,
@@ -115,7 +116,7 @@ def agent(
     run_dir: Annotated[
         Path | None,
         typer.Option(
-            parser=path,
+            parser=run_dir_path,
             help="The run directory, which receives this node's logs. The default is runs/NAME for "
             "the job file NAME.yaml.",
         ),

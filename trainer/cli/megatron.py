@@ -19,8 +19,8 @@ from everstep.trainer.cli.options import (
     Overrides,
     Slurm,
     own_allocation,
-    path,
     refusing,
+    run_dir_path,
 )
 from everstep.trainer.cli.run import run_and_exit
 from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
@@ -56,7 +56,7 @@ Nodes = Annotated[
 RunDir = Annotated[
     Path | None,
     typer.Option(
-        parser=path,
+        parser=run_dir_path,
         help="The directory for the run's logs and other files. The default is SAVE/run if the "
         "script has --save. Otherwise it is runs/JOB-TIME (runs/NAME-HASH for a bucket), or "
         "runs/SCRIPT on several hosts. "

@@ -51,12 +51,17 @@ Loop = Annotated[str, typer.Option(hidden=True, callback=_only_megatron)]
 
 def path(text: str) -> Path:
     """Parse a path without typer's look at the file, which may hang before a start can say so."""
+    return Path(text)
+
+
+def run_dir_path(text: str) -> Path:
+    """Parse --run-dir as `path` does, or exit with an error if it is a URL."""
     if "://" in text:
         refuse(
-            f"{text} is a URL, but a run's directory and its job file must be on a file system "
-            "that all nodes see. Only --save and --load may be in object storage."
+            f"--run-dir {text}: The run directory must be on a file system that all nodes see. "
+            "Only --save and --load may be in object storage."
         )
-    return Path(text)
+    return path(text)
 
 
 def find_run(given: Path | None) -> Path | None:

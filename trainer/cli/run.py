@@ -12,8 +12,8 @@ from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
     Overrides,
-    path,
     refusing,
+    run_dir_path,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
@@ -29,7 +29,7 @@ def run(
     run_dir: Annotated[
         Path | None,
         typer.Option(
-            parser=path,
+            parser=run_dir_path,
             help="The directory for the run's logs and other files. The default is runs/JOB-TIME.",
             show_default=False,
         ),
