@@ -6,7 +6,7 @@ REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH)
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run planted conformance combinations healthy flags \
 	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day one-gpu kubernetes cluster slurm mounts buckets simulation properties \
 	weights engine rest $(if $(MEGATRON_LM),nvidia-cases))
-.PHONY: $(CHAOS_PARTS) chaos-real-nccl
+.PHONY: $(CHAOS_PARTS) chaos-real-nccl chaos-nvidia-cases
 
 # Real jobs, with a part for each folder of tests/megatron.
 

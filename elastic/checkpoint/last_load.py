@@ -49,7 +49,7 @@ class LastLoad(msgspec.Struct, frozen=True):
     """The same for the optimizer's state, as without the distributed optimizer."""
     foreign: list[int] = []
     """The checkpoints that were in --save when the run began to fine-tune one of them. The tracker
-    can return to one when a rollback moves the run's own away."""
+    can return to one when a rollback moves the run's own away. Upcycling's save counts too."""
     commands: list[dict[str, str]] = []
     """The digests of the command's options, as it was given and as updates have changed it."""
     files: dict[str, str] = {}

@@ -65,6 +65,8 @@ class SaveLocation:
         complete = {*complete_iterations(self._save), *{tracked} & {*iterations(self._save)}}
         steps = sorted(iteration - 1 for iteration in complete if 0 < iteration <= tracked)
         load = read_last_load(self._save)
+        if load and tracked in load.foreign:
+            steps = []
         if load and (newest := newest_non_persistent(self._save, load.non_persistent)) > tracked:
             steps.append(newest - 1)
         return SnapshotsFound(shards_on_disk(self._save), tuple(steps))

@@ -9,6 +9,7 @@ import os
 import re
 import zipfile
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -118,12 +119,9 @@ class SaveFolder:
         self._read_trackers()
         self._compare()
         self._add_complete()
-
-        def goes_back(iteration, since):
-            if flags.upcycles and iteration == 1:
-                return True
-            return self._journal.goes_back(iteration, since, may_start_over=flags.may_start_over)
-
+        goes_back = partial(
+            self._journal.goes_back, may_start_over=flags.may_start_over, upcycles=flags.upcycles
+        )
         for tracker, old, new in self._moves_back:
             # A recovery repeats the non-persistent save of the very iteration that it returns to.
             before = old.iteration if self._is_persistent else old.iteration + 1

@@ -21,10 +21,11 @@ class Journal:
             if entry["event"] == "checkpoint"
         }
 
-    def goes_back(self, before, since, *, may_start_over):
+    def goes_back(self, before, since, *, may_start_over, upcycles=False):
         """Whether an entry after the position `since` returns to an iteration below `before`.
 
         A command that `may_start_over` does so rightly only in its first plan after a change.
+        One that `upcycles` cannot resume from its iteration 1.
         """
         returns = []
         is_changed = False
@@ -43,7 +44,7 @@ class Journal:
                     returns.append(step)
                 case {"event": "plan", "resume_step": iteration}:
                     # Starting over is no reason, and without hooks every plan names iteration 0.
-                    if iteration or is_changed:
+                    if iteration or is_changed or (upcycles and before == 1):
                         returns.append(iteration)
                     is_changed = False
         return any(iteration < before for iteration in returns)

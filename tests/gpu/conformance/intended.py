@@ -191,8 +191,7 @@ def finished_runs_stay(it):
 
 def newer_state_moves_aside(it):
     """**Going back overwrites nothing.** Newer checkpoints move to `everstep/skipped` in
-    `--save`, and W&B gets [a new run](monitoring.md#tensorboard-and-wb) in the same group. The
-    checkpoint that `--moe-use-upcycling` saves before training moves there too."""
+    `--save`, and W&B gets [a new run](monitoring.md#tensorboard-and-wb) in the same group."""
     if not any(start.may_go_back for start in it.history):
         return False
     if "everstep/skipped" in str(it.name):
@@ -230,8 +229,9 @@ def full_checkpoints(_):
     few [other flags](torchrun.md#flags-and-variables) are switched off too."""
 
 
-def other_spans(_):
-    """**With `--fim-data`, a recovery fills in other spans**, as any resume does."""
+def other_draws(_):
+    """**A recovery draws some random numbers anew**, as any resume does: the spans of `--fim-data`,
+    and the dropout masks with `--cuda-graph-impl full_iteration`."""
 
 
 def missing_switches(_):
@@ -244,7 +244,7 @@ INTENDED = (
     early_save,
     unseen_files,
     fewer_gpus,
-    other_spans,
+    other_draws,
     curves_are_trimmed,
     sigterm_saves_first,
     substitutes,

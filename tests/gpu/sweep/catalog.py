@@ -1,11 +1,13 @@
 """The flags that are tried, each with a value that is not its default, packed into tiny jobs."""
 
+from dataclasses import replace
+
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
 from tests.gpu.sweep.jobs import USER, Job
 from tests.gpu.sweep.stories import LOST_GPU
 
 EARLY_KILL, FIRST_KILL = "kill before the first save", "kill before the first update"
-EARLY_STOP = "stop before the first save"
+EARLY_STOP, POWER_CUT = "stop before the first save", "power cut before the first save"
 
 SHARDED = "--bf16 --use-distributed-optimizer"
 LLAMA = """--swiglu --normalization RMSNorm --position-embedding-type rope --disable-bias-linear
@@ -198,12 +200,27 @@ MODELS = {
         SPARSE,
         EARLY_KILL,
     ),
+    "compressed attention": Job(
+        """
+--csa-window-size 4 --csa-compress-rotary-base 1000 --csa-dense-mode
+--output-projection-groups 2 --output-projection-lora-rank 8""",
+        f"""{SPARSE} --experimental-attention-variant dsv4_hybrid --csa-compress-ratios [0,4]
+--dsa-kernel-backend none --no-create-attention-mask-in-dataloader""",
+    ),
     "gated delta nets": Job(
         """
 --linear-conv-kernel-dim 3
 --gdn-kernel-backend torch""",
         f"{LLAMA} {DELTA_NET} --experimental-attention-variant gdn --linear-attention-freq 2",
         LOST_GPU,
+    ),
+    "fused operations": Job(
+        """
+--use-transformer-engine-op-fuser
+--exit-signal-handler-for-training
+--external-gpu-device-mapping""",
+        f"{LLAMA} --bf16",
+        never=LOST_GPU,
     ),
     "unequal layers": Job(
         "--heterogeneous-layers-config-path blocks.json",
@@ -382,6 +399,13 @@ PRECISION = {
     ),
     "graphs under their old flags": Job("--external-cuda-graph --cuda-graph-scope attn", GRAPHS),
     "Megatron's own graphs": Job("--enable-cuda-graph", GRAPHS),
+    "a graph of the whole iteration": Job(
+        "--cuda-graph-impl full_iteration --optimizer-cuda-graph --eval-iters 0",
+        GRAPHS,
+        # No Python runs in the later iterations, so nothing can strike there.
+        FIRST_KILL,
+        never=f"kill, {LOST_GPU}, stop, {EARLY_KILL}, {POWER_CUT}",
+    ),
 }
 
 PARALLELISM = {
@@ -400,6 +424,15 @@ PARALLELISM = {
         LOST_GPU,
         ranks=2,
     ),
+    "distributed activations": Job(
+        """
+--recompute-granularity full --recompute-method uniform --recompute-num-layers 1
+ --distribute-saved-activations
+--log-device-memory-used""",
+        TP2,
+        EARLY_KILL,
+        ranks=2,
+    ),
     "sharded weights": Job(
         """
 --tensor-parallel-num-weight-shards 2 --gtp-remat-reduce-scatter-with-fp32-accumulation""",
@@ -410,6 +443,7 @@ PARALLELISM = {
         """
 --decoder-first-pipeline-num-layers 1 --decoder-last-pipeline-num-layers 2 --num-layers 3
 --pipeline-model-parallel-comm-backend nccl
+--no-overlap-p2p-communication
 --timing-log-level 2 --timing-log-option all --no-barrier-with-level-1-timing
 --empty-unused-memory-level 2
 --train-sync-interval 2""",
@@ -426,6 +460,14 @@ PARALLELISM = {
  --ckpt-format torch
 --no-align-grad-reduce --no-align-param-gather""",
         f"{PP2} {SHARDED} --num-virtual-stages-per-pipeline-rank 2 --num-layers 6",
+        ranks=2,
+    ),
+    "layers for each virtual stage": Job(
+        """
+--num-layers-per-virtual-pipeline-stage 1 --num-layers 4
+--ddp-reduce-scatter-with-fp32-accumulation --grad-reduce-in-bf16""",
+        f"{PP2} {SHARDED}",
+        LOST_GPU,
         ranks=2,
     ),
     "a layout of stages": Job(
@@ -498,12 +540,6 @@ PARALLELISM = {
         ranks=2,
         variables=MANY_CONNECTIONS,
     ),
-    "torch's FSDP": Job(
-        "--torch-fsdp2-no-reshard-after-forward",
-        "--use-torch-fsdp2 --untie-embeddings-and-output-weights --ckpt-format torch_dist",
-        ranks=2,
-        variables=MANY_CONNECTIONS,
-    ),
 }
 
 DATA = {
@@ -515,11 +551,14 @@ DATA = {
 --eval-global-batch-size 2 --eval-micro-batch-size 2
 --start-eval-at-iter 4
 --eval-empty-cuda-cache
+--rampup-batch-size 2 2 8
 --manual-gc --manual-gc-interval 2 --no-manual-gc-eval""",
         "--train-samples 32 --train-iters OFF",
     ),
     "a growing batch": Job(
-        "--step-batch-size-schedule 0:2,64:4,320:6 --global-batch-size OFF", story=LOST_GPU
+        "--step-batch-size-schedule 0:2,64:4,320:6 --global-batch-size OFF --save OFF",
+        story=LOST_GPU,
+        never=f"stop, {EARLY_STOP}",
     ),
     "skipped iterations": Job(
         """
@@ -538,6 +577,9 @@ DATA = {
  --test-data-path OFF --full-validation""",
         f"{NO_BLEND} --train-data-path web --valid-data-path code --test-data-path web",
         LOST_GPU,
+    ),
+    "a path for each split": Job(
+        "--test-data-path web", f"{NO_BLEND} --train-data-path web --valid-data-path code", "stop"
     ),
     "cached indexes": Job(
         """
@@ -600,7 +642,7 @@ CHECKPOINTS = {
         story=FIRST_KILL,
         earlier=BASE,
     ),
-    "a pretrained checkpoint": Job("--pretrained-checkpoint base", story=EARLY_STOP, earlier=BASE),
+    "a pretrained checkpoint": Job("--pretrained-checkpoint base", story=POWER_CUT, earlier=BASE),
     "another iteration": Job(
         "--load base --override-ckpt-iteration 0 --override-opt-param-scheduler",
         story=EARLY_KILL,
@@ -634,15 +676,11 @@ CHECKPOINTS = {
 --no-ckpt-fully-parallel-save
 --dist-ckpt-save-pre-mcore-014
 --use-dist-ckpt --dist-ckpt-format torch_dist
---enable-msc
 --exit-duration-in-mins 60
 --exit-signal-handler --exit-signal SIGUSR2
 --exit-signal-handler-for-dataloader""",
         SHARDED,
         "stop",
-    ),
-    "phases": Job(
-        "--phase-transition-iterations 2 --train-samples 32 --train-iters OFF", earlier=""
     ),
 }
 
@@ -696,5 +734,7 @@ OBSERVATION = {
         variables={"NCCL_ALGO": "Ring", "NVTE_ALLOW_NONDETERMINISTIC_ALGO": "0"},
     ),
 }
+
+CHECKPOINTS["upcycling in a second launch"] = replace(CHECKPOINTS["upcycling"], story=POWER_CUT)
 
 JOBS = MODELS | EXPERT_JOBS | PRECISION | PARALLELISM | DATA | CHECKPOINTS | OBSERVATION

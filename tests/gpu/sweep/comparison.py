@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 import torch
 
-from everstep.elastic.checkpoint.skipped import SKIPPED
 from tests.add_ons import add_on
 from tests.gpu.conformance import launchers
 from tests.gpu.conformance.catalog import NO_DROPOUT
@@ -18,12 +17,15 @@ from tests.gpu.conformance.scenario import Scenario, Start
 from tests.gpu.sweep.inputs import write_inputs
 from tests.gpu.sweep.jobs import as_text, flags_of
 from tests.gpu.sweep.results import result_of
-from tests.gpu.sweep.stories import LOST_GPU, STORIES
+from tests.gpu.sweep.stories import FROM_MEMORY, LOST_GPU, STORIES
 
 CHECKOUT = os.environ.get("MEGATRON_LM", "")
 PATH = [it for it in (CHECKOUT, str(add_on("optional"))) if it and it in sys.path]
 """What torchrun's ranks must import as everstep's do, which have this process's path."""
-FALSE_ALARMS = "script_error", "hang", "gpus_blamed", "proof", "check_off", "controller_error"
+ALARMS = """script_error hang gpus_blamed proof check_off controller_error no_snapshots
+snapshot_not_loaded"""
+TOLERANCES = {"float32": (1e-4, 1e-4), "half": (0.005, 0.005)}
+"""After a lost GPU: of a loss, and of a tensor's mean difference. A job moves a weight by 0.03."""
 
 
 class TorchrunFails(AssertionError):
@@ -67,7 +69,7 @@ def differences(job, story, folder):
         return [f"everstep exited with {ours.exit_code}", ours.output[-3000:]]
     found = [*_compare(theirs, ours, job, is_exact=story != LOST_GPU)]
     if "--fim-data" in job.flags and story != "healthy" and not story.startswith("stop"):
-        # See `intended.other_spans`.
+        # See `intended.other_draws`.
         found = [it for it in found if "hyperparameters" in it or "consumed samples" in it]
     if found and story.startswith("stop") and (saved := ours.first_iterations[-1] - 1):
         # Megatron's own resume may differ from its uninterrupted run.
@@ -102,7 +104,11 @@ def play(job, history, launch, folder):
     records = [folder / f"start-{number}" for number, _ in enumerate(history, 1)]
     for each, record in zip(history, records, strict=True):
         code = start(launch, each, job.flags | flags_of(each.flags), record)
-        assert code or len([*record.glob("event-*")]) == len(each.at), f"No event in {record}."
+        if len([*record.glob("event-*")]) < len(each.at) or (
+            each.is_stopped and code not in (18, 130)
+        ):
+            assert code, f"The story did not happen in {record}."
+            break
     return result_of(code, user, records)
 
 
@@ -112,11 +118,10 @@ def _compare(theirs, ours, job, *, is_exact):
         if ours.seen.get(key) != value:
             yield f"{key}: {value} under torchrun, {ours.seen.get(key)} under everstep"
     is_half = bool({"--bf16", "--fp16"} & job.flags.keys())
-    tolerance = 0 if is_exact else 0.02 if is_half else 0.002
-    yield from _compare_logs(theirs, ours, tolerance)
-    yield from _compare_tensors(theirs.tensors, ours.tensors, 10 * tolerance)
-    files = ours.files | {name.replace(f"{SKIPPED}/", "") for name in ours.files}
-    yield from (f"Only torchrun has written {name}" for name in theirs.files - files)
+    of_losses, of_weights = (0, 0) if is_exact else TOLERANCES["half" if is_half else "float32"]
+    yield from _compare_logs(theirs, ours, of_losses)
+    yield from _compare_tensors(theirs.tensors, ours.tensors, of_weights)
+    yield from (f"Only torchrun has written {name}" for name in theirs.files - ours.files)
 
 
 def _compare_logs(theirs, ours, tolerance):
@@ -132,7 +137,7 @@ def _compare_logs(theirs, ours, tolerance):
         if is_rounded and one and other:
             # A gradient norm is far more sensitive than a loss, and has only three decimals.
             limit = tolerance * (1 if is_mean and "PPL" not in field else 10)
-            if math.isclose(float(one), float(other), rel_tol=limit):
+            if limit and math.isclose(float(one), float(other), rel_tol=limit, abs_tol=limit):
                 continue
         yield f"{line}, {field}: {one} under torchrun, {other} under everstep"
 
@@ -146,8 +151,7 @@ def _compare_tensors(theirs, ours, tolerance):
         if one is None or other is None or one.shape != other.shape:
             yield f"The last checkpoints do not both have {name}, in the same shape"
         elif tolerance and one.is_floating_point():
-            # Adam takes a full step where a gradient is only noise, as in the keys' bias.
-            if (one - other).abs().mean() > tolerance * max(one.abs().mean(), 0.5):
+            if not (one.float() - other.float()).abs().mean() <= tolerance:
                 yield f"The last checkpoints are far apart in {name}"
         elif not tolerance and not torch.equal(_bytes(one), _bytes(other)):
             yield f"The last checkpoints differ in {name}"
@@ -160,8 +164,12 @@ def _bytes(tensor):
 
 def _lost_protection(story, folder):
     """It would be easy to agree with torchrun by doing no more than it does."""
-    for entry in journal_of(folder / "job"):
-        is_alarm = entry["event"] in (TROUBLE.split() if story == "healthy" else FALSE_ALARMS)
+    entries = journal_of(folder / "job")
+    alarms = f"{ALARMS} {TROUBLE if story == 'healthy' else ''}".split()
+    if story in FROM_MEMORY and not any(it.get("state_source") == "peers" for it in entries):
+        yield "No recovery has loaded a snapshot"
+    for entry in entries:
+        is_alarm = entry["event"] in alarms
         is_bug = entry.get("is_everstep_bug") or entry.get("unconfirmed")
         if is_alarm or is_bug or entry.get("outcome") in ("mismatch", "retried"):
             yield f"The journal has {str(entry)[:600]}"

@@ -8,16 +8,18 @@ from zlib import crc32
 
 import yaml
 
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
+from tests.gpu.stock_megatron.oracle import connections
 from tests.gpu.sweep.catalog import FILLING_IN
 from tests.gpu.sweep.jobs import ITERATIONS, OFF, TINY, Job, as_text, flags_of, parsed
 
 CASES = "tests/functional_tests/test_cases"
 SCRIPTS = {"bert": "examples/bert/pretrain_bert.py", "t5": "examples/t5/pretrain_t5.py"}
-VARIABLES = "CUDA_DEVICE_MAX_CONNECTIONS", "NCCL_ALGO", "NVTE_ALLOW", "NVTE_CPU", "CUBLAS"
+VARIABLES = "NCCL_ALGO", "NVTE_ALLOW", "NVTE_CPU", "CUBLAS"
 OF_THE_SITE = """--tokenizer-model --vocab-file --merge-file --tiktoken-pattern --exit-interval
 --train-samples --lr-decay-samples --lr-warmup-samples --lr-wsd-decay-samples --wandb-project
 --save-retain-interval --mock-data --finetune --use-checkpoint-args --step-batch-size-schedule
---vocab-extra-ids --error-injection-rate"""
+--vocab-extra-ids --error-injection-rate --seed"""
 """These name NVIDIA's files and services, count in the units of a long run, or make it fail."""
 NEED_HARDWARE = """--tp-comm-overlap --tp-comm-overlap-cfg --log-energy --use-fused-mhc
 --attention-backend --flash-attention-version --use-transformer-engine-op-fuser
@@ -30,7 +32,7 @@ WORD_PIECES = f"""--tokenizer-type BertWordPieceCase --vocab-file vocab.txt --vo
 SMALLER = """--ffn-hidden-size 64 --kv-channels 8 --num-query-groups 2 --num-experts 4
 --moe-ffn-hidden-size 32 --moe-shared-expert-intermediate-size 32 --moe-latent-size 16
 --moe-router-num-groups 2 --moe-router-group-topk 1 --q-lora-rank 16 --kv-lora-rank 16
---qk-head-dim 8 --qk-pos-emb-head-dim 8 --v-head-dim 16 --linear-key-head-dim 8
+--qk-head-dim 16 --qk-pos-emb-head-dim 16 --v-head-dim 16 --linear-key-head-dim 8
 --linear-value-head-dim 8 --linear-num-key-heads 2 --linear-num-value-heads 4
 --linear-attention-freq 2 --dsa-indexer-head-dim 16 --dsa-indexer-n-heads 2 --dsa-indexer-topk 4
 --tensorboard-dir curves --lr-warmup-iters 2 --lr-decay-iters 20 --eval-global-batch-size 4
@@ -40,7 +42,7 @@ SMALLER = """--ffn-hidden-size 64 --kv-channels 8 --num-query-groups 2 --num-exp
 --moe-flex-dispatcher-backend ncclep --varlen-mock-dataset-config-json lengths.json
 --max-seqlen-per-dp-cp-rank 16 --pad-packed-seq-alignment 4"""
 """The values for those flags that a case has."""
-MAMBA = "--mamba-state-dim 8 --mamba-head-dim 8 --mamba-num-groups 2 --mamba-num-heads 8"
+MAMBA = "--mamba-state-dim 8 --mamba-head-dim 8 --mamba-num-groups 2 --mamba-num-heads 32"
 TP, PP, CP, EP, ETP = (
     "--tensor-model-parallel-size",
     "--pipeline-model-parallel-size",
@@ -53,6 +55,10 @@ CANNOT_RUN = {
     "muon": "No release of emerging-optimizers works with this Megatron.",
     "--dataset-provider": "It needs NVIDIA's images.",
     "--img-h": "It needs NVIDIA's images.",
+    "--defer-embedding-wgrad-compute": "It needs Apex.",
+    "--use-torch-fsdp2": "Megatron cannot save it with this torch.",
+    "--dynamic-context-parallel": "It needs causal-conv1d's kernels.",
+    "--flextron": "It needs ModelOpt, and a script of its own.",
     "--export-kd-teacher-load": "It needs ModelOpt, and NVIDIA's teacher.",
 }
 OF_FAMILIES = {
@@ -95,6 +101,7 @@ def shrunk(case, checkout, family, *, is_asynchronous):
     flags |= parsed(_layers(flags), _batch(flags, ranks), MAMBA * is_hybrid, _implied(flags))
     flags |= parsed(OF_FAMILIES.get(family, ""))
     variables = {it: str(each) for it, each in case["ENV_VARS"].items() if it.startswith(VARIABLES)}
+    variables |= connections(*flags)
     lines = "\n".join(as_text({name: values}) for name, values in flags.items())
     return Job(lines, ranks=ranks, variables=variables, script=checkout / script)
 
@@ -162,11 +169,10 @@ def _implied(flags):
         "--async-save": "--async-ckpt-use-cpu-shm",
         "--use-varlen-dataset": f"--mock-data --data-path {OFF} --null-tokenizer-pad-id 0",
         "--dsa-indexer-topk": "--no-dsa-indexer-rotate-activation",
-        "--spec": "--no-persist-layer-norm --no-masked-softmax-fusion",
+        "local": LOCAL_LAYERS.removeprefix("--transformer-impl local"),
         "--multi-latent-attention": "--no-rope-fusion",
         "--fim-data": FILLING_IN,
         "--lr-wsd-decay-style": f"--lr-wsd-decay-iters {ITERATIONS // 2}",
         "--fp8-format": "--seq-length 64 --max-position-embeddings 64",
-        "--defer-embedding-wgrad-compute": f"--no-gradient-accumulation-fusion {OFF}",
     }
-    return " ".join(more for name, more in needs.items() if name in flags)
+    return " ".join(needs.get(word, "") for word in as_text(flags).split())

@@ -11,7 +11,9 @@ STORIES = {
     "kill before the first update": (Start(at={1: "kill"}),),
     "kill before the first save": (Start(at={3: "kill"}),),
     "stop before the first save": (Start(at={1: "cancel"}), Start()),
+    "power cut before the first save": (Start(at={3: "cut_power"}), Start()),
 }
+FROM_MEMORY = "kill", LOST_GPU, "kill before the first save"
 
 
 def story_of(job, seed):

@@ -169,7 +169,9 @@ def _stored(
     )
     checkpoint, why_not_tracked = None, ""
     if saved and has_checkpoints:
-        foreign = last.foreign if last else []
+        # Upcycling saves before the run has trained.
+        began = last or read_last_load(save)
+        foreign = began.foreign if began else []
         checkpoint, why_not_tracked = _own_checkpoint(
             save, saved, history, config.megatron, foreign
         )

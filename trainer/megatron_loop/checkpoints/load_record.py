@@ -30,11 +30,18 @@ def is_by_flags(assignment: RankContext) -> bool:
     return assignment.plan.checkpoint is None and assignment.megatron.restore is None
 
 
-def record_load(assignment: RankContext, iteration: int, in_full: tuple[bool, bool]) -> None:
+def record_load(
+    assignment: RankContext,
+    iteration: int,
+    in_full: tuple[bool, bool],
+    saved_in_setup: int | None = None,
+) -> None:
     """Record the load, so that no later start carries out the same change. Raises OSError."""
     save = assignment.config.checkpoint.location
     before = read_last_load(save)
     record = _record_of(assignment, iteration, in_full)
+    if saved_in_setup and saved_in_setup > iteration:
+        record = replace(record, foreign=[*record.foreign, saved_in_setup])
     if before is not None:
         record = _following(before, record, assignment)
     try:

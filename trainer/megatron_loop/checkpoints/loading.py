@@ -160,7 +160,7 @@ def move_skipped(
     iteration: int,
     in_full: tuple[bool, bool] = (False, False),
     *,
-    has_saved: bool = False,
+    saved_in_setup: int | None = None,
 ) -> None:
     """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
 
@@ -168,7 +168,7 @@ def move_skipped(
     before rank 0 is done with this. It also records the skipped iterations, and the load, in
     which a replica reads its weights and its optimizer's state `in_full` or not.
 
-    If the script `has_saved` in its setup, as upcycling does, that is no state to resume from.
+    A checkpoint that the script has `saved_in_setup`, as upcycling does, stays where it is.
     """
     plan = assignment.plan
     config = assignment.config
@@ -198,17 +198,13 @@ def move_skipped(
         _keep_base(assignment)
     skips = _skips_of_rollbacks(assignment)
     record = partial(roll_back, save, abandoned, skips, plan.generation)
-    if has_saved and not iteration and not load.has_base_in(save):
-        for folder in _in_save(assignment, partial(set_aside, save, 0)):
-            say(
-                f"The script has saved before its first iteration. That checkpoint is now {folder}."
-            )
-    for folder in _in_save(assignment, record) + _move_newer(assignment, iteration):
+    moved = _in_save(assignment, record) + _move_newer(assignment, iteration, saved_in_setup)
+    for folder in moved:
         say(
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
             f"moved to {folder}. It stays there until you delete it."
         )
-    _in_save(assignment, partial(record_load, assignment, iteration, in_full))
+    _in_save(assignment, partial(record_load, assignment, iteration, in_full, saved_in_setup))
 
 
 def _keep_base(assignment: RankContext) -> None:
@@ -228,7 +224,7 @@ def _skips_of_rollbacks(assignment: RankContext) -> list[Range]:
     return [Range(step, step + 1) for step in steps.difference(assignment.config.data.leave_out)]
 
 
-def _move_newer(assignment: RankContext, iteration: int) -> list[Path]:
+def _move_newer(assignment: RankContext, iteration: int, saved_in_setup: int | None) -> list[Path]:
     """Move the checkpoints that the job has passed over, such as damaged ones."""
     save = assignment.config.checkpoint.location
     flags = assignment.config.megatron.load
@@ -237,6 +233,8 @@ def _move_newer(assignment: RankContext, iteration: int) -> list[Path]:
     if has_initial and assignment.plan.checkpoint is None:
         return []
     if not iteration and (saved := _in_save(assignment, partial(tracked_iteration, save))):
+        if saved == saved_in_setup:
+            return []
         raise RuntimeError(
             f"The job would start from its initial weights, but {save} now has a checkpoint of "
             f"iteration {saved}. Start the job again to resume from it."

@@ -91,6 +91,7 @@ class SaveSchedule:
         """Whether the save that is running is an extra one."""
         self._is_retrying = False
         self._has_awaited_files = False
+        self._has_declined = False
         self.postpones_early_save = False
 
     # Requests.
@@ -277,7 +278,12 @@ class SaveSchedule:
     def _is_loadable(self) -> bool:
         """Return whether Megatron could load a save of this moment. It needs Adam's moments."""
         ballot = [NO_STATE] if self._steps.awaits_first_update else []
-        return NO_STATE not in self._steps.votes.cast("optimizer state", ballot).result().flags
+        if NO_STATE not in self._steps.votes.cast("optimizer state", ballot).result().flags:
+            return True
+        if self._assignment.rank == 0 and not self._has_declined:
+            say("No checkpoint is saved before the first update, as Megatron could not load it.")
+        self._has_declined = True
+        return False
 
     def _may_save_extra(self) -> bool:
         return self._files.allows_extra_save() or self._must_save()

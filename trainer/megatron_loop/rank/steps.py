@@ -199,7 +199,7 @@ class StepCoordinator:
         self._is_between_steps = False
         self._can_read_state = True
         self._is_loading = False
-        self._has_begun = False
+        self._has_begun = self._has_updated = False
         self._own = OwnState(self.do_without_snapshots)
         resources.callback(self._own.close)
         self._next_audit = 0
@@ -306,7 +306,7 @@ class StepCoordinator:
         assignment = self._assignment
         self._confirm_resume()
         self._state.optimizer.find_again()
-        move_skipped(assignment, self.done + 1, read_in_full(), has_saved=self._loop.has_saved)
+        move_skipped(assignment, self.done + 1, read_in_full(), saved_in_setup=self._loop.saved)
         self._saver.training_begins()
         self._snapshots = self._schedule.start(
             self._state.optimizer, self._loggers, self._resources
@@ -453,6 +453,7 @@ class StepCoordinator:
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         # The optimizer allocates its state in the first update, which overflows may postpone.
         if not logged.is_skipped:
+            self._has_updated = True
             self._peaks.after_update(self._reports.peak_memory)
         self._schedule.cost.add_step(done.compute_seconds)
         self._first_iteration.add(done.compute_seconds)
@@ -491,7 +492,8 @@ class StepCoordinator:
     @property
     def awaits_first_update(self) -> bool:
         """Whether this rank's optimizer has yet to create its state."""
-        return self._state.awaits_first_update
+        # An optimizer may stay without state, as on a rank whose shards are empty.
+        return not self._has_updated and self._state.awaits_first_update
 
     def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have vouched for the state (`soundness`) and seen its loss."""

@@ -51,7 +51,7 @@ def rank(*votes_of_others):
         setattr(steps, name, MagicMock())
     steps._assignment.save_request = None
     steps.done = 6
-    steps._state = Namespace(awaits_first_update=False)
+    steps._state, steps._has_updated = Namespace(awaits_first_update=False), False
     steps.votes = Namespace(cast=cast)
     steps._files.allows_extra_save.return_value = False
     steps._saves = SaveSchedule(
@@ -104,6 +104,14 @@ def test_no_rank_saves_while_any_optimizer_lacks_its_state(others):
     steps._state.awaits_first_update = not others
     steps._saves._save_extra()
     assert not steps._loop.save.called
+
+
+def test_an_optimizer_that_stays_without_state_after_an_update_prevents_no_save():
+    steps = rank()
+    steps._files.allows_extra_save.return_value = True
+    steps._state.awaits_first_update = steps._has_updated = True
+    steps._saves._save_extra()
+    assert steps._loop.save.called
 
 
 def test_the_early_save_waits_for_the_first_update():

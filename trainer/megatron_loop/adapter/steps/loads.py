@@ -9,7 +9,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
-from everstep.elastic.checkpoint.megatron_tracker import folder_of, latest_iteration
+from everstep.elastic.checkpoint.megatron_tracker import (
+    folder_of,
+    latest_iteration,
+    tracked_iteration,
+)
+from everstep.elastic.checkpoint.skipped import set_aside
 from everstep.elastic.run_files.output import say
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import corrections, library
@@ -83,6 +88,7 @@ class MegatronLoads:
     def set_up(self, call: Call) -> Any:
         self._is_starting = True
         self._keep_folders()
+        _clear_for_upcycling(library.current().arguments(), self._folders.save)
         try:
             return call()
         except FileNotFoundError as error:
@@ -230,6 +236,15 @@ def read_in_full() -> tuple[bool, bool]:
     args = library.current().arguments()
     weights = not any(getattr(args, name, False) for name in _SHARED_LOADS)
     return weights, weights and not getattr(args, "use_distributed_optimizer", True)
+
+
+def _clear_for_upcycling(args: Namespace, save: str | None) -> None:
+    """Move aside what an earlier attempt has upcycled, since Megatron insists on an empty --save.
+
+    That checkpoint has no optimizer, so a job that has nothing newer can only upcycle again.
+    """
+    if save and args.moe_use_upcycling and args.rank == 0 and tracked_iteration(save) == 1:
+        set_aside(save, 0)
 
 
 def _hide_empty_save_from_modelopt(args: Namespace) -> None:

@@ -126,7 +126,9 @@ class TrainingLoop(ABC):
     """
 
     def __init__(self, listener: Listener, job_started: float) -> None:
-        self._has_begun = self._was_skipped = self.has_saved = False
+        self._has_begun = self._was_skipped = False
+        self.saved: int | None = None
+        """The iteration of the script's latest save."""
         self.has_exited = self._has_decided_exit = self._is_told_to_exit = False
         self._listener = listener
         self._job_started = job_started
@@ -384,7 +386,7 @@ class MegatronLoop(TrainingLoop):
 
     def count_save(self, call: Call) -> Any:
         self._calls["save_checkpoint"] += 1
-        self.has_saved = True
+        self.saved = call.arguments["iteration"]
         return call()
 
     def count_timed_save(self, call: Call) -> Any:
