@@ -28,7 +28,7 @@ NEED_HARDWARE = """--tp-comm-overlap --tp-comm-overlap-cfg --log-energy --use-fu
 ASYNCHRONOUS = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm --async-strategy"
 """Only every twentieth case keeps these, since starting the savers takes longer than the job."""
 WORD_PIECES = f"""--tokenizer-type BertWordPieceCase --vocab-file vocab.txt --vocab-size {OFF}
---data-path sentences --max-position-embeddings 32"""
+--data-path sentences --max-position-embeddings 32 --no-persist-layer-norm"""
 SMALLER = """--ffn-hidden-size 64 --kv-channels 8 --num-query-groups 2 --num-experts 4
 --moe-ffn-hidden-size 32 --moe-shared-expert-intermediate-size 32 --moe-latent-size 16
 --moe-router-num-groups 2 --moe-router-group-topk 1 --q-lora-rank 16 --kv-lora-rank 16

@@ -42,7 +42,8 @@ UNTRIED = {
     "The sweep's job with it fails under torchrun too.": """
         use-cpu-initialization init-method-xavier-uniform config-logger-dir
         skip-sync-grad-norm-across-mp error-injection-* freeze-all-layers logits-save-*
-        phase-transition-iterations dsa-indexer-mode dsa-fwd-use-dense-attn dsa-reset-indexer-on-load *torch-fsdp2*
+        dsa-indexer-mode dsa-fwd-use-dense-attn dsa-reset-indexer-on-load
+        phase-transition-iterations *torch-fsdp2*
     """,
     "It has no other value, or Megatron only keeps it for old commands or checkpoints.": """
         async-strategy moe-grouped-gemm disable-msc local-rank batch-size warmup
