@@ -30,7 +30,7 @@ ASYNCHRONOUS = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-s
 WORD_PIECES = f"""--tokenizer-type BertWordPieceCase --vocab-file vocab.txt --vocab-size {OFF}
 --data-path sentences --max-position-embeddings 32 --no-persist-layer-norm"""
 SMALLER = """--ffn-hidden-size 64 --kv-channels 8 --num-query-groups 2 --num-experts 4
---moe-ffn-hidden-size 32 --moe-shared-expert-intermediate-size 32 --moe-latent-size 16
+--moe-ffn-hidden-size 32 --moe-shared-expert-intermediate-size 32 --moe-latent-size 32
 --moe-router-num-groups 2 --moe-router-group-topk 1 --q-lora-rank 16 --kv-lora-rank 16
 --qk-head-dim 16 --qk-pos-emb-head-dim 16 --v-head-dim 16 --linear-key-head-dim 8
 --linear-value-head-dim 8 --linear-num-key-heads 2 --linear-num-value-heads 4
@@ -58,6 +58,7 @@ CANNOT_RUN = {
     "--defer-embedding-wgrad-compute": "It needs Apex.",
     "--use-torch-fsdp2": "Megatron cannot save it with this torch.",
     "--dynamic-context-parallel": "It needs causal-conv1d's kernels.",
+    "--moe-paged-stash": "It needs Transformer Engine's grouped tensors.",
     "--flextron": "It needs ModelOpt, and a script of its own.",
     "--export-kd-teacher-load": "It needs ModelOpt, and NVIDIA's teacher.",
 }
@@ -174,5 +175,6 @@ def _implied(flags):
         "--fim-data": FILLING_IN,
         "--lr-wsd-decay-style": f"--lr-wsd-decay-iters {ITERATIONS // 2}",
         "--fp8-format": "--seq-length 64 --max-position-embeddings 64",
+        "mxfp8": "--q-lora-rank 32 --kv-lora-rank 32 --qk-pos-emb-head-dim 32 --qk-head-dim 32",
     }
     return " ".join(needs.get(word, "") for word in as_text(flags).split())
