@@ -6,7 +6,12 @@ from dataclasses import dataclass
 
 from everstep.elastic.protocol.anomalies import Diagnosis
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.training import AnomalyEntry, GpuProvenEntry, ProofEntry
+from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
+    CheckOffEntry,
+    GpuProvenEntry,
+    ProofEntry,
+)
 
 
 @dataclass(slots=True)
@@ -30,3 +35,9 @@ class ProofHistory:
             case GpuProvenEntry():
                 self.proven_gpus += 1
                 self.last_proven = entry
+            case CheckOffEntry(kind=kind):
+                # The proofs of a check that is off are withdrawn.
+                if self.last_proof and self.last_proof.kind == kind:
+                    self.last_proof = None
+                if (last := self.last_proven) and last.kind == kind and last.gpu in entry.gpus:
+                    self.last_proven = None

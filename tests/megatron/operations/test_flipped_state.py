@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.gpu.stock_megatron.oracle import FOCAL
+from tests.megatron.support.commands import everstep
 from tests.megatron.support.jobs import EVERY_STEP, TINY, check_same_bits, run_job
 from tests.megatron.support.reruns import anomalies
 
@@ -132,11 +133,10 @@ def test_a_job_that_keeps_no_state_only_reports_a_flip(tmp_path):
 
 @pytest.mark.chaos
 def test_a_scripts_own_edits_cost_no_recovery(tmp_path):
-    edits = "weight[0] *= 16", "weight.data[0] *= 2", "weight.data[0] *= -1", "weight.data.mul_(2)"
+    edits = "weight[0] *= 4", "weight.data[0] *= 0.9", "weight.data[0] *= -1", "weight.data.mul_(2)"
     job = run_job(tmp_path, *TINY, script=editing(tmp_path, dict(enumerate(edits, 1))))
     assert (job.run.summary["outcome"], resumed(job)) == ("completed", []), job.run.output
     assert not anomalies(job)
-    assert "editing.py may have done that through .data" in job.run.output
 
 
 @pytest.mark.chaos
@@ -146,6 +146,8 @@ def test_edits_that_equal_flips_cost_only_one_recovery(tmp_path):
     assert (job.run.summary["outcome"], len(resumed(job))) == ("completed", 1), job.run.output
     assert "the script itself probably does that" in job.run.output
     assert job.entries("check_off") and not job.entries("gpu_proven")
+    status = everstep("status", job.run.directory)
+    assert "wrong result" not in status.output and status.exit_code == 0
 
 
 def flip_in_every_step():

@@ -7,20 +7,17 @@ training waits for nothing, and yet no later vote commits a step or frees the la
 The recovery skips no data, and counts toward rerun.max_rollbacks. A job with neither snapshots nor
 --save only reports the flip, which is then no proof.
 
-The script may edit the state. Only a change of a single element that torch has not counted, as
-through `.data`, is taken for a flip. If the user's files use `.data`, it must also be a single bit,
-and one that may come from doubling or negating only gets a warning. Any larger damage passes for an
-edit. An edit that still looks like a flip costs one recovery. When it recurs there, its proof is
-withdrawn and the check is switched off. One that does not repeat remains a proof.
+The script may edit the state. Only a change of a single bit that torch has not counted, as through
+`.data`, is taken for a flip, and any larger damage passes for an edit. An edit that still looks
+like a flip costs one recovery. When it recurs there, its proof is withdrawn and the check is
+switched off. One that does not repeat remains a proof.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from functools import cache
 from typing import Final
 
 from torch import Tensor
@@ -38,11 +35,9 @@ from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.host_copies import marker
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.script import code_archive
 
 BY_SUMS: Final = 5
 """The number of a flip among a step's anomalies, after those in `reruns.reruns`."""
-_UNCOUNTED_WRITE: Final = re.compile(rb"(?<!utils)\.data(_ptr)?\b(?![\w.]* +import\b)")
 
 
 class Flips:
@@ -65,12 +60,11 @@ class Flips:
         self._votes = votes
         self._can_go_back = can_go_back
         self._sums = OptimizerSums(list)
-        self._editing_file = cache(_file_with_uncounted_writes)
-        self._changes = Changes(may_be_edited=lambda: bool(self._editing_file()))
+        self._changes = Changes()
         self._judged: Future[None] | None = None
         self._followed = assignment.plan.resume_step - 1
         """The newest step whose snapshot a check has followed."""
-        self._has_warned = self._has_recurred = False
+        self._has_recurred = False
 
     def watch(self, tensors: Callable[[], list[Tensor]]) -> None:
         """Check these tensors from the beginning of training on."""
@@ -120,10 +114,10 @@ class Flips:
         """Report a flip. If the job goes back, this returns only with the plan's end."""
         assignment = self._assignment
         kind = str(flip.dtype).removeprefix("torch.")
-        bits = "several bits" if flip.bit is None else f"bit {flip.bit}"
         reason = (
-            f"{bits} of a {kind} value in the optimizer's state changed on rank {assignment.rank} "
-            f"({assignment.spec.member.device}) after iteration {step}, without an update"
+            f"bit {flip.bit} of a {kind} value in the optimizer's state changed on rank "
+            f"{assignment.rank} ({assignment.spec.member.device}) after iteration {step}, "
+            "without an update"
         )
         if step + 1 == assignment.megatron.abandoned:
             why = "it has just gone back from there, so the script itself probably does that"
@@ -131,11 +125,6 @@ class Flips:
             # The script's next edit would be a second proof against this GPU.
             self._has_recurred = True
             self._report(step, Diagnosis.CORRECT, Remedy.CONTINUE, reason, sound_before)
-        elif flip.is_round and (path := self._editing_file()):
-            if not self._has_warned:
-                why = f"{path} may have done that through .data"
-                say(f"WARNING: The job trains on, although {reason}, because {why}.")
-            self._has_warned = True
         elif self._can_go_back():
             self._report(step, Diagnosis.TRANSIENT, Remedy.ROLLBACK, reason, sound_before)
             self._interruption.stand_by()
@@ -163,13 +152,3 @@ class Flips:
                 has_stopped=remedy is Remedy.ROLLBACK,
             )
         )
-
-
-def _file_with_uncounted_writes() -> str:
-    """Return one of the script's files that may edit a tensor without torch's count, or ""."""
-    if (code := code_archive.current()) is None:
-        return ""
-    # A checkout of Megatron is among these files, and edits nothing between two updates.
-    own = (path for name, path in code.imported.items() if not name.startswith("megatron/"))
-    paths = code.entry, *own
-    return next((it for it in paths if _UNCOUNTED_WRITE.search(code.files.get(it, b""))), "")

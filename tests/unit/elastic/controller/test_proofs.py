@@ -438,6 +438,17 @@ def test_a_flip_that_recurs_is_no_proof_and_switches_that_check_off(successors):
     assert not job.fenced and not job.rank(FAULTY).is_on(ProofKind.FLIP)
 
 
+def test_the_status_drops_a_withdrawn_proof_and_keeps_those_of_other_checks():
+    history = ProofHistory()
+    for effect in convicted().effects:
+        history.add(effect)
+    off = CheckOffEntry(generation=1, kind="flip", gpus=(), found_at=9.0, reason="it recurs")
+    history.add(off)
+    assert history.last_proof.gpu == history.last_proven.gpu
+    history.add(replace(off, kind="product", gpus=(history.last_proven.gpu,)))
+    assert history.last_proof is history.last_proven is None
+
+
 def test_flips_do_not_remove_a_needed_gpu():
     job = after_flips(FAULTY, FAULTY, **PIPELINE)
     job.recover()

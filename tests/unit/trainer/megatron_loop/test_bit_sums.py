@@ -22,12 +22,12 @@ SHAPES = (64,), (1,), (0,), (7, 33), (CHUNK,), (2, CHUNK + 5)
 class State:
     """Small and large tensors, which are checked as a rank would."""
 
-    def __init__(self, dtype=torch.float32, *, may_be_edited=True):
+    def __init__(self, dtype=torch.float32):
         torch.manual_seed(0)
         self.tensors = [torch.randn(shape).to(dtype) for shape in SHAPES]
         self.sums = OptimizerSums(lambda: self.tensors, "cpu")
         self.sums.renew()
-        self._changes = Changes(lambda: may_be_edited)
+        self._changes = Changes()
 
     def check(self, step=0):
         summed = self.sums.again()
@@ -56,13 +56,13 @@ def test_every_bit_of_every_tensor_is_found(dtype):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_any_damage_to_one_element_is_a_flip_unless_the_script_may_have_done_it(dtype):
-    state, chance = State(dtype, may_be_edited=False), random.Random(0)
+def test_a_change_of_several_bits_in_one_element_is_no_flip(dtype):
+    state, chance = State(dtype), random.Random(0)
     tensor = state.tensors[4]
-    for element in 0, *chance.sample(range(CHUNK), 30), *range(CHUNK - 30, CHUNK):
+    for number, element in enumerate((0, *chance.sample(range(CHUNK), 30), CHUNK - 1)):
         for bit in 0, 5, 8 * tensor.itemsize - 2, 8 * tensor.itemsize - 1:
             flip(tensor, element, bit)
-        assert state.check() == Flip(dtype, None)
+        assert state.check(2 * EDITED_STEPS * number) is None
 
 
 @pytest.mark.parametrize(
@@ -70,14 +70,15 @@ def test_any_damage_to_one_element_is_a_flip_unless_the_script_may_have_done_it(
     [
         (1, lambda it: it.data.mul_(0.9)),
         (0, lambda it: it[5].mul_(0.9)),
+        (4, lambda it: it.data.clamp_(max=it.max() - 0.01)),
         (0, lambda it: it.data[4:6].mul_(0.9)),
         (3, lambda it: it.data[2].zero_()),
         (4, lambda it: it.data.mul_(2)),
         (5, lambda it: it.data.clamp_(-3, 3)),
     ],
 )
-def test_a_librarys_edit_of_a_scalar_or_of_several_elements_is_no_flip(number, edit):
-    state = State(may_be_edited=False)
+def test_an_edit_of_a_scalar_or_of_a_few_elements_is_no_flip(number, edit):
+    state = State()
     edit(state.tensors[number])
     assert state.check() is None
 
@@ -108,18 +109,6 @@ def test_an_edit_is_no_flip(edit, number):
     state = State()
     edit(state.tensors[number])
     assert state.check() is None
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
-@pytest.mark.parametrize("factor", [-1, 2, 0.5, 4, 0.25])
-def test_an_uncounted_edit_that_equals_a_flip_is_round(dtype, factor):
-    state = State(dtype)
-    state.tensors[0].data[5] *= factor
-    assert state.check().is_round
-
-
-def test_only_the_sign_and_the_bits_next_to_the_binary_point_are_round():
-    assert [bit for bit in range(32) if Flip(torch.float32, bit).is_round] == [*range(20, 25), 31]
 
 
 def test_an_edited_tensor_is_the_scripts_for_a_while_and_the_others_stay_checked():

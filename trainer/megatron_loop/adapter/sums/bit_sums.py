@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -88,28 +88,16 @@ class Sums(NamedTuple):
 
 
 class Flip(NamedTuple):
-    """A change of `bit` in one element of type `dtype`, or of several bits if that is None."""
+    """A change of `bit` in one element of type `dtype`."""
 
     dtype: torch.dtype
-    bit: int | None
-
-    @property
-    def is_round(self) -> bool:
-        """Whether simple arithmetic does the same, as in `-x`, `x * 4` or `x + 0.125`."""
-        if self.bit is None or not self.dtype.is_floating_point:
-            return True
-        exponent = -round(math.log2(torch.finfo(self.dtype).eps))
-        return self.bit == 8 * self.dtype.itemsize - 1 or exponent - 3 <= self.bit <= exponent + 1
+    bit: int
 
 
 class Changes:
-    """Judges the changes between two `Sums`, in the order of their steps.
+    """Judges the changes between two `Sums`, in the order of their steps."""
 
-    If the state `may_be_edited` without torch's count, only a change of a single bit is a flip.
-    """
-
-    def __init__(self, may_be_edited: Callable[[], bool] = lambda: False) -> None:
-        self._may_be_edited = may_be_edited
+    def __init__(self) -> None:
         self._edited_at: dict[int, int] = {}
 
     def flip_in(self, difference: Tensor, before: Sums, after: Sums, step: int) -> Flip | None:
@@ -126,21 +114,11 @@ class Changes:
                 continue
             # A script that clamps an element will sooner or later move it by a power of two.
             was_edited = step - self._edited_at.get(number, -math.inf) <= EDITED_STEPS
-            flip = None if others or was_edited else self._flip(after.layout.dtypes[number], *first)
-            if flip:
-                flips.append(flip)
+            if not (others or was_edited) and (bit := _flipped_bit(*first)) is not None:
+                flips.append(Flip(after.layout.dtypes[number], bit))
             else:
                 self._edited_at[number] = step
         return flips[0] if len(flips) == 1 else None
-
-    def _flip(self, dtype: torch.dtype, length: int, plain: int, weighted: int) -> Flip | None:
-        if not _is_one_element(length, plain, weighted):
-            return None
-        if plain.bit_count() == 1:
-            return Flip(dtype, plain.bit_length() - 1)
-        # Any edit of a scalar changes one element, also that of an installed library.
-        is_telling = length > 1 and plain.bit_length() <= 8 * dtype.itemsize
-        return Flip(dtype, None) if is_telling and not self._may_be_edited() else None
 
 
 def places_of(tensors: Sequence[Tensor]) -> tuple[list[int], list[int]]:
@@ -155,10 +133,9 @@ def _can_sum(tensor: Tensor, device: str) -> bool:
     return tensor.nbytes > 0 and end <= tensor.untyped_storage().size()
 
 
-def _is_one_element(length: int, plain: int, weighted: int) -> bool:
-    # With several bits, the weighted sum may have wrapped around.
-    for unwrapped in (weighted, weighted + 2**64, weighted - 2**64) if plain else ():
-        square, rest = divmod(unwrapped, plain)
-        if not rest and 0 <= square < length**2 and math.isqrt(square) ** 2 == square:
-            return True
-    return False
+def _flipped_bit(length: int, plain: int, weighted: int) -> int | None:
+    if plain.bit_count() != 1:
+        return None
+    square, rest = divmod(weighted, plain)
+    is_one_element = not rest and 0 <= square < length**2 and math.isqrt(square) ** 2 == square
+    return plain.bit_length() - 1 if is_one_element else None
