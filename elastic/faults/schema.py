@@ -132,7 +132,7 @@ class FaultInjection(StrEnum):
     """The model's output on the target GPU is multiplied by the required argument `factor`, such as
     1e5. The other arguments are those of `nan_loss`, so `factor: 1e12` with `gradients_only: true`
     gives a huge gradient norm and a normal loss. No matrix product is wrong, so nothing proves the
-    GPU faulty, and a spike that repeats counts as the data's."""
+    GPU faulty, and the spike is reported and trained on."""
     XID = "xid"
     """The GPU reports the XID error in the required argument `code`, such as 95. If the target is a
     node, an NVSwitch reports a fatal error, which removes the node. An injected XID 79 removes only

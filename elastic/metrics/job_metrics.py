@@ -289,7 +289,7 @@ class JobMetrics:
 
     def _wrong_results(self) -> Iterator[Metric]:
         found = self._stats.proofs
-        text = "Number of NaNs and spikes that were gone when their step was computed again."
+        text = "Number of NaNs and flipped bits that were gone when their step was computed again."
         yield counter("transient_errors", text, found.transient_errors)
         text = "Number of proofs that a GPU has computed a wrong result."
         yield counter("proofs", text, found.proofs)

@@ -47,8 +47,6 @@ class Trigger(NamedTuple):
         paid_at += runs * STEPS_PER_RUN
         if math.isinf(rise):
             return Trigger(paid_at, explained, survives_not_finite=True) if is_of_data else self
-        # An error explains nothing, and must not get the next huge one trained on.
-        rise = rise if is_of_data else min(rise, HUGE_RISE / LARGE_RISE)
         return Trigger(paid_at, max(explained, rise), survives)
 
     def _at(self, step: int) -> Trigger:

@@ -3,6 +3,8 @@
 A replay computes the step's passes again on the same GPUs, with every matrix product checked. Each
 rank compares its own readings, which are its outputs and the norms of its gradient buckets, and the
 worst comparison on any rank counts. The first row of the table that applies gives the verdict.
+Replays that merely lack a finite spike prove nothing: the script may have set something for its
+own call of the model, such as a hook.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ class Verdict(Enum):
     FAULTY = "the replay has proven matrix products wrong"
     DATA = "a replay gave the same result, so the data or the model is the cause"
     UNDECIDED = "the replays cannot tell whether the result is wrong"
-    TRANSIENT = "two replays agree on a lower result"
+    UNPROVEN = "two replays had a lower result, but nothing proves this one wrong"
+    TRANSIENT = "two replays agree on a finite result"
 
 
 class Replay(NamedTuple):
@@ -74,18 +77,14 @@ class Evidence(NamedTuple):
 
     @property
     def is_gone(self) -> bool:
-        """Whether the last two replays lack the spike."""
-        return all(it.rise < self.rise / 2 for it in self.replays[-REPLAYS:])
-
-    @property
-    def agrees(self) -> bool:
-        """Whether the last two replays have computed the same."""
-        return self.replays[-1].from_previous <= self.replays[-1].from_first / AGREEMENT
+        """Whether the last two replays lack the spike, and have computed the same."""
+        agree = self.replays[-1].from_previous <= self.replays[-1].from_first / AGREEMENT
+        return agree and all(it.rise < self.rise / 2 for it in self.replays[-REPLAYS:])
 
     @property
     def is_outvoted(self) -> bool:
-        """Whether the replays show that the first run was wrong."""
-        return self.is_gone and self.agrees and not self.has_stranger
+        """Whether the first run had a NaN, and the replays show that it was wrong."""
+        return math.isinf(self.rise) and self.is_gone and not self.has_stranger
 
     @property
     def is_erratic(self) -> bool:
@@ -99,6 +98,7 @@ _TABLE: Final[tuple[tuple[Callable[[Evidence], bool], Verdict | None], ...]] = (
     (lambda it: it.repeats, Verdict.DATA),
     (lambda it: len(it.replays) < REPLAYS, None),
     (lambda it: it.is_outvoted, Verdict.TRANSIENT),
+    (lambda it: it.is_gone, Verdict.UNPROVEN),
     (lambda it: it.is_erratic and len(it.replays) < MOST_REPLAYS, None),
     (lambda _: True, Verdict.UNDECIDED),
 )

@@ -1,4 +1,4 @@
-"""With no policy, the errors of a GPU that fails now and then reach no weight."""
+"""With no policy, the NaNs and overflows of a GPU that fails now and then reach no weight."""
 
 import pytest
 
@@ -18,8 +18,9 @@ def nans(step, *place, **args):
     return kill(step, "forward", *place, kind="nan_loss", args=args)
 
 
-def huge_gradients(step, *place, **args):
-    args |= {"factor": 1e12, "gradients_only": True}
+def huge_gradients(step, *place, factor=1e30):
+    """By default, their norm overflows."""
+    args = {"factor": factor, "gradients_only": True}
     return kill(step, "forward", *place, kind="spike", args=args)
 
 
@@ -107,7 +108,7 @@ def test_without_a_spare_or_megatrons_check_the_replica_with_the_nans_is_dropped
 @pytest.mark.chaos
 def test_with_a_guest_a_nan_is_rerun_and_a_spike_is_only_reported(tmp_path):
     flags = f"{guests.FLAGS} {TP2} {NO_RERUNS} --global-batch-size 4 --train-iters 13 --lr 1e-3"
-    faults = [kill(1, "forward", replica=1), nans(5, 0), huge_gradients(11, 1, 1)]
+    faults = [kill(1, "forward", replica=1), nans(5, 0), huge_gradients(11, 1, 1, factor=1e12)]
     job = guests.run_with_guests(tmp_path, flags, gpus=4, faults=faults, settings=SHORT_WARM_UP)
 
     assert job.run.summary["outcome"] == "completed", job.run.output

@@ -7,9 +7,9 @@ import pytest
 
 from everstep.elastic.checkpoint.megatron_tracker import iterations
 from tests.gpu.stock_megatron.jobs import TUNED
+from tests.megatron.support import PROGRAMS
 from tests.megatron.support.bridge_jobs import run_recipe
-from tests.megatron.support.installation import PLAIN
-from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.jobs import check_same_bits, run_job
 from tests.megatron.support.reruns import SAVES, anomalies, saved_iteration, wrong
 from tests.megatron.support.spikes import AFTER_TEN_STEPS, FLAGS, SPIKY
 
@@ -18,10 +18,6 @@ NO_CHECKS = "--rerun-mode disabled --no-check-for-nan-in-loss-and-grad"
 
 def with_policy(policy):
     return *AFTER_TEN_STEPS, f"rerun.on_correct_result={policy}"
-
-
-def spike(step, replica, **args):
-    return kill(step, "forward", replica, kind="spike", args={"factor": 30, **args})
 
 
 def scale_outputs(factors):
@@ -73,18 +69,18 @@ def test_a_nan_of_the_data_that_megatron_does_not_rerun_ends_the_job_like_an_err
     assert not restarts or len(job.entries("attempt_failed")) == restarts + 1
 
 
-def test_transient_errors_are_redone_in_their_steps_and_leave_no_trace(stock, tmp_path):
-    faults = [wrong(3, 1), spike(10, 0), spike(12, 1, factor=1e6, gradients_only=True)]
-    flags = *FLAGS, TUNED, "--num-layers 1 --tokenizer-type NullTokenizer"
-    job = run_job(tmp_path, *flags, faults=faults, script=PLAIN)
+def test_a_nan_is_redone_but_a_finite_spike_that_the_replays_lack_is_trained_on(stock, tmp_path):
+    """The script amplifies the gradients of iteration 12, and its fork of Megatron draws noise."""
+    flags, script = (*FLAGS, TUNED, "--num-layers 1"), PROGRAMS / "pretrain_noisy_fork.py"
+    job = run_job(tmp_path, *flags, faults=[wrong(3, 1)], script=script, settings=AFTER_TEN_STEPS)
 
     assert anomalies(job) == [
         (3, "transient", "redo", "node0/1"),
-        (10, "transient", "redo", "node0/0"),
-        (12, "transient", "redo", "node0/1"),
+        (11, "undecided", "continue", None),
     ], job.run.output
+    assert "two replays had a lower result" in job.entries("anomaly")[1]["reason"]
     assert len(job.processes) == 1 and not job.entries("failure")
-    check_same_bits(job, stock(*flags, ranks=2, script=PLAIN))
+    check_same_bits(job, stock(*flags, ranks=2, script=script))
 
 
 @pytest.mark.chaos

@@ -111,7 +111,7 @@ def test_a_redo_leaves_no_nan_in_fp8_scales_expert_biases_or_logged_losses(stock
 @pytest.mark.chaos
 def test_masked_logits_cause_no_replay_and_hide_no_error(stock, tmp_path):
     options = {"script": PROGRAMS / "pretrain_with_masked_logits.py"}
-    fault = kill(4, "forward", kind="spike", args={"factor": 1e6, "gradients_only": True})
+    fault = kill(4, "forward", kind="spike", args={"factor": 1e30, "gradients_only": True})
     job = run_job(tmp_path, *TINY, gpus=1, faults=[fault], **options)
     check_same_bits(job, stock(*TINY, ranks=1, **options))
     assert anomalies(job) == [(4, "transient", "redo", "node0/0")], job.run.output

@@ -1,7 +1,6 @@
 """A patch that replays healthy steps, and what it records."""
 
 import json
-import math
 from pathlib import Path
 
 REPLAYED, REDONE, REDONE_WITH_LOSS = 2, 4, 5
@@ -30,10 +29,9 @@ class Forcing:
             found["has_stranger"] = any(it.has_stranger for it in replays)
             found["readings"] = len(step.first.readings)
             if self._redoes and step.number != REPLAYED:
-                step.first = step.first._replace(rise=math.inf)
                 if step.number == REDONE_WITH_LOSS:
                     step._outputs[0] = [2 * it for it in step._outputs[0]]
-                found["why"] = step.redo()
+                found["why"] = "" if step.redo() else "the redo has failed"
         with Path("replays.jsonl").open("a") as file:
             file.write(json.dumps(found) + "\n")
 

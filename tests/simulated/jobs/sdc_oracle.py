@@ -44,6 +44,8 @@ class _Oracle:
 
     def replaces(self, step, run):
         """A redo replaces the first run of a step."""
+        is_finite = math.isfinite(sum(run.losses.values()) + sum(run.norms.values()))
+        self._clock.check(not is_finite, "step %d is replaced without a proof", step)
 
     def hears_of_proof(self):
         """A rank has sent one more proof."""
@@ -53,7 +55,8 @@ class FaultyOracle(_Oracle):
     """A GPU with two proofs goes for good, and no error halts the job or has a batch skipped.
 
     Only a NaN that repeats may cost other GPUs too, and only those of the same replica are fenced.
-    Replicas that share experts count as one. A gross error that replays expose is never trained on.
+    Replicas that share experts count as one. An infinity that replays expose is never trained on,
+    and a finite result is replaced only on proof.
     """
 
     def __init__(self, world):
@@ -90,7 +93,8 @@ class FaultyOracle(_Oracle):
     def trains_on(self, step, run):
         super().trains_on(step, run)
         if run.is_wrong and run.grad_norm >= GROSS:
-            self._clock.check(not run.is_outvoted, "an exposed error in step %d is kept", step)
+            is_exposed = run.is_outvoted and math.isinf(run.grad_norm)
+            self._clock.check(not is_exposed, "an exposed error in step %d is kept", step)
             self.figures["gross errors kept"] += 1
 
     def removes(self, gpus):

@@ -338,12 +338,12 @@ class _Step:
 
     def redo(self):
         run = self._ranks.compute(has_stranger=self._has_stranger)
-        if self._measured(run).rise >= self.first.rise / 2:
+        if math.isinf(self._measured(run).rise):
             self._ranks.run.is_outvoted = False
-            return "the spike came back"
+            return False
         self._world.oracle.replaces(self.number, self._ranks.run)
         self._ranks.run = run
-        return ""
+        return True
 
 
 class _Reports(StepReports):

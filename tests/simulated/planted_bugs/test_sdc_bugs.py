@@ -16,10 +16,10 @@ from sdc_world import (
 
 from everstep.elastic.controller.results import proofs
 from everstep.elastic.controller.state.anomalies import Anomalies
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.trainer.numerics import trigger
-from everstep.trainer.numerics.verdict import Evidence
+from everstep.trainer.numerics.verdict import Evidence, Verdict
 
 
 def violation_in(world):
@@ -70,12 +70,13 @@ def test_proofs_that_a_requeue_forgets_are_found():
     assert_found(bug, "a proven GPU trains on", faulty_world, suits)
 
 
-def test_removing_a_gpu_for_a_transient_error_is_found():
+def test_removing_a_gpu_for_a_spike_that_does_not_repeat_is_found():
     record = Anomalies.record
 
     def fence(self, anomaly):
-        is_transient = anomaly.diagnosis is Diagnosis.TRANSIENT
-        return record(self, replace(anomaly, remedy=Remedy.FENCE) if is_transient else anomaly)
+        if Verdict.UNPROVEN.value in anomaly.reason:
+            anomaly = replace(anomaly, remedy=Remedy.FENCE, suspects=(anomaly.member,))
+        return record(self, anomaly)
 
     def suits(job):
         return not (job.fault.products or job.fault.may_be_nan)
@@ -92,9 +93,9 @@ def test_blaming_a_gpu_for_a_nan_that_vanishes_on_fewer_replicas_is_found():
     assert_found(bug, "healthy GPUs are removed", healthy_world, suits)
 
 
-def test_keeping_a_result_that_two_replays_outvote_is_found():
-    bug = patch.object(Evidence, "is_outvoted", False)
-    assert_found(bug, "an exposed error", faulty_world, lambda job: job.fault.sizes[0] > 1000)
+def test_replacing_a_finite_result_without_a_proof_is_found():
+    bug = patch.object(Evidence, "is_outvoted", Evidence.is_gone)
+    assert_found(bug, "without a proof", faulty_world, lambda job: job.fault.sizes[0] > 1000)
 
 
 def test_trusting_replays_that_drew_other_random_numbers_is_found():

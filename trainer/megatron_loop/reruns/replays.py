@@ -97,9 +97,8 @@ class Replays:
             evidence = Evidence(rise, (*evidence.replays, self._replay(step, runs)))
         debug_log.debug("step %d: %s after %s", number, verdict, evidence)
         is_kept = self._carry_out(verdict, step, evidence, runs[-1])
-        cost = len(evidence.replays) + (verdict is Verdict.TRANSIENT)
         is_of_data = is_kept and not evidence.is_erratic
-        self._trigger = self._trigger.after(number, rise, cost, is_of_data=is_of_data)
+        self._trigger = self._trigger.after(number, rise, len(runs) - 1, is_of_data=is_of_data)
         self._watched_until = number + WATCHED_STEPS
 
     def _replay(self, step: Step, runs: list[Run]) -> Replay:
@@ -126,7 +125,7 @@ class Replays:
 
     def _carry_out(self, verdict: Verdict, step: Step, evidence: Evidence, last: Run) -> bool:
         """Return whether the step keeps its first result."""
-        if verdict in (Verdict.DATA, Verdict.UNDECIDED):
+        if verdict not in (Verdict.FAULTY, Verdict.TRANSIENT):
             self._keep(step, evidence.rise, verdict.value, is_of_data=verdict is Verdict.DATA)
             return True
         wrong, seen = self._wrong_values(step, last)
@@ -140,11 +139,10 @@ class Replays:
             found = RerunVerdict(Diagnosis.PERSISTENT, Remedy.REDO, proven.members, reason)
             self._reruns.step_spoiled(step.number, wrong.kind, found)
         with self._watch.replaying():
-            why_not = step.redo()
+            is_redone = step.redo()
         # An abort may have spoiled the comparisons of the redo.
         self._vote()
-        if why_not:
-            self._keep(step, evidence.rise, f"{verdict.value}, but {why_not}")
+        if not is_redone:
             return True
         reason = f"{seen}; {verdict.value}, so the step was computed again"
         found = RerunVerdict(Diagnosis.TRANSIENT, Remedy.REDO, wrong.members, reason)

@@ -60,7 +60,7 @@ class Job:
         self._barrier.wait()
         return Mock(result=lambda: result)
 
-    def run(self, first, *replays, number=20, why_not="", **facts):
+    def run(self, first, *replays, number=20, is_redone=True, **facts):
         """Let rank 1 have these results, and return how many replays and redos each rank made."""
         facts = {"number": number, "has_own_code": False, "why_impossible": ""} | facts
         steps = [
@@ -68,7 +68,7 @@ class Job:
             for runs in ([NORMAL] * 5, [first, *replays])
         ]
         for step in steps:
-            step.redo.return_value = why_not
+            step.redo.return_value = is_redone
         with ThreadPoolExecutor(2) as threads:
             list(threads.map(Replays.step_rose, self.ranks, steps))
         (counts,) = {(step.replay.call_count, step.redo.call_count) for step in steps}
@@ -82,11 +82,22 @@ def test_a_spike_that_repeats_is_kept_and_the_next_one_is_not_replayed():
     assert job.run(SPIKE, number=21) == (0, 0)
 
 
+def test_a_finite_spike_that_the_replays_lack_is_kept_and_names_no_gpu():
+    job = Job()
+    assert job.run(SPIKE, NORMAL, NORMAL) == (2, 0)
+    job.reruns.step_redone.assert_not_called()
+    found = job.reruns.step_kept.call_args.args[1]
+    assert found[:3] == ("undecided", "continue", ()) and "node0" not in found.reason
+
+
 @pytest.mark.parametrize(
     ("first", "kind", "value"),
-    [(SPIKE, "grad_norm", "a gradient norm of 300 (1 "), (NAN, "nan", "a mean output of nan (4 ")],
+    [
+        (Run((4.0, inf), inf), "inf", "a gradient norm of inf (1 "),
+        (NAN, "nan", "a mean output of nan (4 "),
+    ],
 )
-def test_a_transient_error_is_redone_and_reported_with_its_gpu_and_value(first, kind, value):
+def test_a_nan_that_the_replays_lack_is_redone_and_reported_with_its_gpu(first, kind, value):
     job = Job()
     assert job.run(first, NORMAL, NORMAL) == (2, 1)
     step, reported_kind, found = job.reruns.step_redone.call_args.args
@@ -94,17 +105,16 @@ def test_a_transient_error_is_redone_and_reported_with_its_gpu_and_value(first, 
     assert f"had loss 4 and wrong values on rank 1 (node0/1), such as {value}" in found.reason
 
 
-def test_an_error_that_the_replays_cannot_settle_hides_no_later_one():
+def test_a_nan_that_the_replays_cannot_settle_hides_no_later_one():
     job, huge = Job(), Run((4.0, 1e9), 1e9)
-    assert job.run(huge, NORMAL, NAN, NORMAL, NAN) == (4, 0)
-    assert job.run(huge, NORMAL, NORMAL, number=21) == (2, 1)
+    assert job.run(NAN, NORMAL, huge, NORMAL, huge) == (4, 0)
+    assert job.run(NAN, NORMAL, NORMAL, number=21) == (2, 1)
 
 
 def test_a_redo_that_fails_blames_no_gpu():
     job = Job()
-    job.run(SPIKE, NORMAL, NORMAL, why_not="the spike came back")
+    assert job.run(NAN, NORMAL, NORMAL, is_redone=False) == (2, 1)
     job.reruns.step_redone.assert_not_called()
-    assert job.reruns.step_kept.call_args.args[1][:3] == ("undecided", "continue", ())
 
 
 def test_a_nan_that_repeats_is_left_to_the_rerun_on_other_gpus():

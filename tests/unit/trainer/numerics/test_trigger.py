@@ -35,9 +35,9 @@ def test_a_spike_is_replayed_again_once_the_last_is_paid_for():
     assert [step for step, fired in enumerate(found) if fired] == [0, STEPS_PER_RUN]
 
 
-def test_errors_hide_no_later_huge_one():
-    found = replayed([1e6, 1e6, 1000, 999, math.inf, math.inf], is_of_data=False)
-    assert found == [True, True, True, False, True, True]
+def test_errors_are_paid_for_like_spikes_but_hide_no_later_nan():
+    found = replayed([1e6, 1e6, math.inf, math.inf], is_of_data=False)
+    assert found == [True, False, True, True]
 
 
 def test_an_infinity_that_the_job_survives_is_replayed_once_and_hides_no_spike():

@@ -31,28 +31,39 @@ def proving(replay, *ranks):
         pytest.param([SAME], Verdict.DATA, id="repeats"),
         pytest.param([NORMAL], None, id="one replay outvotes nothing"),
         pytest.param([NORMAL, SAME], Verdict.DATA, id="repeats the second time"),
-        pytest.param([NORMAL, NORMAL_AGAIN], Verdict.TRANSIENT, id="gone twice"),
+        pytest.param([NORMAL, NORMAL_AGAIN], Verdict.UNPROVEN, id="gone twice"),
         pytest.param([NORMAL, NORMAL._replace(from_previous=0.5)], Verdict.UNDECIDED, id="noise"),
-        pytest.param(
-            [NORMAL._replace(has_stranger=True), NORMAL_AGAIN], Verdict.UNDECIDED, id="generator"
-        ),
         pytest.param(
             [NORMAL._replace(rise=1e4), NORMAL_AGAIN._replace(rise=1e4)],
             Verdict.UNDECIDED,
             id="worse twice",
         ),
         pytest.param([NORMAL, WORSE], None, id="a replay is wrong too"),
-        pytest.param([NORMAL, WORSE, NORMAL, NORMAL_AGAIN], Verdict.TRANSIENT, id="both outvoted"),
+        pytest.param([NORMAL, WORSE, NORMAL, NORMAL_AGAIN], Verdict.UNPROVEN, id="gone at last"),
         pytest.param([NORMAL, WORSE] * 2, Verdict.UNDECIDED, id="never twice the same"),
         pytest.param([proving(SAME, 3, 3)], Verdict.FAULTY, id="two proofs"),
         pytest.param([proving(SAME, 3)], None, id="a replay with a proof confirms nothing"),
         pytest.param([proving(SAME, 3)] * 2, Verdict.FAULTY, id="a proof in each replay"),
-        pytest.param([proving(NORMAL, 3), NORMAL_AGAIN], Verdict.TRANSIENT, id="one proof"),
+        pytest.param([proving(NORMAL, 3), NORMAL_AGAIN], Verdict.UNPROVEN, id="one proof"),
         pytest.param([proving(SAME, 2, 3, 3)], Verdict.DATA, id="several GPUs fail the check"),
     ],
 )
 def test_the_first_row_that_applies_gives_the_verdict(replays, expected):
     assert verdict_on(Evidence(100.0, tuple(replays))) is expected
+
+
+@pytest.mark.parametrize(
+    ("replays", "expected"),
+    [
+        pytest.param([NORMAL, NORMAL_AGAIN], Verdict.TRANSIENT, id="gone twice"),
+        pytest.param([NORMAL, WORSE, NORMAL, NORMAL_AGAIN], Verdict.TRANSIENT, id="both outvoted"),
+        pytest.param(
+            [NORMAL._replace(has_stranger=True), NORMAL_AGAIN], Verdict.UNPROVEN, id="generator"
+        ),
+    ],
+)
+def test_a_nan_is_outvoted_without_a_wrong_product(replays, expected):
+    assert verdict_on(Evidence(inf, tuple(replays))) is expected
 
 
 @pytest.mark.parametrize(

@@ -11,22 +11,24 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 KINDS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
-ON_HOST: Final = (torch.default_generator, random, np.random)
-"""The global generators from which only a script's own code draws in a model."""
 
 RandomState = tuple[dict[str, Any], list[tuple[Any, Any]]]
 """What Megatron's tracker holds, and each generator with its state."""
 
 
 class Generators:
-    """The GPU's generators, and some `others`."""
+    """The global generators of the GPU and the host, and some `others`.
 
-    def __init__(self, others: Iterable[Any] = ()) -> None:
+    A loader's thread that draws from one of them during a replay gets some numbers twice. That
+    takes a loader which is slower than training, since any other has filled its queue by then.
+    """
+
+    def __init__(self, others: Iterable[Any]) -> None:
         from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
         self._tracker = get_cuda_rng_tracker()
         self._default = torch.cuda.default_generators[torch.cuda.current_device()]
-        self._others = list(others)
+        self._others = [torch.default_generator, random, np.random, *others]
 
     def __contains__(self, generator: object) -> bool:
         return any(generator is it for it, _ in self.state()[1])

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from everstep.elastic.snapshots import host_memory
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.replay.generators import ON_HOST, Generators
 from everstep.trainer.megatron_loop.adapter.replay.own_code import OwnCode
 from everstep.trainer.megatron_loop.adapter.replay.state import State, is_same
 from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
@@ -40,7 +39,6 @@ class Model:
         self._modules = [module for chunk in chunks for module in chunk.module.modules()]
         self._own = OwnCode(chunks)
         self.has_own_code = self._own.exists
-        self._of_gpu = Generators()
         self._changing = self._modules
         self._buffers = [it._buffers for it in self._modules if it._buffers]
         self._scales = [at for it in self._modules for _, at in delayed_scaling.places("", it)]
@@ -63,16 +61,13 @@ class Model:
 
     def state(self, *more: object, is_complete: bool = False) -> State:
         """Return a copy of all but the gradients, and of `more`. For `is_complete`, see `State`."""
-        roots = [*self._buffers, *_trackers(), *self._own.functions, *more]
-        if self.has_own_code:
+        functions = self._own.with_megatrons if is_complete else self._own.functions
+        roots = [*self._buffers, *_trackers(), *functions, *more]
+        if self.has_own_code or is_complete:
             roots.append(vars(library.current().parsed_arguments()))
         scales = [holder[key] for holder, key in self._scales]
         modules = self._modules if is_complete else self._changing
         return State(modules, roots, scales, is_complete=is_complete)
-
-    def generators(self, state: State) -> Generators:
-        """Return the generators that the model may draw from, given its present `state`."""
-        return Generators([*ON_HOST, *state.generators]) if self.has_own_code else self._of_gpu
 
     def has_room_for_gradients(self) -> bool:
         """Return whether the host has the memory for a copy of the `gradients` of its ranks."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import chain
 from types import FunctionType, MethodType
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ _LIBRARIES: Final = frozenset(
     | {"flash_attn", "mamba_ssm", "causal_conv1d", "fla", "deep_ep", "typing_extensions"}
     | sys.stdlib_module_names
 )
-"""The packages whose code a stock model runs. All that it changes is put back after a replay."""
+"""The packages whose variables are too many to copy before every step."""
 HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 _OF_CONFIG: Final = ("activation_func", "finalize_model_grads_func", "grad_scale_func")
 _FUNCTIONS: Final = (FunctionType, MethodType, partial)
@@ -42,16 +43,17 @@ class OwnCode:
     def __init__(self, model: Sequence[nn.Module]) -> None:
         modules = [module for chunk in model for module in chunk.modules()]
         kinds = {type(module) for module in modules}
-        of_kind = {kind: [*filter(is_own, _methods_of(kind))] for kind in kinds}
-        found = {it: [*filter(is_own, _given_to(it)), *of_kind[type(it)]] for it in modules}
-        self.modules = [module for module, functions in found.items() if functions]
         # Some parts of a layer, such as the dispatcher of tokens to experts, are no modules.
         held = {type(it) for module in modules for it in vars(module).values()}
-        parts = {it for it in held if str(it.__module__).startswith("megatron.")}
-        of_parts = (method for kind in parts for method in _methods_of(kind))
-        everywhere = [*filter(is_own, (*of_parts, *_around(model, kinds | parts)))]
-        functions = [*everywhere, *(it for functions in found.values() for it in functions)]
-        self.functions = [*{id(it): it for it in functions}.values()]
+        kinds |= {it for it in held if str(it.__module__).startswith("megatron.")}
+        of_kind = {kind: [*_methods_of(kind)] for kind in kinds}
+        given = {module: [*_given_to(module)] for module in modules}
+        found = chain(_around(model, kinds), *of_kind.values(), *given.values())
+        self.with_megatrons = [*{id(it): it for it in found}.values()]
+        """All functions that were found, since a fork has its own among Megatron's."""
+        self.functions = [*filter(is_own, self.with_megatrons)]
+        own = {kind for kind, methods in of_kind.items() if any(map(is_own, methods))}
+        self.modules = [it for it in modules if type(it) in own or any(map(is_own, given[it]))]
 
     @property
     def exists(self) -> bool:

@@ -167,7 +167,8 @@ class State:
     def _add_function(self, function: FunctionType, depth: int) -> None:
         if wrapped := vars(function).get("__wrapped__"):
             self._add(wrapped, depth + 1)
-        if not _is_users(str(function.__globals__.get("__name__"))):
+        home = str(function.__globals__.get("__name__"))
+        if not (_is_users(home) or (self._is_complete and home.startswith("megatron."))):
             return
         self._add_dict(function.__globals__, depth, keys=origins.words_in(function.__code__)[0])
         self._add(function.__defaults__, depth)

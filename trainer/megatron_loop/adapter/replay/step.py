@@ -1,7 +1,7 @@
 """Runs the passes of a recorded step again, between its first run and its update.
 
 A replay is only a witness: afterwards everything is as the first run left it, so a healthy job
-keeps its bits even if its kernels are not deterministic. Only a redo replaces the first run.
+keeps its bits even if its kernels are not deterministic. Only a NaN is replaced, by a redo.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from torch import Tensor
 
 from everstep.health.error_causes import OF_ALLOCATION, ErrorCause, device_error
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.replay.generators import ON_HOST, DrawnFrom, Generators
+from everstep.trainer.megatron_loop.adapter.replay.generators import DrawnFrom, Generators
 from everstep.trainer.megatron_loop.adapter.replay.model import Model
 from everstep.trainer.megatron_loop.adapter.replay.state import State
 from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
@@ -91,9 +91,7 @@ class _FirstRun:
     def __init__(self, model: Model, functions: list[object]) -> None:
         self._state = model.state(*functions, is_complete=True)
         self._gradients = [(it, it.to("cpu", copy=True)) for it in model.gradients()]
-        # A loader's thread may draw from the host's generators meanwhile, and a stock model cannot.
-        on_host = ON_HOST if model.has_own_code else ()
-        self._generators = Generators([*on_host, *self._state.generators])
+        self._generators = Generators(self._state.generators)
         self._random = self._generators.state()
 
     @torch.no_grad()
@@ -149,8 +147,8 @@ class Step:
         return run
 
     @_as_own_bug()
-    def redo(self) -> str:
-        """Replace the first run after two replays, or return a clause that says why it stays.
+    def redo(self) -> bool:
+        """Replace a first run that is not finite after two replays, and return whether that worked.
 
         The script's loss function runs again only if the model's outputs were wrong.
         """
@@ -161,28 +159,24 @@ class Step:
         is_wrong = not _gap(first, other) <= NOISE * _gap(one, other)
         needs_loss, lacks_loss = _largest(is_wrong, self._lacks_loss)
         if needs_loss and lacks_loss:
-            return "the loss cannot be computed again without the script's forward_step"
+            return False
         first_run = self._first_run
         measured, reports = self._run(nullcontext(), with_losses=bool(needs_loss))
-        old_rise, new_rise = _largest(self.first.rise, self._rise_of(measured.readings))
-        if new_rise >= old_rise / 2:
+        if math.inf in _largest(self._rise_of(measured.readings)):
             first_run.put_back()
-            return "the spike came back when the step was computed for its update"
+            return False
         if needs_loss:
             recording.reports[:] = reports
         # The script may have drawn more numbers after its last call of the model.
         first_run.put_generators_back()
         get_rerun_state_machine().rerun_requested = False
         self._local.error = None
-        return ""
+        return True
 
     def _replay(self) -> tuple[Run, list[float]]:
         recording = self._recording
         first_run = self._first_run
-        drawn_from = DrawnFrom()
-        # The mode makes torch compile each fused function again, and stock models need none.
-        around = drawn_from if self._model.has_own_code else nullcontext()
-        measured, _ = self._run(around, with_losses=self._needs_loss)
+        measured, _ = self._run(drawn_from := DrawnFrom(), with_losses=self._needs_loss)
         has_missed = not self._changes <= recording.before.changes()
         for generator, state in drawn_from.states.items():
             generator.set_state(state)

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.replay.generators import Generators
 from everstep.trainer.megatron_loop.adapter.replay.model import Model
 from everstep.trainer.megatron_loop.adapter.replay.step import Measured, Recording, Step
 from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Tape
@@ -128,7 +129,8 @@ class TapedSteps:
             self._searched_at = step
             self._most_bytes = min(MOST_BYTES, _spare_bytes() // SHARE_OF_SPARE_MEMORY)
         before = model.state()
-        tape = Tape(_as_list(given["data_iterator"]), model.generators(before), self._most_bytes)
+        iterators = _as_list(given["data_iterator"])
+        tape = Tape(iterators, Generators(before.generators), self._most_bytes)
         forward_step = partial(tape.record, given["forward_step_func"])
         watching = model.watching() if step == self._searched_at else nullcontext()
         with watching, tape.recording(chunks), self._local.all_norms() as norms:
