@@ -64,7 +64,7 @@ class HarmlessFiles:
     def by_name(self, path: Path, *, is_folder: bool = False, is_in_call: bool = False) -> bool:
         """Return whether a file, or all within a folder, is harmless by its name.
 
-        No folder excuses weights that were written within the call that saves.
+        Within the call that saves, no folder's name excuses a file, and no folder excuses weights.
         """
         home = self.non_persistent if path.is_relative_to(self.non_persistent) else self.save
         # The folders above --save say nothing about a file beside it.
@@ -79,7 +79,7 @@ class HarmlessFiles:
         if self.is_run_dir and _IN_RUN_DIR.fullmatch(name):
             return True
         is_in_folder = not name.startswith("iter_") and any(map(_FOLDER.fullmatch, folders))
-        return is_in_folder or any(map(path.is_relative_to, self.outputs))
+        return (is_in_folder and not is_in_call) or any(map(path.is_relative_to, self.outputs))
 
     def by_content(self, path: Path, iteration: int) -> bool:
         """Return whether a file is gone, a marker, everstep's, or a copy from the checkpoint."""
