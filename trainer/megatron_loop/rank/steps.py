@@ -652,6 +652,7 @@ class StepCoordinator:
     def _small_state(self) -> SmallState:
         state = self._state
         owes = self._saves.is_unfinished
+        state.optimizer.find_edits()
         tensors = state.tensors()
         values = state.values() | self._reports.saved_curve()
         self._saves.add_to(values)

@@ -239,6 +239,8 @@ class SnapshotSchedule:
     def start(self, state: OptimizerState, loggers: Loggers, resources: ExitStack) -> Snapshots:
         """Return the rank's snapshots of `state`, which end with `resources`."""
         assignment = self._assignment
+        # Without its checks, a job launches no kernel to compare weights.
+        state.is_edited = not assignment.config.rerun.enabled
         if not assignment.megatron.saves_first:
             self._fit_into_memory(state)
         memory = SnapshotWriter(

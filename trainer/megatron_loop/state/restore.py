@@ -15,6 +15,7 @@ from everstep.ntp.layout.ranges import Range, subtract
 from everstep.trainer.megatron_loop.state.checksums import checksums
 from everstep.trainer.megatron_loop.state.snapshot_layout import (
     ALIGNMENT,
+    EDITED,
     Entry,
     Form,
     Index,
@@ -144,7 +145,7 @@ class Restore:
         return [
             region
             for number, region in enumerate(regions)
-            if sum(map(len, saved[number])) != len(region.values)
+            if (region.kind != EDITED and sum(map(len, saved[number])) != len(region.values))
             or any(live[number, part] != checksum for part, checksum in saved[number].items())
         ]
 
@@ -177,7 +178,8 @@ class Restore:
         missing = [whole] if whole.stop > whole.start else []
         seen = 0
         entries = self._entries[region.parameter]
-        while missing:
+        # Edited ranges are in the same shards as their master weights, which were read before.
+        while missing and (seen < len(entries) or region.kind != EDITED):
             if seen == len(entries):
                 self._open_next(f"{region.kind} of {region.parameter}, elements {missing[0]}")
                 continue

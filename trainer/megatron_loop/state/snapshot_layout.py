@@ -21,6 +21,8 @@ BULKY_BYTES = 1 << 16
 SEGMENT_BYTES = 16 << 20
 WEIGHT = "weight"
 """The kind of state that the optimizer updates. In mixed precision, that is the master weight."""
+EDITED = "clipped weight"
+"""The model's own weight. A snapshot has only the ranges that a cast would not restore."""
 
 
 class Form(msgspec.Struct, frozen=True, array_like=True):

@@ -27,8 +27,10 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
 )
 from everstep.trainer.megatron_loop.adapter.snapshots import fp8_tensors
 from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
+from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.state.broadcasts import Part, are_alike, broadcast, gather_parts
 from everstep.trainer.megatron_loop.state.snapshot_layout import (
+    EDITED,
     WEIGHT,
     Form,
     Region,
@@ -42,7 +44,8 @@ from everstep.trainer.megatron_loop.state.state_entries import (
 )
 
 OFFLOADED = "offloaded weight"
-CLIPPED = "clipped weight"
+COMPARED = 1 << 22
+"""The number of weights that are compared with their masters at a time."""
 SCALE = "scale of "
 IS_RELOADED = "everstep_is_reloaded"
 """The attribute that marks the frozen parameters that a rank loads from a checkpoint whenever it
@@ -84,9 +87,8 @@ class _Shard:
     copy: int
     """The number of this rank's copy, among the `copies` ranks that hold the same elements."""
     copies: int
-    clipped: Tensor | None = None
-    """The shard's elements of the model weight, with --qk-clip. That flag scales the model's
-    weights separately from their master weights, so the two are rounded differently."""
+    cast: Tensor | None = None
+    """The model's parameter, if an update casts its elements from `weight`."""
     group: ProcessGroup | None = None
     """The ranks that hold the copies, if they can load them by broadcasts."""
 
@@ -95,8 +97,6 @@ class _Shard:
         found = fp8_tensors.of_weight(self.name, _local(self.weight))
         if self.optimizer is None:
             return found
-        if self.clipped is not None:
-            found[CLIPPED] = self.clipped
         if (updated := self.updated) is not self.weight:
             found[OFFLOADED] = updated
         for key, value in self.state.get(updated, {}).items():
@@ -105,9 +105,10 @@ class _Shard:
         scales = getattr(self.optimizer, "_scales", {}).get(updated, {})
         return found | {SCALE + kind: scale for kind, scale in scales.items()}
 
-    def expected_bytes(self) -> int:
+    def expected_bytes(self, is_edited: bool) -> int:
         """Return the size of the shard's tensors, with those that the first update will create."""
         present = sum(_local(tensor).nbytes for tensor in self.tensors().values())
+        present += self.size * self.cast.itemsize if is_edited and self.cast is not None else 0
         if self.optimizer is None or self.state.get(self.updated):
             return present
         return present + self.size * state_bytes_per_element(self.keeper, self.updated)
@@ -117,7 +118,7 @@ class _Shard:
         fp8_tensors.create_moments(self.keeper, self.updated, forms)
         present = self.tensors()
         for kind, form in forms.items():
-            if kind not in present and self.optimizer is not None:
+            if kind not in (*present, EDITED) and self.optimizer is not None:
                 self.create(kind, form)
 
     def create(self, kind: str, form: Form) -> None:
@@ -149,6 +150,13 @@ class _Shard:
                 form = Form(form.dtype, form.is_cuda, local.shape, local.stride())
                 by_stride = sorted(range(local.ndim), key=local.stride, reverse=True)
                 yield Region(self.name, kind, form, 0, local.permute(by_stride).view(-1))
+
+    def cast_regions(self, elements: range) -> Iterator[Region]:
+        """Yield the slice of the model's parameter that is cast from these `elements`, if any."""
+        if self.cast is not None:
+            start = self.start + elements.start
+            part = self.cast.detach().view(-1).narrow(0, start, len(elements))
+            yield Region(self.name, EDITED, Form(str(part.dtype), part.is_cuda), start, part)
 
     @property
     def state(self) -> Any:
@@ -196,6 +204,11 @@ class OptimizerState:
         self._chunks = chunks
         self._optimizer = optimizer
         self._owners = [(dense, experts), *others] if others else [(dense, experts)] * len(chunks)
+        self.is_edited = False
+        """Whether snapshots hold the model's weights, which a cast might not restore."""
+        self._places: list[int] = []
+        self._batches: list[tuple[list[Tensor], list[Tensor]]] = []
+        self._comparison: HostCopies | None = None
 
     @cached_property
     def _shards(self) -> list[_Shard]:
@@ -212,6 +225,21 @@ class OptimizerState:
         found = {id(it): it for shard in self._trained for it in (shard.optimizer, shard.keeper)}
         trained = [shard.weight for shard in self._trained]
         return [shard.weight for shard in self._shards], trained, list(found.values())
+
+    def find_edits(self) -> None:
+        """Launch a comparison of the model's weights with their masters, for `addresses`."""
+        casts = [it.cast for it in self._trained if it.cast is not None]
+        if (places := list(map(Tensor.data_ptr, casts))) != self._places:
+            self._places, count, batches = places, 0, defaultdict[int, list[Tensor]](list)
+            for shard, own in self._own_parts():
+                for part in (own[at : at + COMPARED] for at in range(0, len(own), COMPARED)):
+                    for region in shard.cast_regions(part):
+                        master = shard.weight.detach().view(-1)[part.start : part.stop]
+                        batches[(count := count + len(part)) // COMPARED] += master, region.values
+            self._batches = [(it[::2], it[1::2]) for it in batches.values()]
+        if self._batches and not self.is_edited:
+            differ = [torch.cat(a).to(b[0].dtype).ne(torch.cat(b)).any() for a, b in self._batches]
+            self._comparison = HostCopies({EDITED: torch.stack(differ)}, stream_for("small state"))
 
     def find_again(self) -> None:
         """Forget where the tensors are, since the script may have replaced some."""
@@ -240,10 +268,11 @@ class OptimizerState:
 
         The result of `regions` can be reused until one of these addresses changes.
         """
+        self.is_edited |= bool(self._comparison and self._comparison.result()[EDITED].any())
         held = self._with_state(self._holders[0])
-        if _PLAIN.issuperset(map(type, held)):
-            return list(map(Tensor.data_ptr, held))
-        return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
+        if not _PLAIN.issuperset(map(type, held)):
+            held = [_local(it) for shard in self._shards for it in shard.tensors().values()]
+        return [*map(Tensor.data_ptr, held), *self._places, self.is_edited]
 
     def updated_tensors(self) -> list[Tensor]:
         """Return the weights and the state that an update changes, except quantized ones."""
@@ -268,7 +297,9 @@ class OptimizerState:
 
         If several ranks hold the same elements, each saves a different part of them.
         """
-        return [region for shard, own in self._own_parts() for region in shard.regions(own)]
+        parts = self._own_parts()
+        edited = (it.cast_regions(own) for it, own in parts if self.is_edited)
+        return [*chain(*(it.regions(own) for it, own in parts), *edited)]
 
     def _own_parts(self) -> list[tuple[_Shard, range]]:
         alike: defaultdict[tuple[int, int], list[_Shard]] = defaultdict(list)
@@ -296,7 +327,7 @@ class OptimizerState:
 
     def expected_bytes(self) -> int:
         """Estimate the size of this rank's snapshot, even before the optimizer has any state."""
-        return sum(shard.expected_bytes() // shard.copies for shard in self._shards if shard.size)
+        return sum(it.expected_bytes(self.is_edited) // it.copies for it in self._shards if it.size)
 
     @torch.no_grad()
     def load(self, source: Source) -> list[str]:
@@ -317,21 +348,25 @@ class OptimizerState:
         self._read(source)
         for shard in self._trained:
             from_tensors(shard.state.get(shard.updated, {}))
-        if self._optimizer is None:
-            return
         for leaf in leaves(self._optimizer):
             if hasattr(leaf.optimizer, "sub_optimizers"):
                 # A checkpoint has the state as the outer optimizer saw it after the last update.
                 leaf.optimizer._sync_sub_optimizers_state_to_hdo()
+        is_edited = any(EDITED in source.forms(it.name) for it, _ in self._parts_to_read())
+        anywhere = torch.tensor(int(is_edited), device="cuda")
+        torch.distributed.all_reduce(anywhere)
+        if self._optimizer is None:
+            return
         _rebuild_weights(self._chunks, self._optimizer)
-        if _clipped_parameters(self._chunks):
-            self._read(source, only=CLIPPED)
+        if anywhere:
+            self._read(source, are_edits=True)
             _gather_weights(self._chunks, self._optimizer)
 
     def _differing(self, source: Source) -> list[str]:
         # The tensors are looked up anew, in case the load has only filled copies of them.
         self.find_again()
-        read = [it for shard, elements in self._parts_to_read() for it in shard.regions(elements)]
+        parts = self._parts_to_read()
+        read = [r for it, part in parts for r in (*it.regions(part), *it.cast_regions(part))]
         names = [f"the {it.kind} of {it.parameter}" for it in source.differing(read)]
         for group in self._sharing_groups():
             shared = (it for it in self._shards if it.size and it.group is group)
@@ -347,13 +382,12 @@ class OptimizerState:
     def _sharing_groups(self) -> list[ProcessGroup]:
         return list(dict.fromkeys(it.group for it in self._shards if it.group is not None))
 
-    def _read(self, source: Source, only: str = "") -> None:
-        """Fill all of this rank's tensors, or `only` the existing ones of one kind."""
+    def _read(self, source: Source, *, are_edits: bool = False) -> None:
+        """Fill all of this rank's tensors, or else those of the model that were saved."""
 
         def regions(shard: _Shard, elements: range, forms: dict[str, Form]) -> list[Region]:
-            if not only:
-                shard.complete(forms)
-            return [region for region in shard.regions(elements) if only in ("", region.kind)]
+            shard.complete(forms)
+            return [*(shard.cast_regions if are_edits else shard.regions)(elements)]
 
         shared = {shard.name: shard for shard in self._shards if shard.group is not None}
         own = self._parts_to_read()
@@ -414,7 +448,6 @@ def _shards(
             owners = experts if is_expert else dense
             names.setdefault(parameter, (f"{owners.name} chunk {number} {name}", owners))
     dealt_out = {leaf for layer_wise in _layer_wise(optimizer) for leaf in leaves(layer_wise)}
-    with_clipping = _clipped_parameters(chunks)
     # A script may freeze or add parameters after it has built the optimizer.
     updated = {parameter for parameter in of_fsdp if parameter.requires_grad}
     for chunk in chunks:
@@ -436,12 +469,9 @@ def _shards(
                 # Only --num-distributed-optimizer-instances gives a shard to several ranks.
                 copy = leaf.distributed_optimizer_instance_id
                 copies //= leaf.data_parallel_group.size()
-            clipped = None
-            if parameter in with_clipping and parameter.dtype != weight.dtype:
-                clipped = parameter.detach().view(-1).narrow(0, start, weight.numel())
-                clipped = clipped.view_as(weight)
+            cast = parameter if _is_cast(leaf, weight, parameter) else None
             group = owners.sharing(weight, copies)
-            yield _Shard(name, weight, leaf.optimizer, keeper, start, copy, copies, clipped, group)
+            yield _Shard(name, weight, leaf.optimizer, keeper, start, copy, copies, cast, group)
     for parameter, (name, owners) in names.items():
         is_reloaded = hasattr(getattr(parameter, "orig_param", parameter), IS_RELOADED)
         if not (parameter in updated or is_reloaded) and parameter.is_contiguous():
@@ -486,11 +516,11 @@ def _sub_optimizers(optimizer: Any) -> dict[Tensor, Any]:
     }
 
 
-def _clipped_parameters(chunks: Sequence[Any]) -> set[Tensor]:
-    """Return the parameters of the attention layers that --qk-clip scales."""
-    modules = (module for chunk in chunks for module in chunk.modules())
-    clipping = (layer for layer in modules if hasattr(layer, "clip_qk") and layer.config.qk_clip)
-    return {parameter for layer in clipping for parameter in layer.parameters()}
+def _is_cast(leaf: Any, *pair: Tensor) -> bool:
+    """Return whether an update casts one plain tensor into the other, and does so at once."""
+    is_plain = all(type(it.detach()) is Tensor and it.is_cuda and it.is_contiguous() for it in pair)
+    is_mixed = is_plain and pair[0].dtype != pair[1].dtype
+    return is_mixed and not getattr(leaf.config, "reuse_grad_buf_for_mxfp8_param_ag", False)
 
 
 def _rebuild_weights(chunks: Sequence[Any], optimizer: Any) -> None:
