@@ -50,10 +50,12 @@ class LastLoad(msgspec.Struct, frozen=True):
     foreign: list[int] = []
     """The checkpoints that were in --save when the run began to fine-tune one of them. The tracker
     can return to one when a rollback moves the run's own away. Upcycling's save counts too."""
-    commands: list[dict[str, str]] = []
+    written: list[dict[str, str]] = []
     """The digests of the command's options, as it was given and as updates have changed it."""
+    contents: dict[str, str] = {}
+    """Those of the options that name input files, by what the files hold."""
     files: dict[str, str] = {}
-    """The digests of the user's code and configuration files, by name."""
+    """The digests of the user's code, by file. Up to 0.10.0, also those of YAML and TOML files."""
     weights: str = ""
     """The fingerprint of the checkpoint that the flags select, if that is outside --save."""
     world_size: int = 0

@@ -1,4 +1,4 @@
-"""Describes a command's data, configuration files and initial weights by what the files hold.
+"""Describes a command's data, other files and initial weights by what the files hold.
 
 A file that cannot be read may be any, as when the script has yet to stage it, or when a controller
 runs on a host without it.
@@ -22,6 +22,10 @@ from everstep.elastic.config.command_line import differences, field_name, last_v
 from everstep.trainer.config.megatron import LoadConfig
 
 SAMPLED_BYTES: Final = 4096
+BLOCK_BYTES: Final = 1 << 20
+MOST_BLOCKS: Final = 8
+TOKENIZER_FLAGS: Final = ("tokenizer_model", "vocab_file", "merge_file")
+_OF_TOKENIZER: Final = ("*token*", "vocab.*", "merges.txt", "chat_template.*")
 _WORD: Final = re.compile(r"""[^\s,\[\]()"']+""")
 
 
@@ -52,14 +56,25 @@ def initial_weights(load: LoadConfig) -> str:
     return ""
 
 
-def config_files(arguments: Sequence[str]) -> dict[str, str]:
-    """Return a digest of each YAML or TOML file that the command names, by its file name."""
-    digests = {}
-    for path in (Path(word.rpartition("=")[2]) for word in arguments):
-        with suppress(OSError):
-            if path.suffix in (".yaml", ".yml", ".toml") and path.name.isprintable():
-                digests[path.name] = f"{zlib.crc32(path.read_bytes()):08x}"
-    return digests
+def checksum(value: str, option: str) -> str:
+    """Describe the file that a value names, by samples if it is large, or return "".
+
+    No folder is read but a tokenizer's, since any other may be huge or hold the job's outputs.
+    """
+    total = 0
+    with suppress(OSError):
+        paths = [Path(value)]
+        if option in TOKENIZER_FLAGS and paths[0].is_dir():
+            paths = sorted(path for name in _OF_TOKENIZER for path in Path(value).glob(name))
+        for path in filter(Path.is_file, paths):
+            with path.open("rb") as file:
+                size = file.seek(0, os.SEEK_END)
+                step = max(BLOCK_BYTES, -(-size // MOST_BLOCKS))
+                total += size if step > BLOCK_BYTES else 0
+                for start in range(0, size, step):
+                    total = zlib.crc32(os.pread(file.fileno(), BLOCK_BYTES, start), total)
+        return f"{total:08x}" if total else ""
+    return ""
 
 
 def training_data(arguments: Sequence[str]) -> list[str]:
@@ -95,7 +110,11 @@ def _blends(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def _described(word: str) -> str:
-    try:
+    return normalized(word) or fingerprint(word) or _sampled(Path(word))
+
+
+def normalized(word: str) -> str:
+    """Return one spelling of a number, or "" for any other word."""
+    with suppress(ValueError):
         return f"{float(word):.15g}"
-    except ValueError:
-        return fingerprint(word) or _sampled(Path(word))
+    return ""

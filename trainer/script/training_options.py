@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator, Sequence
-from pathlib import PurePath
+from itertools import zip_longest
 from typing import Final
 
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.config.command_line import differences, field_name, last_values
 from everstep.elastic.config.log_names import without_log_names
-from everstep.elastic.run_files.redaction import secrets_of_command
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
+from everstep.trainer.script.training_data import checksum, normalized
 
 _OF_TRAINING: Final = re.compile(
     r"""
@@ -54,6 +55,8 @@ _OF_LOADING: Final = frozenset(
 _OF_SAVING: Final = frozenset(
     f"{FLAGS[Treatment.OVERRULED]} {FLAGS[Treatment.PASSED_ON]}".split()
 ) - {"train_iters", "train_samples"}
+_MOST_FILES: Final = 16
+"""Any further values of an option count as they are written, so that a start stays quick."""
 
 
 def training_options(arguments: Sequence[str]) -> dict[str, str]:
@@ -62,17 +65,24 @@ def training_options(arguments: Sequence[str]) -> dict[str, str]:
 
 
 def option_digests(arguments: Sequence[str]) -> dict[str, str]:
-    """Return a digest of each option's value, by field name.
+    """Return a digest of each option's value as it is written, by field name."""
+    options = _options(without_log_names(arguments))
+    return {name: _digest(value) for name, value in options if _is_compared(name)}
 
-    Left out are the loading flags, which are compared as Megatron has parsed them, and what differs
-    between any two jobs of a chain: hosts, the names of logs and outputs, secrets, and the time to
-    exit.
-    """
+
+def content_digests(arguments: Sequence[str]) -> dict[str, str]:
+    """Return the same for the options that name files, with each file's content for its path."""
+    values: dict[str, list[str]] = {}
+    for option in differences((), without_log_names(arguments)):
+        name = field_name(option.name)
+        words = re.findall(r"[^\0,\[\]]+", "\0".join(shlex.split(option.new or "")))
+        # What follows the value of any option may be a positional argument.
+        counts = _is_compared(name) and may_change_training(name)
+        values.setdefault(name, []).extend(words if counts else words[1:])
     return {
-        name: xxh3_64_hexdigest(value.encode(errors="replace"))
-        for name, value in _options(without_log_names(arguments))
-        if not (name in _OF_LOADING or name.startswith("exit_") or _OF_PLACE.fullmatch(name))
-        if not secrets_of_command([f"--{name}", value])
+        name: " ".join(found or _digest(word) for word, found in zip_longest(words, sums))
+        for name, words in values.items()
+        if any(sums := [checksum(word, name) for word in words[:_MOST_FILES]])
     }
 
 
@@ -95,14 +105,14 @@ def _options(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield the flags and Bridge's overrides by field name, however their values are spelled."""
     for option in differences((), arguments):
         values = " ".join(last_values(arguments, option.name)) if option.name else option.new
-        first, *rest = re.findall(r"[^\s,\[\]]+", values or "") or [""]
-        # A file may be staged anywhere, and a path after the values is a positional argument.
-        words = [PurePath(first).name, *(word for word in rest if "/" not in word)]
-        yield field_name(option.name), " ".join(map(_normalized, words))
+        words = re.findall(r"[^\s,\[\]]+", values or "")
+        yield field_name(option.name), " ".join(normalized(word) or word for word in words)
 
 
-def _normalized(word: str) -> str:
-    try:
-        return f"{float(word):.15g}"
-    except ValueError:
-        return word
+def _is_compared(name: str) -> bool:
+    """Leave out what differs between the jobs of a chain, and the flags that `load_flags` has."""
+    return not (name in _OF_LOADING or name.startswith("exit_") or _OF_PLACE.fullmatch(name))
+
+
+def _digest(value: str) -> str:
+    return xxh3_64_hexdigest(value.encode(errors="replace"))

@@ -62,6 +62,7 @@ class Command:
     """The iterations that --ckpt-step may name, if they are known."""
     weights: str = ""
     options: Mapping[str, str] = field(default_factory=dict)
+    contents: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, str] = field(default_factory=dict)
     data: Sequence[str] = ()
     steps: int = 0
@@ -230,6 +231,8 @@ class Case:
             # Megatron loads the run's newest weights anyway, so only a new loading flag matters.
             return [name for name in flags if name in command.flags and name not in PLACES]
         options = [it for it in self._other_options if is_finished or may_change_training(it)]
+        moved = dict(last.contents.items() & command.contents.items())
+        options = [it for it in options if it not in moved]
         if self.requeued_job and self.requeued_job == last.slurm_job:
             # The batch script is the same, so it has made up the other values, unless it sweeps.
             return flags + [it for it in options if is_finished or is_hyperparameter(it)]
@@ -237,7 +240,9 @@ class Case:
             # Nobody has asked for this start, so edits in the meantime were not meant for it.
             return flags + options
         # The record knows nothing of the code and the data that a later update has loaded.
-        edits = [] if self.run.is_updated_since else edited(last.files, command.files)
+        files = edited(last.contents, command.contents)
+        files = [it for it in files if last.written[0].get(it) == command.options.get(it)]
+        edits = [] if self.run.is_updated_since else edited(last.files, command.files) + files
         data = ["the training data"] if is_other_data(last.data, command.data) else []
         return flags + options + edits + data
 

@@ -37,8 +37,8 @@ from everstep.trainer.launch.resuming.case import Case, Command, State, Stored, 
 from everstep.trainer.launch.resuming.history import History
 from everstep.trainer.model.megatron_checkpoints import looks_whole
 from everstep.trainer.script import code_archive
-from everstep.trainer.script.training_data import config_files, initial_weights, training_data
-from everstep.trainer.script.training_options import option_digests
+from everstep.trainer.script.training_data import initial_weights, training_data
+from everstep.trainer.script.training_options import content_digests, option_digests
 
 
 def read_case(
@@ -103,7 +103,8 @@ def _command(
         steps_in_load=steps_in_load,
         weights=initial_weights(load) if is_compared and not is_from_save else "",
         options=option_digests(arguments),
-        files={**code, **config_files(arguments)},
+        contents=content_digests(arguments) if is_compared else {},
+        files=code,
         data=training_data(arguments) if is_compared else (),
         steps=max(config.train.steps, updated.get("train.steps", 0)),
     )
@@ -209,7 +210,7 @@ def _commands(
     last: LastLoad | None, latest: Sequence[str] | None, history: History
 ) -> list[dict[str, str]]:
     """Return the options of the run's last load, and of each update since."""
-    known = last.commands if last else []
+    known = last.written if last else []
     updates = history.updates_since(last.generation if last and known else 0)
     lines = [settings[ARGUMENTS] for settings in updates if ARGUMENTS in settings]
     if not known:

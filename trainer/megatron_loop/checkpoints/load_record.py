@@ -21,8 +21,8 @@ from everstep.trainer.config.checkpoint_flags import SAVE, just_resumes, load_fl
 from everstep.trainer.config.parallel_sizes import parallel_sizes
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.script import code_archive
-from everstep.trainer.script.training_data import config_files, initial_weights, training_data
-from everstep.trainer.script.training_options import option_digests
+from everstep.trainer.script.training_data import initial_weights, training_data
+from everstep.trainer.script.training_options import content_digests, option_digests
 
 
 def is_by_flags(assignment: RankContext) -> bool:
@@ -84,8 +84,9 @@ def _record_of(assignment: RankContext, iteration: int, in_full: tuple[bool, boo
         reads_all_weights=in_full[0],
         reads_all_optimizer_state=in_full[1],
         foreign=iterations(save) if is_by_flags(assignment) and load.has_base_in(save) else [],
-        commands=[option_digests(given), option_digests(config.script.arguments)],
-        files=(code.digests() if code else {}) | config_files(given),
+        written=[option_digests(given), option_digests(config.script.arguments)],
+        contents=content_digests(given),
+        files=code.digests() if code else {},
         weights="" if flags.get("--load") == SAVE else initial_weights(load),
         world_size=config.script.world_size,
         slurm_job=os.environ.get("SLURM_JOB_ID", ""),
@@ -94,8 +95,16 @@ def _record_of(assignment: RankContext, iteration: int, in_full: tuple[bool, boo
 
 def _following(before: LastLoad, record: LastLoad, assignment: RankContext) -> LastLoad:
     """Add what still holds of the run's earlier record."""
+    # A file without which the run has trained is its output. Release 0.10.0 recorded no `written`.
+    same = dict((before.written or record.written)[0].items() & record.written[0].items())
+    inputs = {
+        name: it
+        for name, it in record.contents.items()
+        if name in before.contents or name not in same or {*it.split()} & {*before.files.values()}
+    }
     record = replace(
         record,
+        contents=inputs,
         in_load=before.in_load if record.in_load is None else record.in_load,
         weights=record.weights or before.weights,
         foreign=record.foreign or before.foreign,

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import zlib
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -26,6 +27,7 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.resuming.history import History
 from everstep.trainer.megatron_loop.checkpoints import loading
+from everstep.trainer.script.training_options import content_digests
 from tests.run_settings import write_settings
 from tests.unit.trainer.launch.starting_job import (
     command,
@@ -76,6 +78,7 @@ def start(run, line=FIRST, **options):
         (f"{FIRST} --forks-embedding-scale 8", "forks_embedding_scale"),
         (f"{FIRST} optimizer.adam_beta2=0.9", "adam_beta2"),
         (FIRST.replace("--swiglu", ""), "swiglu"),
+        (FIRST.replace("hf_abcdefghijkl", "hf_mnopqrstuvwx"), "hf_token"),
     ],
 )
 def test_other_flags_or_data_start_where_torchrun_would(run, line, named):
@@ -93,8 +96,7 @@ def test_other_flags_or_data_start_where_torchrun_would(run, line, named):
         f"{MODEL} --train-data-path 1 web 2 code --valid-data-path books",
         f"{FIRST} --recompute-num-layers 1 --data-cache-path job7 --tensorboard-dir job7",
         f"{FIRST} --exit-duration-in-mins 200 --exit-interval 50 --log-throughput",
-        f"{FIRST} --lr=0.001 --config /scratch/job7/model.yaml --output-dir /scratch/job7",
-        FIRST.replace("hf_abcdefghijkl", "hf_mnopqrstuvwx"),
+        f"{FIRST} --lr=0.001 --output-dir /scratch/job7",
     ],
 )
 def test_what_a_batch_script_works_out_anew_is_a_requeue(run, line):
@@ -176,6 +178,116 @@ def test_an_edited_file_is_another_experiment_unless_slurm_requeues_the_job(run,
     assert start(run) == run.origin, "a new job that was requeued before it had trained"
 
 
+@pytest.fixture
+def trains(job, monkeypatch):  # noqa: F811
+    """Writes files, and has a run without --load save an iteration with a command."""
+    monkeypatch.chdir(job.folder)
+    job.load = {"folder": None}
+
+    def train(line, files=(), iteration=30):
+        write(files)
+        command(job, line)
+        job.trains(iteration, **job.load)
+        write_settings(job.run_dir / "config.yaml", Path("job.yaml").read_text())
+        return job
+
+    return train
+
+
+def write(files):
+    for name, text in dict(files).items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+@pytest.mark.parametrize(
+    ("flag", "old", "new"),
+    [
+        ("--split", "90/5/5", "60/35/5"),
+        ("--teacher-logits", "/t/small/logits", "/t/large/logits"),
+        ("--drop-token-rate", "0.15", "0.25"),
+    ],
+)
+def test_a_value_that_names_no_file_counts_as_it_is_written(trains, flag, old, new):
+    run = trains(f"{flag} {old}")
+    assert (start(run, f"{flag} {old}"), start(run, f"{flag} {new}")) == (30, 0)
+
+
+@pytest.mark.parametrize(
+    ("line", "file"),
+    [
+        ("--curriculum {}/stages", "stages"),
+        ("--seed 1 {}/plan.ini", "plan.ini"),
+        ("--include {}/first.cfg --include other.cfg", "first.cfg"),
+        ("model.priors=[{}/priors.npy,2]", "priors.npy"),
+        ("--tokenizer-model {}/spm.model", "spm.model"),
+        ("--tokenizer-model {}", "tokenizer.json"),
+    ],
+)
+def test_a_file_counts_by_its_content_wherever_it_is(trains, line, file):
+    run = trains(line.format("a"), {f"a/{file}": "one", f"copy/{file}": "one", f"b/{file}": "two"})
+    assert [start(run, line.format(folder)) for folder in ("a", "copy", "b")] == [30, 30, 0]
+    write({f"a/{file}": "two"})
+    assert start(run, line.format("a")) == 0
+    Path("a", file).unlink()
+    assert start(run, line.format("a")) == 30, "a controller's host may lack the file"
+
+
+def test_a_file_after_another_flags_value_hides_no_change_and_makes_none(trains):
+    run = trains(
+        line := "--seed 1 one.ini --exit-interval 5 two.ini", {"one.ini": "1", "two.ini": "2"}
+    )
+    assert start(run, line.replace("seed 1", "seed 2")) == 0
+    assert start(run, line.replace("interval 5", "interval 6")) == 30
+    write({"two.ini": "3"})
+    assert start(run, line) == 0
+
+
+def test_a_file_after_a_batch_that_is_scaled_with_the_nodes_is_not_edited(trains):
+    run = trains("--global-batch-size 8 plan.ini", {"plan.ini": "1"})
+    run.settings["parallel"]["replicas"] = 2
+    run.settings["script"]["world_size"] = 4
+    assert start(run, "--global-batch-size 4 plan.ini") == 30
+
+
+def test_the_files_and_folders_that_a_run_writes_are_no_inputs(trains):
+    run = trains(line := "--scores scores.csv --samples drawn", {"drawn/0.txt": "text"})
+    for iteration in 30, 40:
+        write({"scores.csv": str(iteration), f"drawn/{iteration}.txt": "text"})
+        assert start(run, line) == iteration
+        trains(line, iteration=iteration + 10)
+
+
+def test_a_run_of_0_10_resumes_and_keeps_comparing_its_yaml_file(trains):
+    line = "--config etc/model.yaml --split 8/1/1 --hub-token abcdefgh --scores scores.csv"
+    run = trains(line, {"etc/model.yaml": "layers: 2"})
+    record = json.loads((run.save / LAST_LOAD).read_text())
+    del record["written"], record["contents"]
+    record["commands"] = [{"config": "of its last part", "split": "likewise"}] * 2
+    record["files"]["model.yaml"] = f"{zlib.crc32(b'layers: 2'):08x}"
+    (run.save / LAST_LOAD).write_text(json.dumps(record))
+    write({"scores.csv": "30"})
+    assert start(run, line) == 30
+    trains(line, iteration=40)
+    write({"scores.csv": "40"})
+    assert start(run, line) == 40
+    write({"etc/model.yaml": "layers: 3"})
+    assert start(run, line) == 0
+
+
+def test_a_start_reads_little_of_huge_files_and_nothing_of_a_pipe(tmp_path):
+    huge, pipe = tmp_path / "huge", tmp_path / "pipe"
+    os.mkfifo(pipe)
+    huge.touch()
+    os.truncate(huge, 1 << 40)
+    arguments = ["--shards", *[str(huge)] * 1000, "--feed", str(pipe), "--root", "/"]
+    with patch.object(os, "pread", wraps=os.pread) as read:
+        before = content_digests(arguments)
+    assert [*before] == ["shards"] and sum(it.args[1] for it in read.mock_calls) <= 128 << 20
+    os.truncate(huge, (1 << 40) - 1)
+    assert content_digests(arguments) != before
+
+
 def test_another_experiment_begins_once_and_keeps_the_earlier_one(run):
     run.has_snapshot(SnapshotId(run.stage.plan.generation, 32))
     command(run, line := f"{FIRST} --seed 5")
@@ -208,7 +320,7 @@ def test_the_commands_before_and_after_an_update_are_requeues(run):
 @pytest.mark.parametrize("has_record", [True, False])
 def test_a_run_without_recorded_options_is_compared_with_its_settings(run, has_record):
     record = json.loads((run.save / LAST_LOAD).read_text())
-    del record["commands"], record["files"], record["world_size"]
+    del record["written"], record["contents"], record["files"], record["world_size"]
     (run.save / LAST_LOAD).write_text(json.dumps(record) if has_record else "")
     assert start(run) == 30
     command(run, line := f"{FIRST} --seed 5")

@@ -103,6 +103,16 @@ def test_rewritten_data_halts_the_job_but_lets_it_save(run, tmp_path):
     run(plan={"saves_first": True})
 
 
+def test_an_edited_tokenizer_halts_the_job_but_lets_it_save(run, tmp_path):
+    (tmp_path / "merges").write_text("a b")
+    run(merge_file="merges")
+    run(merge_file="merges")
+    (tmp_path / "merges").write_text("b a")
+    with pytest.raises(MustNotTrain, match="the checksum of merges is"):
+        run(merge_file="merges")
+    run(merge_file="merges", plan={"saves_first": True})
+
+
 def test_a_change_after_validation_halts_unless_the_clock_or_the_plan_explains_it(run, capsys):
     run(late={"lr": 2, "seed": 1})
     run(late={"lr": 2, "seed": 2})

@@ -21,7 +21,7 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
 from everstep.trainer.megatron_loop.adapter.inputs.values import Values, is_path, literals
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.script.training_data import fingerprint
+from everstep.trainer.script.training_data import TOKENIZER_FLAGS, checksum, fingerprint
 from everstep.trainer.script.training_options import is_hyperparameter
 
 _BLENDS: Final = ("blend", "blend_per_split")
@@ -87,6 +87,10 @@ class SameInputs:
                 baseline.warn("validated flags", names)
             else:
                 baseline.refuse("validated flags", names)
+            paths = {name: str(getattr(args, name, None)) for name in TOKENIZER_FLAGS}
+            sums = {f"the checksum of {it}": checksum(it, name) for name, it in paths.items()}
+            sums = {name: it for name, it in sums.items() if it}
+            baseline.refuse("tokenizer", baseline.compare("tokenizer", sums))
         return call()
 
     def build_datasets(self, call: Call) -> Any:
