@@ -15,7 +15,7 @@ generations that have no connected client.
 `elastic.wire.frames` describes the protocol. The server rejects a client by closing its connection,
 and counts the rejections. It does so if:
 
-- The password is wrong. This happens when another job's agent had the port before.
+- The proof is wrong. This happens when another job's agent had the port before.
 - A message is too long. The server reads none of its content.
 - A message is not a request that this server handles.
 
@@ -36,12 +36,19 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from everstep.elastic.wire.frames import HEADER, PING, frame, log_first_rejection
-from everstep.elastic.wire.signatures import SIGNATURE_BYTES, check_password, password_of
+from everstep.elastic.wire.signatures import (
+    CHALLENGE_BYTES,
+    HELLO,
+    SIGNATURE_BYTES,
+    challenge_for,
+    check_proof,
+    proof_of,
+)
 
 MAX_BYTES = 16 << 20
 """The maximum size of a request. Gloo writes a few bytes for each pair of ranks."""
 PING_SECONDS = 0.01
-"""The pause after an empty message, so that a client without the password cannot keep an agent
+"""The pause after an empty message, so that a client without the token cannot keep an agent
 busy."""
 
 _log = logging.getLogger(__name__)
@@ -139,7 +146,8 @@ class RendezvousServer:
         try:
             reader, writer = await asyncio.open_connection(host, int(port))
             with closing(writer):
-                writer.write(frame(password_of(self._token)))
+                writer.write(frame(HELLO))
+                writer.write(frame(proof_of(self._token, await _receive(reader, CHALLENGE_BYTES))))
                 writer.write(frame(msgspec.msgpack.encode(request)))
                 return await _receive(reader, MAX_BYTES)
         except (OSError, EOFError) as error:
@@ -166,11 +174,12 @@ class RendezvousServer:
             writer.close()
 
     async def _converse(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while not (password := await _receive(reader, SIGNATURE_BYTES)):
+        while not (greeting := await _receive(reader, len(HELLO))):
             writer.write(PING)
             await writer.drain()
             await asyncio.sleep(PING_SECONDS)
-        check_password(password, self._token)
+        writer.write(frame(challenge := challenge_for(greeting)))
+        check_proof(await _receive(reader, SIGNATURE_BYTES), self._token, challenge)
         while True:
             request = self._decoder.decode(await _receive(reader, MAX_BYTES))
             answer = await self._serve(request, reader)

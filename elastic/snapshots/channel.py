@@ -1,8 +1,9 @@
 """Connections to an agent's snapshot server, and the messages that they carry.
 
-As in `elastic.wire`, a client first sends the job's password, and every message is length-prefixed
-msgpack. Here, however, both ends block in threads, and raw bytes may follow a message. A rank's
-snapshot shard has gigabytes, which move between memory and the socket without a copy in Python.
+As in `elastic.wire`, a client first proves that it knows the job's token, and every message is
+length-prefixed msgpack. Here, however, both ends block in threads, and raw bytes may follow a
+message. A rank's snapshot shard has gigabytes, which move between memory and the socket without a
+copy in Python.
 
 A shard's index holds pickles, so every sender signs it and every receiver checks it. An agent thus
 holds only authentic indexes, and its files need no signature, which a later launch with another
@@ -33,7 +34,15 @@ from everstep.elastic.snapshots.commits import MAX_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.snapshots.send_window import pieces
 from everstep.elastic.wire.frames import HEADER, frame
-from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer, check_password, password_of
+from everstep.elastic.wire.signatures import (
+    CHALLENGE_BYTES,
+    HELLO,
+    SIGNATURE_BYTES,
+    Signer,
+    challenge_for,
+    check_proof,
+    proof_of,
+)
 
 MAX_MESSAGE_BYTES = 16 << 20
 """The maximum size of a message, which is enough for the checksums of the largest buffer."""
@@ -259,6 +268,7 @@ class Channel:
         self._token = token
         self._socket = connection
         self._silence_seconds = 0
+        self._owes_proof = False
         # The socket blocks in the kernel, so a whole block takes one call without the GIL.
         connection.settimeout(None)
         if not self.is_local:
@@ -321,6 +331,8 @@ class Channel:
 
     def send_bytes(self, data: bytes | memoryview) -> None:
         """Send raw bytes."""
+        if self._owes_proof:
+            self._prove()
         # Even an empty send fails if the peer has already responded and disconnected.
         if data:
             with _as_connection_error(self.peer):
@@ -354,9 +366,10 @@ class Channel:
         with _as_connection_error(self.peer):
             socket.send_fds(self._socket, [b"\0"], [descriptor])
 
-    def receive_password(self) -> None:
-        """Receive a client's first message, which must be the job's password."""
-        check_password(self.receive_frame(SIGNATURE_BYTES), self._token)
+    def admit(self) -> None:
+        """Have a new client prove that it knows the job's token."""
+        self.send_bytes(frame(challenge := challenge_for(self.receive_frame(len(HELLO)))))
+        check_proof(self.receive_frame(SIGNATURE_BYTES), self._token, challenge)
 
     def receive(self, kind: Any) -> Any:
         """Receive the next message, which must match the type or union `kind`."""
@@ -435,8 +448,18 @@ class Channel:
 
     def _introduced(self) -> Channel:
         with self._closed_on_error():
-            self.send_bytes(frame(password_of(self._token)))
+            self.send_bytes(frame(HELLO))
+        # The first request waits for the challenge, since by then the caller can abort that.
+        self._owes_proof = True
         return self
+
+    def _prove(self) -> None:
+        try:
+            challenge = self.receive_frame(CHALLENGE_BYTES)
+        except ValueError as error:
+            raise ConnectionError(f"{self.peer} sent an invalid response: {error}") from error
+        self._owes_proof = False
+        self.send_bytes(frame(proof_of(self._token, challenge)))
 
     @contextmanager
     def _closed_on_error(self) -> Iterator[None]:

@@ -79,8 +79,8 @@ from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 from everstep.elastic.snapshots.routes import Routes
 from everstep.elastic.wire.frames import log_first_rejection
 
-PASSWORD_SECONDS = 30
-"""The time within which a client must send the password, or lose its connection and thread."""
+PROOF_SECONDS = 30
+"""The time within which a client must send its proof, or lose its connection and thread."""
 SILENCE_SECONDS = 120
 """The timeout for a silent peer during a request. A backup node may first have to allocate the
 snapshot buffer."""
@@ -355,9 +355,9 @@ class SnapshotServer:
 
     def _converse(self, client: _Client) -> None:
         channel = client.channel
-        channel.limit_silence(PASSWORD_SECONDS)
+        channel.limit_silence(PROOF_SECONDS)
         try:
-            channel.receive_password()
+            channel.admit()
         except ConnectionError:
             return
         while True:

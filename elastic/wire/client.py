@@ -7,7 +7,7 @@ import socket
 import msgspec
 
 from everstep.elastic.wire.frames import HEADER, frame
-from everstep.elastic.wire.signatures import password_of
+from everstep.elastic.wire.signatures import CHALLENGE_BYTES, HELLO, proof_of
 
 MAX_ANSWER_BYTES = 32 << 20
 """The maximum size of an agent's response. A larger size means that another program has taken over
@@ -24,10 +24,12 @@ class MessageConnection:
 
     def __init__(self, address: str, token: str, timeout_seconds: float) -> None:
         host, _, port = address.rpartition(":")
+        self._token = token
+        self._owes_proof = True
         self._socket = socket.create_connection((host, int(port)), timeout_seconds)
         try:
             self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            self._socket.sendall(frame(password_of(token)))
+            self._socket.sendall(frame(HELLO))
         except OSError:
             self._socket.close()
             raise
@@ -35,13 +37,13 @@ class MessageConnection:
     def ask(self, request: msgspec.Struct) -> bytearray:
         """Send a request, and return the encoded response."""
         try:
+            # The constructor does not wait for the challenge, since nobody could abort that.
+            if self._owes_proof:
+                challenge = bytes(self._receive_frame(CHALLENGE_BYTES))
+                self._socket.sendall(frame(proof_of(self._token, challenge)))
+                self._owes_proof = False
             self._socket.sendall(frame(msgspec.msgpack.encode(request)))
-            (size,) = HEADER.unpack(self._receive(HEADER.size))
-            if size > MAX_ANSWER_BYTES:
-                raise ConnectionError(
-                    f"the peer is not an everstep agent: it announced a response of {size:,} bytes"
-                )
-            return self._receive(size)
+            return self._receive_frame(MAX_ANSWER_BYTES)
         except (EOFError, ConnectionResetError, BrokenPipeError):
             # The error depends only on how far the request had got when the agent closed its end.
             raise ConnectionError("the agent closed the connection") from None
@@ -61,6 +63,14 @@ class MessageConnection:
     def close(self) -> None:
         """Close the connection."""
         self._socket.close()
+
+    def _receive_frame(self, most_bytes: int) -> bytearray:
+        (size,) = HEADER.unpack(self._receive(HEADER.size))
+        if size > most_bytes:
+            raise ConnectionError(
+                f"the peer is not an everstep agent: it announced a response of {size:,} bytes"
+            )
+        return self._receive(size)
 
     def _receive(self, size: int) -> bytearray:
         data = bytearray(size)

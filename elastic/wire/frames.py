@@ -1,9 +1,9 @@
 """The framing of requests to an agent's servers, which accept only processes of the same job.
 
 Each job has a token, which its processes read from the store (`elastic.agent.job_token`). A client
-first sends the password that it derives from the token (`elastic.wire.signatures`), and then sends
-requests, each of which gets one response. Requests and responses are msgpack, and every message is
-prefixed with its length as four big-endian bytes.
+first proves that it knows the token (`elastic.wire.signatures`), and then sends requests, each of
+which gets one response. Requests and responses are msgpack, and every message is prefixed with its
+length as four big-endian bytes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import struct
 
 HEADER = struct.Struct(">I")
 PING = HEADER.pack(0)
-"""The empty message, with which a leader asks whether an agent runs. It needs no password."""
+"""The empty message, with which a leader asks whether an agent runs. It needs no proof."""
 
 
 def log_first_rejection(log: logging.Logger, peer: object, error: Exception) -> None:

@@ -1,7 +1,8 @@
 """What a job's processes derive from its token, which they never send to each other.
 
-The *password* opens a connection to an agent, and travels in clear text. A *signature* proves that
-a holder of the token wrote some data, and knowing the password does not help to forge one.
+A *signature* proves that a holder of the token wrote some data. To open a connection to an agent, a
+client says `HELLO`, gets a random *challenge*, and answers with its signature. That *proof* is
+worthless on any other connection. What follows it is neither encrypted nor signed as a whole.
 
 The ranks' votes, the orders to guests and each snapshot's index are signed. The index is loaded
 with `weights_only`, but with delayed FP8 scaling, Transformer Engine unpickles a part of it without
@@ -14,8 +15,11 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import secrets
 
 SIGNATURE_BYTES = hashlib.sha256().digest_size
+CHALLENGE_BYTES = 32
+HELLO = b"everstep"
 
 
 class Signer:
@@ -38,12 +42,19 @@ class Signer:
         return hmac.compare_digest(signature, self.sign(data))
 
 
-def password_of(token: str) -> bytes:
-    """Return what a client sends first on a connection to one of the job's agents."""
-    return Signer(token, "password").sign(b"")
+def challenge_for(greeting: bytes) -> bytes:
+    """Return a new challenge. Raises ValueError unless a client's `greeting` asks for one."""
+    if greeting != HELLO:
+        raise ValueError("it does not begin with everstep's greeting")
+    return secrets.token_bytes(CHALLENGE_BYTES)
 
 
-def check_password(sent: bytes, token: str) -> None:
-    """Raise ValueError unless a client has `sent` the job's password."""
-    if not hmac.compare_digest(sent, password_of(token)):
-        raise ValueError("it does not begin with this job's password")
+def proof_of(token: str, challenge: bytes) -> bytes:
+    """Return a client's answer to the challenge of one of the job's agents."""
+    return Signer(token, "password").sign(challenge)
+
+
+def check_proof(sent: bytes, token: str, challenge: bytes) -> None:
+    """Raise ValueError unless a client has `sent` the answer to this challenge."""
+    if not hmac.compare_digest(sent, proof_of(token, challenge)):
+        raise ValueError("its sender does not know this job's token")

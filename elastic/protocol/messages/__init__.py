@@ -200,7 +200,7 @@ __all__ = [
     "WriteSnapshot",
 ]
 
-PROTOCOL = 12
+PROTOCOL = 13
 """The protocol version. It rises with each release whose processes cannot work with those of the
 previous release, for example because of a new message type or a change in the data that workers
 exchange (`elastic.launch.protocol_version`)."""

@@ -56,7 +56,7 @@ WARNING: The agents select their nodes, but the controllers pull the same image 
 {{- $attached := pick ($pod.metadata.annotations | default dict) "k8s.v1.cni.cncf.io/networks" "networking.gke.io/interfaces" -}}
 {{- $isNamed := or $job.cluster.network $job.cluster.snapshot_network -}}
 {{- if and $attached .Values.networkPolicy.enabled (not $isNamed) }}
-WARNING: Snapshots and the job's password may cross the agents' secondary networks, which the NetworkPolicy does not cover. Set job.cluster.snapshot_network to an interface that you trust, such as eth0.
+WARNING: Snapshots may cross the agents' secondary networks, which the NetworkPolicy does not cover. Set job.cluster.snapshot_network to an interface that you trust, such as eth0.
 {{- end -}}
 {{- $needed := include "everstep.snapshotGiB" . -}}
 {{- $isShort := false -}}

@@ -7,6 +7,7 @@ import pickle
 import socket
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -17,11 +18,12 @@ from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.rendezvous.server import MAX_BYTES, Add, Put, RendezvousServer
 from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.wire.frames import HEADER, frame
-from everstep.elastic.wire.signatures import password_of
+from everstep.elastic.wire.signatures import CHALLENGE_BYTES, HELLO, proof_of
 
 SECONDS = 10.0
 """Spent only by a test that fails."""
 TOKEN = "of-the-job"
+Proof = Callable[[bytes], bytes]
 
 
 class Planted:
@@ -34,10 +36,14 @@ class Planted:
         return Path.touch, (self._path,)
 
 
-def answer(address: str, sent: bytes) -> bytes:
-    """What comes back for these bytes before the server ends the connection."""
+def answer(address: str, sent: bytes, proof: Proof | None) -> bytes:
+    """What comes back for these bytes, after any `proof`, before the server ends the connection."""
     host, _, port = address.partition(":")
     with socket.create_connection((host, int(port)), SECONDS) as connection:
+        if proof is not None:
+            connection.sendall(frame(HELLO))
+            with connection.makefile("rb") as file:
+                sent = frame(proof(file.read(HEADER.size + CHALLENGE_BYTES)[HEADER.size :])) + sent
         connection.sendall(sent)
         received = b""
         try:
@@ -48,18 +54,27 @@ def answer(address: str, sent: bytes) -> bytes:
         return received
 
 
-def foreign(most_bytes: int, planted: bytes) -> dict[str, bytes]:
-    """What somebody may send, by what it is."""
-    token = frame(password_of(TOKEN))
+def foreign(most_bytes: int, planted: bytes) -> dict[str, tuple[bytes, Proof | None]]:
+    """What somebody may send, and with which proof, by what it is."""
+    put = frame(encoded(Put("key", b"other")))
+    proofs: list[bytes] = []
+
+    def of_job(challenge: bytes) -> bytes:
+        proofs.append(proof_of(TOKEN, challenge))
+        return proofs[-1]
+
     return {
-        "a pickle": planted,
-        "a pickle in a frame": frame(planted),
-        "a pickle of the job": token + frame(planted),
-        "another job's token": frame(password_of("of-another")) + frame(b""),
-        "HTTP": b"GET / HTTP/1.1\r\n\r\n",
-        "a message that is too long": token + HEADER.pack(most_bytes + 1),
-        "a message of unknown type": token + frame(msgspec.msgpack.encode({"type": "Exit"})),
-        "no msgpack": token + frame(b"\xc1"),
+        "a pickle": (planted, None),
+        "a pickle in a frame": (frame(planted), None),
+        "a pickle of the job": (frame(planted), of_job),
+        "the proof of an earlier connection": (put, lambda _: proofs[-1]),
+        "another job's token": (put, partial(proof_of, "of-another")),
+        "another greeting": (frame(b"hi"), None),
+        "HTTP": (b"GET / HTTP/1.1\r\n\r\n", None),
+        "a message that is too long": (HEADER.pack(most_bytes + 1), of_job),
+        "a message of unknown type": (frame(msgspec.msgpack.encode({"type": "Exit"})), of_job),
+        "no msgpack": (frame(b"\xc1"), of_job),
+        "a sum of what is no number": (frame(encoded(Add("key", 1))), of_job),
     }
 
 
@@ -71,11 +86,8 @@ async def rendezvous(tmp_path: Path) -> None:
         with closing(RendezvousStore(address, SECONDS, TOKEN)) as store:
             store.set("key", b"value")
             sent = foreign(MAX_BYTES, pickle.dumps(Planted(tmp_path / "made")))
-            sent["a sum of what is no number"] = b"".join(
-                (frame(password_of(TOKEN)), frame(encoded(Add("key", 1))))
-            )
             for number, (what, message) in enumerate(sent.items(), start=1):
-                assert answer(address, message) == b"", what
+                assert answer(address, *message) == b"", what
                 assert server.refused == number, what
             assert store.get("key") == b"value"
 
@@ -115,7 +127,7 @@ def test_a_reset_connection_is_reported_as_closed_by_the_agent() -> None:
         with closing(MessageConnection(address, TOKEN, SECONDS)) as client:
             connection, _ = server.accept()
             with connection:
-                # The rest of the password stays unread, so closing resets the connection.
+                # The rest of the greeting stays unread, so closing resets the connection.
                 connection.recv(1)
             # The first request sees the reset, and the second a broken pipe.
             for _ in range(2):

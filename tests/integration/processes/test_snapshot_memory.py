@@ -16,7 +16,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ from everstep.elastic.snapshots.channel import (
     Channel,
     CopySlot,
     Done,
+    DropOlder,
     FinalizeSlot,
     OpenSlot,
     ReadBlocks,
@@ -44,7 +45,7 @@ from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.wire.frames import HEADER, frame
-from everstep.elastic.wire.signatures import Signer, password_of
+from everstep.elastic.wire.signatures import HELLO, Signer, proof_of
 
 HOST = "127.0.0.1"
 TOKEN = "the job's token"
@@ -600,7 +601,22 @@ def test_the_token_is_not_sent_to_an_agents_port():
         Channel.connect(f"{HOST}:{server.getsockname()[1]}", TOKEN, TIMEOUT_SECONDS).close()
         with server.accept()[0] as connection:
             sent = connection.recv(4096, socket.MSG_WAITALL)
-    assert sent == frame(password_of(TOKEN)) and TOKEN.encode() not in sent
+    assert sent == frame(HELLO)
+
+
+def test_the_proof_of_one_connection_opens_no_other(nodes: Nodes) -> None:
+    host, _, port = nodes.addresses[0].rpartition(":")
+    proof = b""
+    for is_repeated in False, True:
+        with closing(Channel(socket.create_connection((host, int(port))), "", "")) as channel:
+            channel.send_bytes(frame(HELLO))
+            challenge = channel.receive_frame(64)
+            proof = proof or proof_of(TOKEN, challenge)
+            with pytest.raises(ConnectionError) if is_repeated else nullcontext():
+                channel.send_bytes(frame(proof))
+                channel.send(DropOlder(0))
+                channel.answer(Done)
+        assert nodes.servers[0].refused == is_repeated
 
 
 @pytest.mark.parametrize(
