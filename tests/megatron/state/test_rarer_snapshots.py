@@ -125,6 +125,46 @@ def test_offloading_leaves_fewer_snapshots_or_none(stock, tmp_path, snapshots, b
     assert [*buffers_by_plan(job).values()] == buffers
 
 
+def grow_a_loader():
+    """A patch: in the first plan, node 0 has used up its reserve from iteration 5 on."""
+    from everstep.elastic.snapshots import host_memory
+    from everstep.elastic.snapshots.allocated import allocated
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.megatron_loop.snapshots import snapshot_memory
+
+    def updating(steps, plain=StepCoordinator.update_begins, room=host_memory.room):
+        job = steps._assignment
+        is_first = job.plan.generation == 1
+        host_memory.room = (lambda: -1) if is_first and steps.done >= 3 and not job.node else room
+        if is_first and steps.done in (3, 8):
+            held = sum(allocated(job.megatron.servers[job.node]))
+            Path(f"held-{steps.done}-{job.node}").write_text(str(held))
+        plain(steps)
+
+    StepCoordinator.update_begins, snapshot_memory.LOOK_SECONDS = updating, 0
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.chaos)])
+def test_snapshots_give_their_memory_to_a_growing_loader_and_the_job_saves(stock, tmp_path, nodes):
+    flags = *TINY, "--train-iters 12 --save saved --save-interval 99"
+    job = run_job(
+        tmp_path,
+        *flags,
+        gpus=1,
+        nodes=nodes,
+        faults=[kill(10, "backward", nodes - 1, heal_at_step=0)],
+        settings=[f"parallel.min_replicas={nodes}"],
+        patches=[grow_a_loader],
+    )
+    check_same_bits(job, stock(*flags, ranks=nodes))
+    for node in range(nodes):
+        before, after = (int((job.folder / f"held-{it}-{node}").read_text()) for it in (3, 8))
+        assert before > after == 0
+    assert "because node 0 has under 512 MiB of host memory left" in job.run.output
+    plan = job.entries("plan")[-1]
+    assert plan["state_source"] == "checkpoint" and plan["resume_step"] > 4
+
+
 def refuse_buffer(on_node, number):
     """A patch: a node's memory is gone just when it allocates that buffer for rank 0."""
     from everstep.elastic.snapshots import server

@@ -23,6 +23,8 @@ LATE_STEPS: Final = 2
 FREEING_SECONDS = 60.0
 """The time that the agents get to free a released snapshot."""
 POLL_SECONDS = 0.1
+LOOK_SECONDS = 0.5
+"""The shortest time between two looks at the reserve, which take the training thread's time."""
 
 
 class HostMemoryShort(RuntimeError):
@@ -47,6 +49,7 @@ class SnapshotMemory:
         self._own_bytes = self._slot_bytes = 0
         """One snapshot of the node's ranks, without and with the backups that the node keeps."""
         self._has_warned = False
+        self._next_look = 0.0
         self.problem = ""
 
     @property
@@ -124,6 +127,21 @@ class SnapshotMemory:
         if slots < agreed:
             self._explain(slots, in_buffers)
         return slots
+
+    def why_needed_back(self) -> str:
+        """Return a clause if the node has begun to use up its reserve while it holds snapshots."""
+        if not self._checks or (now := time.monotonic()) < self._next_look:
+            return ""
+        self._next_look = now + LOOK_SECONDS
+        if host_memory.room() >= 0:
+            return ""
+        if not sum(allocated(self._assignment.megatron.servers[self._node])):
+            self._next_look = now + FREEING_SECONDS
+            return ""
+        return (
+            f"node {self._node} has under {host_memory.RESERVE_BYTES >> 20} MiB of host memory "
+            "left, and needs theirs; look for a leak, as in a data loader, or give it more memory"
+        )
 
     def fits_older(self) -> bool:
         """Return whether older snapshots fit too, and print a warning the first time they don't."""

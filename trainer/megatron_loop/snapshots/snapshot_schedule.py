@@ -40,6 +40,7 @@ from everstep.trainer.megatron_loop.watch.watch import RankMonitor
 NO_SNAPSHOTS = "no snapshots"
 NO_OLDER = "no older snapshots"
 NO_THIRD = "no third buffer"
+GIVE_BACK = "give memory back"
 
 # The starts of the flags in which ranks say what a snapshot costs, and how long a step takes.
 COST = "cost "
@@ -96,6 +97,7 @@ class SnapshotSchedule:
         self._measures_again = True
         """Whether host memory is yet to be measured after the plan's first step."""
         self._lacks_memory_since: int | None = None
+        self._has_given_back = False
         self._reported: SnapshotInterval | None = None
         self._why_none = ""
         self._objection = ""
@@ -151,10 +153,10 @@ class SnapshotSchedule:
         self._pace.ask()
 
     def wants_checkpoint(self, newest_saved: int) -> bool:
-        """Return whether to save now, because no new snapshot will replace the loaded one."""
+        """Return whether to save now, because no new snapshot will replace the last one."""
         since = self._lacks_memory_since
-        restore = self._assignment.megatron.restore
-        return restore is not None and since is not None and newest_saved <= since
+        had_snapshot = self._assignment.megatron.restore is not None or self._has_given_back
+        return had_snapshot and since is not None and newest_saved <= since
 
     # Host memory.
 
@@ -212,6 +214,24 @@ class SnapshotSchedule:
         if commits.committed is None and self._assignment.megatron.restore is not None:
             self._begin_with_one_slot()
         snapshots.keep_slots(commits.give_up_third())
+
+    def _vote_to_give_back(self) -> list[str]:
+        """Return this node's vote to free all snapshots, before Linux ends the job for them."""
+        # Until the first commit, the plan's memory has only just been measured.
+        if self._has_given_back or self._commits.committed is None:
+            return []
+        if not (why := self._memory.why_needed_back()):
+            return []
+        self._report_none(why)
+        return [NO_SNAPSHOTS, GIVE_BACK]
+
+    def _give_back(self, snapshots: Snapshots) -> None:
+        """Free all snapshots. The save that takes their place needs memory, so it comes second."""
+        self._has_given_back = True
+        self._lacks_memory_since = self._done()
+        # The kernel may take longer to free them than a step may last.
+        with self._watch.during(Activity.SAVING):
+            snapshots.give_back(self._done())
 
     def use_freed_memory(self) -> None:
         """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.
@@ -356,6 +376,7 @@ class SnapshotSchedule:
             flags += self._pace.ballot(self._done(), self._assignment.spec.clock.now())
             if self._measures_again and self._snapshots.are_on:
                 flags += self._measure_again(self._snapshots)
+            flags += self._vote_to_give_back()
         if self._votes_on_cost and self._assignment.rank == 0:
             flags.append(f"{STEP_SECONDS}{self._pace.step_seconds}")
         if self._votes_on_cost and (cost := self.cost.collect()) is not None:
@@ -394,6 +415,8 @@ class SnapshotSchedule:
         self._pace.count(flags, self._done(), committed)
         if committed is not None:
             self._snapshots.release(committed, self._commits.older)
+        if GIVE_BACK in flags:
+            self._give_back(self._snapshots)
         if self._snapshots.are_on:
             if NO_THIRD in flags:
                 self._do_without_third(self._snapshots)

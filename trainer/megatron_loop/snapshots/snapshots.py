@@ -314,6 +314,12 @@ class Snapshots:
         self.are_on = True
         self._copier.submit(self._memory.release, step, None)
 
+    def give_back(self, step: int) -> None:
+        """Free all snapshots up to the newest `step`, and their buffers. They must be off."""
+        self.abandon()
+        self._copier.submit(self._memory.release, step + 1, None)
+        self._interruption.wait(self._copier.submit(self._keep_slots, ()))
+
     def close(self) -> None:
         """End the background threads. From then on, nothing writes to the buffers or the agent."""
         self._is_awaited.set()

@@ -73,6 +73,7 @@ class Rank:
 @pytest.fixture
 def start(monkeypatch):
     memory = Mock(older_every=0, problem="", agree=lambda _: Slots(3, 3), still_fitting=int)
+    memory.why_needed_back = str
     monkeypatch.setattr(snapshot_schedule, "SnapshotMemory", lambda *_: memory)
     monkeypatch.setattr(snapshot_schedule, "ReplicaCheck", lambda *_: Mock(why_unlike=str))
     monkeypatch.setattr(snapshot_schedule, "Snapshots", WithoutGpu)
@@ -118,6 +119,23 @@ def test_snapshots_continue_with_two_buffers_if_the_third_is_refused(start, monk
     assert (rank.committed, rank.buffers) == ([0, 1, 4, 6, 8], [2, 2, 2])
     report = rank.report
     assert (report.why_none, report.buffers, report.held, report.cause) == ("", 2, 2, "memory")
+
+
+@pytest.mark.parametrize("are_on", [True, False], ids=["on", "already off"])
+def test_a_node_that_runs_short_gets_all_buffers_back_and_asks_for_a_save(start, are_on):
+    rank = start()
+
+    def why_needed_back():
+        if rank.step == 4 and not are_on:
+            rank.schedule.suspend()
+        return "it is full" if rank.step >= 6 else ""
+
+    rank.schedule._memory.why_needed_back = why_needed_back
+    rank.train(12)
+    assert rank.buffers == [0, 0, 0] and not any(agent.fence(2) for agent in rank.agents)
+    assert rank.report.why_none == "it is full" and rank.committed[-1] == 9
+    assert rank.schedule.wants_checkpoint(7) and not rank.schedule.wants_checkpoint(8)
+    assert not rank.schedule.is_suspended
 
 
 def test_a_second_buffer_that_is_refused_gets_another_try(start, monkeypatch):
