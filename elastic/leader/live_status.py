@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -17,10 +17,17 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StorageAnswersEntry, StorageHangsEntry
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry, NotifyFailedEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
+from everstep.elastic.protocol.journal.requests import UpdateRequestedEntry
 from everstep.elastic.run_files.attention import Attention, Urgency, attention_for
 from everstep.elastic.run_files.cached_stats import CachedStats
+from everstep.elastic.run_files.flag_record import ARGUMENTS
+from everstep.elastic.run_files.flag_texts import texts_of
 from everstep.elastic.run_files.job_stats import Condition, JobStats
-from everstep.elastic.run_files.redaction import secrets_of_config, without_secrets
+from everstep.elastic.run_files.redaction import (
+    secrets_of_config,
+    with_redacted_errors,
+    without_secrets,
+)
 from everstep.elastic.run_files.status import LONGEST_RECOVERY, job_status
 from everstep.elastic.run_files.time_breakdown import StepLine
 
@@ -48,6 +55,13 @@ class LiveStatus:
         self._stats = JobStats(since=began_at, last_at=began_at)
         self._early: deque[JournalEntry | StepLine] | None = deque(maxlen=KEPT)
         self._files_problem = self._storage_problem = ""
+        self._texts = frozenset[str]()
+        self._shown = ""
+
+    def hide_texts(self, arguments: Sequence[str], shown: str) -> None:
+        """Leave out the text of unknown flags, unless it is part of what must be `shown`."""
+        self._shown = shown
+        self._texts |= texts_of(arguments, shown)
 
     def add(self, entry: JournalEntry | StepLine) -> None:
         """Take what the recorder has passed to its listener."""
@@ -64,7 +78,9 @@ class LiveStatus:
                 self._storage_problem = f"The storage hangs: {entry.reason}"
             case StorageAnswersEntry():
                 self._storage_problem = ""
-        self._stats.add(entry)
+            case UpdateRequestedEntry():
+                self.hide_texts(entry.arguments, self._shown)
+        self._count(entry)
         if self._early is not None:
             self._early.append(entry)
 
@@ -85,7 +101,13 @@ class LiveStatus:
             else:
                 is_new = (entry["generation"], entry["step"]) > last_line
             if is_new:
-                self._stats.add(entry)
+                self._count(entry)
+
+    def _count(self, entry: JournalEntry | StepLine) -> None:
+        if self._texts and isinstance(entry, JournalEntry):
+            # A summary may cut a text in two, after which it would not be found.
+            entry = with_redacted_errors(entry, self._texts)
+        self._stats.add(entry)
 
     def sight(self, now: float) -> Sight:
         """Return the job at the time `now`. Other threads may use its status."""
@@ -111,4 +133,5 @@ class LiveStatus:
     def public(self, text: str) -> str:
         """Return `text` without the job's secrets. Any thread may call this."""
         updated = dict(self._stats.updated)
-        return without_secrets(text, {*self._secrets, *secrets_of_config(updated)})
+        texts = self._texts | texts_of(updated.get(ARGUMENTS, ()), self._shown)
+        return without_secrets(text, {*self._secrets, *secrets_of_config(updated), *texts})

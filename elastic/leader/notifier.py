@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -77,6 +77,8 @@ class NotifySpec:
     secrets: frozenset[str] = field(repr=False)
     render: Callable[[JobStatus, Attention, float], str]
     """Returns the text of a status at a time."""
+    arguments: Sequence[str] = field(default=(), repr=False)
+    """The script's arguments, some of whose text the messages leave out."""
 
 
 class Notifier:
@@ -202,6 +204,7 @@ class _Messenger:
         self._report = report
         self._errors = ErrorLog(spec.run_dir / "logs")
         self._live = LiveStatus(spec.name, spec.steps, spec.secrets, now())
+        self._live.hide_texts(spec.arguments, f"{spec.name} {spec.run_dir} {spec.save}")
         self._history: asyncio.Future[CachedStats] | None = None
         self._stored: Notified | None = None
         self._copied: Notified | None = None

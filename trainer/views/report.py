@@ -28,6 +28,8 @@ from everstep.elastic.protocol.journal.requests import UpdateRequestedEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.flag_record import ARGUMENTS
+from everstep.elastic.run_files.flag_texts import change_without_text, texts_of, without_texts
 from everstep.elastic.run_files.incident import time_of_day
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.redaction import (
@@ -156,6 +158,8 @@ class _Run:
     """The files whose last line is incomplete."""
     secrets: set[str] = field(default_factory=secrets_of_environment)
     """These include the secrets of all commands that the run has had, which errors may quote."""
+    commands: list[Sequence[str]] = field(default_factory=list)
+    """The script's arguments in each of these."""
 
     def add_entry(self, entry: JournalEntry) -> None:
         """Keep what the report needs of a journal entry, which the statistics do not have yet."""
@@ -179,8 +183,10 @@ class _Run:
                 launch.ended_at = entry.end_of_previous(self.stats.last_at)
                 self.launches.append(LaunchSlots())
                 self.secrets |= secrets_of_config(entry.changed or {})
+                self.commands += filter(None, (entry.changed or {}).get(ARGUMENTS, ()))
             case UpdateRequestedEntry():
                 self.secrets |= secrets_of_command(entry.arguments)
+                self.commands.append(entry.arguments)
             case RollbackEntry() | AnomalyEntry():
                 self.anomalies.append(entry)
 
@@ -236,7 +242,12 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         (device, ratio, stats.slow[device].reason if device in stats.slow else "")
         for device, ratio in status.slowest_devices.items()
     ]
-    changes = [(it.iteration, "; ".join(it.changes)) for it in status.flag_changes]
+    changes = [
+        (it.iteration, "; ".join(map(change_without_text, it.changes)))
+        for it in status.flag_changes
+    ]
+    shown = f"{status.name} {run_dir} {run_dir.absolute()}"
+    run.secrets.update(*(texts_of(command, shown) for command in run.commands))
     parts = [
         _head(status, run),
         _notes(run),
@@ -280,7 +291,8 @@ def _redacted(html: str, secrets: set[str]) -> str:
 def _read(run_dir: Path) -> _Run:
     run = _Run()
     reader = open_run(run_dir)
-    run.secrets |= secrets_of_config(read_config(run_dir))
+    run.secrets |= secrets_of_config(config := read_config(run_dir))
+    run.commands.append(config.get("script", {}).get("arguments", ()))
     for batch in reader.batches():
         if isinstance(batch, list):
             for line in batch:
@@ -485,7 +497,7 @@ def _replicas(plan: PlanEntry) -> str:
 def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:
     def shown(settings: Mapping[str, Any]) -> str:
         # YAML may quote or fold a secret, after which it would not be found.
-        hidden = without_secrets(dict(settings), secrets | secrets_of_config(settings))
+        hidden = without_secrets(_without_texts(settings), secrets | secrets_of_config(settings))
         return escape(yaml.safe_dump(hidden, sort_keys=False))
 
     config = read_config(run_dir)
@@ -497,6 +509,15 @@ def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:
         updated = shown(stats.updated)
         text += f"<details open><summary>Changed by updates</summary><pre>{updated}</pre></details>"
     return f"<h2>Configuration</h2>{text}"
+
+
+def _without_texts(settings: Mapping[str, Any]) -> dict[str, Any]:
+    shown = dict(settings)
+    if ARGUMENTS in shown:
+        shown[ARGUMENTS] = without_texts(shown[ARGUMENTS])
+    if "arguments" in (script := shown.get("script", {})):
+        shown["script"] = {**script, "arguments": without_texts(script["arguments"])}
+    return shown
 
 
 def _table(head: Sequence[str], numbers: Sequence[int], rows: Sequence[Sequence[object]]) -> str:

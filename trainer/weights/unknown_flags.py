@@ -10,14 +10,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from everstep.elastic.checkpoint.last_load import read_last_load
+from everstep.elastic.run_files.flag_texts import megatrons_flags
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.trainer.script.code_archive import read_archive
 from everstep.trainer.weights.flag_defaults import FlagDefaults
 from everstep.trainer.weights.hf_config import MODEL_FIELDS
 from everstep.trainer.weights.megatron_model import saved_arguments
 
-FLAGS_BY_RELEASE: Final = Path(__file__).with_name("flags_by_release.txt")
-"""NVIDIA's flags, which a user may give. The job's Megatron cannot tell them from a fork's."""
 _NO_FLAGS: Final = """
     batch_parallel_size consumed_train_bins consumed_train_samples consumed_valid_samples
     cpu_offloading curr_iteration data_parallel_size do_test do_train do_valid
@@ -116,8 +115,7 @@ def _sources(checkpoint: Path) -> Iterator[dict[str, str]]:
 
 
 def _unknown_names(arguments: Mapping[str, Any]) -> list[str]:
-    known = {line.split()[0] for line in FLAGS_BY_RELEASE.read_text().splitlines()}
-    known.update(_NO_FLAGS.split(), MODEL_FIELDS)
+    known = megatrons_flags().union(_NO_FLAGS.split(), MODEL_FIELDS)
     return [
         name
         for name, value in sorted(arguments.items())

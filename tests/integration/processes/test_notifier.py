@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from contextlib import suppress
+from dataclasses import replace
 
 import psutil
 import pytest
@@ -21,6 +22,7 @@ from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import StartEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice
+from everstep.elastic.protocol.journal.requests import UpdateRequestedEntry
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.protocol.messages.requests import StoppedBy
 from everstep.elastic.run_files import own_errors
@@ -249,6 +251,35 @@ def test_a_long_silence_is_an_alarm_only_while_workers_are_missing(workers, urge
     live._stats.workers = workers
     assert live.sight(600.0).attention.urgency == "none"
     assert live.sight(7200.0).attention.urgency == urgency
+
+
+def test_a_message_leaves_out_the_text_of_flags_that_megatron_does_not_know(tmp_path):
+    key = "hush-" * 100
+    arguments = ["--door", key, "--title", "llama-8b", "--lr-decay-style", "inverse-square-root"]
+    command = 'echo "$EVERSTEP_SUMMARY" >> messages; cat >> messages'
+    notify = replace(spec(tmp_path, command), name="llama-8b", arguments=arguments)
+
+    async def main():
+        store = await store_of_running_job()
+        standby = Standby(store, tmp_path, agent_refuses=lambda *_: asyncio.Future(), notify=notify)
+        leading = asyncio.create_task(standby.candidate.run())
+        standby.candidate.stop(StopRequested(f"inverse-square-root refused {key}"))
+        await asyncio.wait_for(leading, TIMEOUT_SECONDS)
+
+    asyncio.run(main())
+    summary, *status = lines(tmp_path)
+    for text in summary, " ".join(status):
+        assert "inverse-square-root refused [redacted]" in text and "hush" not in text
+        assert text.startswith("llama-8b")
+
+
+def test_a_message_leaves_out_the_text_of_an_update_that_was_only_requested():
+    live = LiveStatus("llama", None, (), 1.0)
+    request = {"id": "u", "replaces_all": False, "overrides": (), "keeps_code": False}
+    live.add(
+        UpdateRequestedEntry(at=2.0, arguments=("--door", "hush-1"), is_dry_run=True, **request)
+    )
+    assert live.public("no such door: hush-1") == "no such door: [redacted]"
 
 
 def test_a_command_that_is_cut_off_may_clean_up_and_is_then_killed(tmp_path):

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.run_files.flag_texts import FLAGS_BY_RELEASE as STORED
 from everstep.trainer.config.versions import NEWEST_MEGATRON
 from everstep.trainer.megatron_loop import adapter
 from everstep.trainer.megatron_loop.adapter.names import imported_version
 from everstep.trainer.weights.flag_defaults import FlagDefaults
-from everstep.trainer.weights.unknown_flags import FLAGS_BY_RELEASE as STORED
 
 NEWEST = NEWEST_MEGATRON.rpartition(".")[0]
 LIMITS = {it.parent.name: it for it in sorted(Path(adapter.__file__).parent.glob("*/limits.py"))}

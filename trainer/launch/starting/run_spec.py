@@ -82,6 +82,7 @@ def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec | No
         steps=None if config.megatron.why_no_hooks else config.train.steps,
         secrets=_secrets(config),
         render=status_text,
+        arguments=config.script.arguments,
     )
 
 

@@ -264,6 +264,16 @@ def test_no_view_shows_a_secret_that_the_flags_once_had(run, tmp_path):
     assert "--wandb-api-key [redacted] is added" in report
 
 
+def test_the_report_shows_a_changed_number_of_a_fork_but_no_changed_text(run, tmp_path):
+    run.start(f"{FIRST} --door hush --focus 2")
+    run.update(31, f"{FIRST} --door hushed --focus 3 --gate hush --no-gates --lr-decay-style WSD")
+    run.ask(f"report --output {tmp_path}/report.html")
+    report = (tmp_path / "report.html").read_text()
+    changes = "--door: [redacted]", "--focus: 2 -&gt; 3", "--gate [redacted] is added"
+    assert all(it in report for it in (*changes, "--no-gates is added", "WSD is added"))
+    assert "hush" not in report
+
+
 def test_undoing_an_update_keeps_a_secret_out_of_the_journal(run):
     line = f"{FIRST} --hf-token made-up-token"
     run.start(line)

@@ -164,6 +164,24 @@ def test_report_and_status_hide_the_secrets_of_the_command(
         assert "[redacted]" in text and "hush" not in text
 
 
+def test_report_leaves_out_the_text_of_flags_that_megatron_does_not_know(tmp_path: Path) -> None:
+    public = ["--lr-decay-style", "cosine", "--focus", "2.5", "--stage", "halted"]
+    private = ["--pager", "https://chat.example/hush", "--door=hush", "hub.access=hush/2"]
+    reason = "https://chat.example/hush refused hush-3, hush-4 and --door=hush"
+    journal: Entries = [
+        {"event": "start", "at": 100.0},
+        {"event": "update_requested", "at": 101.0, "arguments": ["--login", "hush-3"]},
+        {"event": "restart", "at": 102.0, "changed": {"script.arguments": [["-u", "hush-4"], []]}},
+        {"event": "finish", "at": 103.0, "outcome": "halted", "reason": reason},
+    ]
+    write(tmp_path, journal, [])
+    settings = {"script": {"arguments": [*public, *private, "--blob", "hushAA=="]}}
+    write_settings(tmp_path / "config.yaml", json.dumps(settings))
+    page, _, listed = report(tmp_path).partition("<h2>Configuration")
+    assert "hush" not in page + listed and "[redacted] refused" in page and "halted" in page
+    assert all(word in listed for word in public[:-1]) and "halted" not in listed
+
+
 def test_report_hides_the_secrets_of_any_setting(tmp_path: Path) -> None:
     wrappers = [["env", "HF_TOKEN=hush-1"], ["env", "HF_TOKEN=hush-2"]]
     journal: Entries = [
