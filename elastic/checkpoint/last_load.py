@@ -60,6 +60,8 @@ class LastLoad(msgspec.Struct, frozen=True):
     """The fingerprint of the checkpoint that the flags select, if that is outside --save."""
     world_size: int = 0
     slurm_job: str = ""
+    own_classes: list[str] = []
+    """The classes in the model that are not Megatron's, which an export knows nothing of."""
 
 
 def read_last_load(save: str) -> LastLoad | None:

@@ -85,9 +85,9 @@ def export(
         str,
         typer.Option(
             metavar="NAME,...",
-            help="The flags of your fork that do not change the model's logits. `--to hf` "
-            "refuses a checkpoint with other flags that it does not know, and names them, unless "
-            "they have their defaults.",
+            help="The flags and model classes of your fork that do not change the model's logits. "
+            "`--to hf` refuses a checkpoint with others that it does not know, and names them. A "
+            "flag at its default does not count.",
         ),
     ] = "",
 ) -> None:

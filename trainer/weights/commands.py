@@ -12,6 +12,7 @@ from textwrap import shorten
 
 import torch
 
+from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.checkpoint.paths import BucketPath
 from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer, open_tokenizer
 from everstep.trainer.weights.adapters import Adapters
@@ -45,7 +46,7 @@ def export(
 
     Megatron Bridge exports a checkpoint that it saved if `base` is given, or if everstep has no
     built-in support for the architecture. `where` may also be ``hf:`` and a Hugging Face model.
-    `ignored` has the flags of a fork that do not change the model.
+    `ignored` has the flags and classes of a fork that do not change the model.
     """
     if (name := hf_model(where)) and to == "torch_dist":
         if step is not None:
@@ -56,6 +57,7 @@ def export(
     if to != "hf":
         raise ValueError(f"{checkpoint} is already in Megatron's format. Copy it, or use --to hf.")
     check_new(out)
+    _check_classes(checkpoint, ignored)
     if trained := _unless_for_bridge(checkpoint, base):
         _check_flags(checkpoint, ignored)
         _export_trained(trained, out, dtype, tokenizer)
@@ -151,13 +153,25 @@ def _unless_for_bridge(checkpoint: Path, base: str | None) -> Trained | None:
         return None
 
 
+def _check_classes(checkpoint: Path, ignored: Sequence[str]) -> None:
+    """Raise ValueError if the run's model had classes that are neither Megatron's nor `ignored`."""
+    load = read_last_load(str(checkpoint.parent))
+    harmless = {name.strip() for name in ignored}
+    if left := [name for name in (load.own_classes if load else ()) if name not in harmless]:
+        raise ValueError(
+            f"The run's model had classes that are not Megatron's ({', '.join(left)}), so the "
+            "exported model may compute something else. If none of them changes the model's "
+            f"logits, add --ignore-flags {','.join([*filter(None, ignored), *left])}."
+        )
+
+
 def _check_flags(checkpoint: Path, ignored: Sequence[str]) -> None:
     """Raise ValueError if the checkpoint has unknown flags that were given, and not `ignored`."""
     harmless = {"--" + name.strip().lstrip("-").replace("_", "-") for name in ignored}
     flags, undeclared, left_alone = unknown_flags(checkpoint)
     if left := [flag for flag in flags if flag not in harmless]:
         listed = ", ".join(f"{flag} {shorten(str(flags[flag]), 40)}" for flag in left)
-        names = ",".join(flag.removeprefix("--") for flag in left)
+        names = ",".join([*filter(None, ignored), *(flag.removeprefix("--") for flag in left)])
         hint = (
             "A flag at its default would not count, but the code that declares it was not found. "
             "If that is a checkout of Megatron, put it on PYTHONPATH. "

@@ -22,7 +22,7 @@ from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.commands import everstep
 from tests.megatron.support.installation import find_optional_packages
-from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.jobs import TINY, kill, run_job
 from tests.megatron.support.loggers import LOGGERS, await_first_goodput, history, incidents
 
 SCRIPT = PROGRAMS / "pretrain_with_logits.py"
@@ -242,6 +242,33 @@ def check_export(folder, where, out, family):
 
 def test_the_export_has_megatrons_logits(job, tmp_path):
     check_export(job.folder, "run", tmp_path / "out", "llama")
+
+
+def scale_the_last_norm():
+    """A patch: the last pipeline stage has a module of its own, which adds no weight."""
+    from megatron.core.transformer.transformer_block import TransformerBlock
+
+    def build(block, *args, plain=TransformerBlock.__init__, **kwargs):
+        plain(block, *args, **kwargs)
+        if (norm := block.final_layernorm) is not None:
+
+            class Doubling(type(norm)):
+                def forward(self, states):
+                    return 2 * super().forward(states)
+
+            norm.__class__ = Doubling
+
+    TransformerBlock.__init__ = build
+
+
+@pytest.mark.chaos
+def test_an_export_stops_at_a_class_that_only_the_last_stage_has(tmp_path):
+    flags = "--num-layers 2 --pipeline-model-parallel-size 2 --train-iters 4 --save saved"
+    job = run_job(tmp_path, *TINY, flags, "--save-interval 2", patches=[scale_the_last_norm])
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    refused = everstep("checkpoint", "export", job.folder / "saved", tmp_path / "out", "--to=hf")
+    assert refused.exit_code == 2 and "Megatron's (Doubling)" in " ".join(refused.output.split())
+    assert not (tmp_path / "out").exists()
 
 
 EXPERTS = "--num-experts 4 --moe-ffn-hidden-size 16 --expert-model-parallel-size 2"

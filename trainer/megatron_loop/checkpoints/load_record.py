@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Sequence
 from contextlib import suppress
+from typing import Final
 
 from msgspec.structs import replace
+from torch import nn
 
 from everstep.elastic.checkpoint.last_load import (
     LAST_LOAD,
@@ -24,6 +27,19 @@ from everstep.trainer.script import code_archive
 from everstep.trainer.script.training_data import initial_weights, training_data
 from everstep.trainer.script.training_options import content_digests, option_digests
 
+_LIBRARIES: Final = frozenset(
+    {"megatron", "everstep", "torch", "transformer_engine", "apex", "transformers"}
+    | {"mamba_ssm", "fla"}
+)
+"""The packages from whose classes Megatron and Bridge build their models."""
+
+
+def own_classes(model: Sequence[nn.Module]) -> list[str]:
+    """Return the names of the other classes that this rank's part of the model has or inherits."""
+    kinds = {kind for chunk in model for it in chunk.modules() for kind in type(it).__mro__}
+    own = {it for it in kinds if it.__module__.partition(".")[0] not in _LIBRARIES}
+    return sorted({it.__name__ for it in own if issubclass(it, nn.Module)})
+
 
 def is_by_flags(assignment: RankContext) -> bool:
     """Return whether the plan leaves it to the script's flags what Megatron loads."""
@@ -35,11 +51,12 @@ def record_load(
     iteration: int,
     in_full: tuple[bool, bool],
     saved_in_setup: int | None = None,
+    classes: Sequence[str] = (),
 ) -> None:
     """Record the load, so that no later start carries out the same change. Raises OSError."""
     save = assignment.config.checkpoint.location
     before = read_last_load(save)
-    record = _record_of(assignment, iteration, in_full)
+    record = replace(_record_of(assignment, iteration, in_full), own_classes=[*classes])
     if saved_in_setup and saved_in_setup > iteration:
         record = replace(record, foreign=[*record.foreign, saved_in_setup])
     if before is not None:

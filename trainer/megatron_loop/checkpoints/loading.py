@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -161,12 +161,14 @@ def move_skipped(
     in_full: tuple[bool, bool] = (False, False),
     *,
     saved_in_setup: int | None = None,
+    classes: Sequence[str] = (),
 ) -> None:
     """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
 
     A job that can load nothing thus leaves them where they are. No rank can save a later iteration
     before rank 0 is done with this. It also records the skipped iterations, and the load, in
-    which a replica reads its weights and its optimizer's state `in_full` or not.
+    which a replica reads its weights and its optimizer's state `in_full` or not, and whose model
+    has the script's own `classes`.
 
     A checkpoint that the script has `saved_in_setup`, as upcycling does, stays where it is.
     """
@@ -204,7 +206,9 @@ def move_skipped(
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
             f"moved to {folder}. It stays there until you delete it."
         )
-    _in_save(assignment, partial(record_load, assignment, iteration, in_full, saved_in_setup))
+    _in_save(
+        assignment, partial(record_load, assignment, iteration, in_full, saved_in_setup, classes)
+    )
 
 
 def _keep_base(assignment: RankContext) -> None:

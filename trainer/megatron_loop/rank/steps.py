@@ -61,6 +61,7 @@ from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import Paused
 from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 from everstep.trainer.megatron_loop.base.proofs import Proofs
+from everstep.trainer.megatron_loop.checkpoints.load_record import own_classes
 from everstep.trainer.megatron_loop.checkpoints.loading import (
     check_load,
     chosen_iteration,
@@ -306,7 +307,15 @@ class StepCoordinator:
         assignment = self._assignment
         self._confirm_resume()
         self._state.optimizer.find_again()
-        move_skipped(assignment, self.done + 1, read_in_full(), saved_in_setup=self._loop.saved)
+        # Rank 0 has only the first pipeline stage.
+        classes = self.votes.cast("classes", own_classes(self._state.model)).result().flags
+        move_skipped(
+            assignment,
+            self.done + 1,
+            read_in_full(),
+            saved_in_setup=self._loop.saved,
+            classes=sorted(classes),
+        )
         self._saver.training_begins()
         self._snapshots = self._schedule.start(
             self._state.optimizer, self._loggers, self._resources

@@ -14,6 +14,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from typer.testing import CliRunner, Result
 
+from everstep.elastic.checkpoint.last_load import LastLoad, write_last_load
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.checksums import checksums_of
@@ -142,7 +143,7 @@ def test_another_model_is_refused(tmp_path: Path, arguments: dict[str, Any], say
     assert not (tmp_path / "out").exists()
 
 
-def test_a_forks_flags_are_named_until_the_user_ignores_each(tmp_path: Path) -> None:
+def test_a_forks_flags_and_classes_are_named_until_the_user_ignores_each(tmp_path: Path) -> None:
     forks = {"parallel_attention": True, "residual_scale": 0.0}
     harmless = {"use_alibi": False, "router_noise": None, "wandb_group": "a", "plots_dir": "/p"}
     folder = save_torch_dist(tmp_path / "iter_0000001", **forks, **harmless, rank=3)
@@ -159,7 +160,11 @@ def test_a_forks_flags_are_named_until_the_user_ignores_each(tmp_path: Path) -> 
 
     assert "with --parallel-attention True, --residual-scale 0.0, which" in said()
     assert "with --residual-scale 0.0, which" in said("--ignore-flags", "parallel_attention")
-    exported = invoke(*words, "--ignore-flags", "parallel-attention,residual-scale")
+    flags = "parallel-attention,residual-scale"
+    write_last_load(str(tmp_path), LastLoad({}, 1, 0, None, own_classes=["Gate", "Probe"]))
+    assert "not Megatron's (Gate, Probe)" in said("--ignore-flags", flags)
+    assert f"add --ignore-flags {flags},Gate,Probe." in said("--ignore-flags", f"{flags},Gate")
+    exported = invoke(*words, "--ignore-flags", f"{flags},Gate,Probe")
     assert exported.exit_code == 0, exported.output
 
 
