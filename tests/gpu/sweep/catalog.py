@@ -557,6 +557,7 @@ DATA = {
     ),
     "a growing batch": Job(
         "--step-batch-size-schedule 0:2,64:4,320:6 --global-batch-size OFF --save OFF",
+        "--dataloader-type cyclic",
         story=LOST_GPU,
         never=f"stop, {EARLY_STOP}",
     ),

@@ -51,17 +51,6 @@ TP, PP, CP, EP, ETP = (
     "--expert-tensor-parallel-size",
 )
 MOST_RANKS = 4
-CANNOT_RUN = {
-    "muon": "No release of emerging-optimizers works with this Megatron.",
-    "--dataset-provider": "It needs NVIDIA's images.",
-    "--img-h": "It needs NVIDIA's images.",
-    "--defer-embedding-wgrad-compute": "It needs Apex.",
-    "--use-torch-fsdp2": "Megatron cannot save it with this torch.",
-    "--dynamic-context-parallel": "It needs causal-conv1d's kernels.",
-    "--moe-paged-stash": "It needs Transformer Engine's grouped tensors.",
-    "--flextron": "It needs ModelOpt, and a script of its own.",
-    "--export-kd-teacher-load": "It needs ModelOpt, and NVIDIA's teacher.",
-}
 OF_FAMILIES = {
     "bert": f"{WORD_PIECES} --seq-length 32",
     "t5": f"""{WORD_PIECES} --vocab-extra-ids 16 --seq-length {OFF} --num-layers {OFF}
@@ -81,12 +70,6 @@ def jobs_of(checkout):
             key = str((job.script, sorted(job.flags.items()), sorted(job.variables.items())))
             names.setdefault(key, (job, []))[1].append(path.parent.name)
     return {" ".join(each): job for job, each in names.values()}
-
-
-def why_not(job):
-    """Return why torchrun cannot run the job on emulated GPUs, or None."""
-    words = {*as_text(job.flags).split()}
-    return next((why for word, why in CANNOT_RUN.items() if word in words), None)
 
 
 def shrunk(case, checkout, family, *, is_asynchronous):

@@ -43,6 +43,7 @@ class Job:
         for rank, member in enumerate(self.members):
             spec = Mock(member=member, health=LIMITS)
             assignment = SimpleNamespace(spec=spec, plan=self.plan, rank=rank, guest=None)
+            assignment.megatron = SimpleNamespace(hung_steps=())
             self.watches.append(it := watch.RankMonitor(Mock(), assignment, Mock(), lambda: 0))
             it._waits.timeout_at_start = it._waits.timeout_after_first_step = TIMEOUT
             self.nodes.append(Liveness(LIMITS, 0.0))

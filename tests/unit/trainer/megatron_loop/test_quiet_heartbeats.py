@@ -27,6 +27,7 @@ class Rank:
         spec = Mock(member=Member(DeviceId(0, 0), 1), health=LIMITS)
         plan = SimpleNamespace(generation=1, resume_step=0, is_in_place=False, guests=())
         assignment = SimpleNamespace(spec=spec, plan=plan, rank=3, guest=None)
+        assignment.megatron = SimpleNamespace(hung_steps=())
         self.watch = watch.RankMonitor(Mock(), assignment, self.link, lambda: 0)
         self.watch.time_model([])
         for _ in range(1 + watch.COLD_STEPS):
