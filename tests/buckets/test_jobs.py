@@ -12,11 +12,11 @@ from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.buckets.s3 import ACCESS_KEY, SECRET_KEY
 from tests.gpu.stock_megatron.oracle import run_stock
-from tests.megatron.state.test_extra_saves import save_after_every_step
 from tests.megatron.support.background import ENDLESS
 from tests.megatron.support.bridge_jobs import RECIPE, run_recipe
 from tests.megatron.support.commands import everstep
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
+from tests.megatron.support.saves import save_after_every_step
 
 # The emulator cannot share a GPU's memory with another process.
 ASYNCHRONOUS = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"

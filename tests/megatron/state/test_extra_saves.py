@@ -7,13 +7,7 @@ import pytest
 from everstep.elastic.checkpoint.megatron_tracker import iterations
 from tests.megatron.support.bridge_jobs import run_recipe
 from tests.megatron.support.jobs import kill
-
-
-def save_after_every_step():
-    """A patch."""
-    from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
-
-    SnapshotSchedule.wants_checkpoint = lambda *_: True
+from tests.megatron.support.saves import save_after_every_step
 
 
 @pytest.mark.chaos
