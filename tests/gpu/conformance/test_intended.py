@@ -7,6 +7,7 @@ from tests.gpu.conformance.comparison import differences
 from tests.gpu.conformance.intended import INTENDED
 from tests.gpu.conformance.observations import UNLOADABLE
 from tests.gpu.conformance.scenario import Start, scenario
+from tests.gpu.sweep.catalog import JOBS
 
 STATE, OTHER_STATE = {"weights": "a", "optimizer": "b"}, {"weights": "a", "optimizer": "c"}
 FAULTS = {
@@ -49,5 +50,5 @@ def test_a_killed_launcher_excuses_no_line_of_the_next_start(line):
 
 
 def test_some_scenario_shows_each_intended_difference():
-    shown = {name for each in (IN_CI | IN_CHAOS).values() for name in each.intended.split()}
+    shown = {name for each in (IN_CI | IN_CHAOS | JOBS).values() for name in each.intended.split()}
     assert shown == {each.__name__ for each in INTENDED}

@@ -68,8 +68,7 @@ def differences(job, story, folder):
     if ours.exit_code:
         return [f"everstep exited with {ours.exit_code}", ours.output[-3000:]]
     found = [*_compare(theirs, ours, job, is_exact=story != LOST_GPU)]
-    if "--fim-data" in job.flags and story != "healthy" and not story.startswith("stop"):
-        # See `intended.other_draws`.
+    if job.intended and story != "healthy" and not story.startswith("stop"):
         found = [it for it in found if "hyperparameters" in it or "consumed samples" in it]
     if found and story.startswith("stop") and (saved := ours.first_iterations[-1] - 1):
         # Megatron's own resume may differ from its uninterrupted run.

@@ -39,6 +39,11 @@ class Job:
         return self.tries.replace("\n ", " ").strip().splitlines()
 
     @property
+    def intended(self):
+        """The function of the conformance suite's `intended` that a recovery may show, if any."""
+        return "other_draws" if "--fim-data" in self.flags else ""
+
+    @property
     def flags(self):
         return flags_of(self.base, self.needs, self.tries)
 
