@@ -47,8 +47,10 @@ TOLERANCES: Final = {
     "fp4": Tolerance(5e-2, 2e-1),
 }
 """By the lowest precision in which the job multiplies matrices."""
-OTHER_MASKS: Final = Tolerance(5e-2, 3e-1)
-"""What other dropout masks may explain."""
+OTHER_MASKS: Final = Tolerance(5e-2, 1.0)
+"""What other dropout masks may explain, which includes any finite gradient norm."""
+GROSS: Final = Tolerance(5e-2, 3e-1)
+"""A difference that is too large to put down to the last work of a failing GPU."""
 LOSS_IN_PLACE: Final = 1 / 4
 """The share of the loss's tolerance that is left for nondeterministic kernels in one layout."""
 LAST_BITS: Final = 1e-6
@@ -246,7 +248,7 @@ def _explain_difference(
     alike = [kind for kind, result in others.items() if seen.agrees_with(result)]
     # Both smaller layouts have fewer full replicas, and may scale the gradients equally wrongly.
     is_smaller = check.kind in (RecoveryKind.REDUCED_TP, RecoveryKind.FEWER_REPLICAS)
-    is_gross = _distance(known, seen.result, OTHER_MASKS) > 1
+    is_gross = _distance(known, seen.result, GROSS) > 1
     if alike and not (is_smaller and is_gross):
         why = (
             "two kinds of recovery agree on that, so either the failing GPU computed wrongly, or "
@@ -266,7 +268,7 @@ def _explain_difference(
     results = known, attempts[check.kind], seen.result
     if _differ_alike(*results, seen.tolerance, NOISE):
         return _Finding(CheckOutcome.MISMATCH, found)
-    # In another layout the second attempt draws other masks, whether or not a flag shows dropout.
+    # If the layout changes the masks, so does the second attempt, whether or not a flag shows any.
     if check.has_other_layout and _differ_alike(*results, OTHER_MASKS, NOISE_OF_MASKS):
         return _Finding(CheckOutcome.MISMATCH, found)
     why = "the first attempt had yet other values, so the job is not deterministic"

@@ -99,7 +99,7 @@ class Check(msgspec.Struct, frozen=True, array_like=True):
     known: StepResult | None = None
     """The result that a repeated step must have, or None if no step can be repeated."""
     has_other_layout: bool = False
-    """Whether the layout has changed since that result, and with it the dropout masks."""
+    """Whether the layout has changed since that result, and with it the rounding."""
     reentry: Reentry | None = None
     """Set if the recovery is in place, which is then checked together with `kind`."""
     is_known_unproven: bool = False

@@ -170,6 +170,8 @@ class GuestsConfig(Settings):
     megatron.guests.degrees."""
     why_same_stages: Text | None = None
     """Reason why a guest cannot have fewer pipeline stages than the job, or null if it can."""
+    random_flag: Text | None = None
+    """A flag, such as `--hidden-dropout`, whose random numbers differ in a guest, or null."""
     model: ModelSizesConfig | None = None
     """Sizes of the script's model, from which everstep estimates speed and memory after a failure,
     with or without guests. If null, both follow from the TP degree and the measured peak alone."""
@@ -246,7 +248,7 @@ class MegatronConfig(Settings):
     """What happens to a replica that lost a GPU when there is no spare. With `guest`, it keeps
     running on its remaining GPUs, as a guest replica without optimizer state, whenever it can
     (docs/reduced-tp.md). With `drop`, the whole replica is dropped. `auto` picks the choice that is
-    estimated to be faster.
+    estimated to be faster, but drops the replica if dropout would blind the recovery's check.
 
     When GPUs return, `auto` restarts the ranks to use them in two cases: the job then needs no
     guest replica and is no slower, or it gains more than cluster.least_gain times one replica's

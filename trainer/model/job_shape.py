@@ -167,6 +167,12 @@ def _why_no_guests(config: RunConfig) -> str:
         return "megatron.damaged_replicas is drop"
     if why := megatron.guests.why_not or megatron.why_not_fewer:
         return why
+    is_wanted = megatron.damaged_replicas == "guest" or megatron.is_trusted
+    if (flag := megatron.guests.random_flag) and not is_wanted:
+        return (
+            f"{flag} draws other random numbers in a guest, so no check could show that it trains "
+            "correctly; set megatron.damaged_replicas to guest"
+        )
     return "" if megatron.guests.degrees else "the job file has no megatron.guests.degrees"
 
 

@@ -124,8 +124,10 @@ class Reference:
             return _with_own_check(Row(trial, Result.FAILED, why), run)
         row = self._by_metrics(trial, ranks)
         resumed = min(ranks[0].updates)
-        is_blind = any(it.outcome == CheckOutcome.NOT_VERIFIED for it in _checks(trial, run)[-1:])
-        is_random = self._start.has_dropout or (is_blind and row.result is Result.DIFFERS)
+        outcomes = [it.outcome for it in _checks(trial, run)[-1:]]
+        # The job's own check passes only if the layout has kept the masks.
+        is_random = self._start.has_dropout and CheckOutcome.VERIFIED not in outcomes
+        is_random |= CheckOutcome.NOT_VERIFIED in outcomes and row.result is Result.DIFFERS
         if is_random and max(self._errors(ranks).values(), default=0.0) < MAX_RANDOM_ERROR:
             row.result = Result.NOT_VERIFIED
             row.details += " Another layout draws other random numbers. Verify without dropout too."

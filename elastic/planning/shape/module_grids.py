@@ -98,14 +98,14 @@ class Bridge:
 
         The outputs are for round `round_`. In each round, every replica of the language model runs
         one microbatch. `microbatches` is the total for the step. Dummy microbatches repeat the last
-        real one.
+        real one of their replica.
         """
         share = Fraction(self.languages, self.encoders)
         start = round_ * self.languages + encoder * share
         batches = Fraction(self.full_encoders, self.full_languages)
         found = []
         for microbatch, begin, end in _cut(start, start + share):
-            taken = min(microbatch, microbatches - 1)
+            taken = microbatch if microbatch < microbatches else microbatch - self.languages
             found.append(list(_cut((taken + begin) * batches, (taken + end) * batches)))
         return found
 

@@ -10,7 +10,6 @@ import torch
 
 from tests.add_ons import add_on
 from tests.gpu.conformance import launchers
-from tests.gpu.conformance.catalog import NO_DROPOUT
 from tests.gpu.conformance.healthy import TROUBLE
 from tests.gpu.conformance.observations import journal_of
 from tests.gpu.conformance.scenario import Scenario, Start
@@ -61,8 +60,7 @@ def narrowed(lines, differs):
 
 def differences(job, story, folder):
     if story == LOST_GPU:
-        # On fewer GPUs, dropout may draw other masks.
-        job = replace(job, tries=f"{job.tries}\n{NO_DROPOUT}", ranks=2 * job.ranks)
+        job = replace(job, ranks=2 * job.ranks)
     theirs = reference(job, folder / "torchrun")
     ours = play(job, STORIES[story], launchers.everstep, folder / "everstep")
     if ours.exit_code:

@@ -99,27 +99,18 @@ def test_wrong_samples_cost_the_layout_with_no_step_to_repeat(tmp_path, bug, wro
     assert max(tmp_path.glob("saved/iter_*")).name == f"iter_{wrong_step:07}"
 
 
-def double_the_gradients():
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import _Step
-
-    _Step.ratio = property(lambda step, plain=_Step.ratio.fget: 2 * plain(step))
-
-
 @pytest.mark.parametrize(
-    ("patches", "outcomes"),
-    [([], ["not_verified"]), ([double_the_gradients], ["retried", "mismatch"])],
-    ids=["correct", "doubled"],
+    ("choice", "kind", "outcome"),
+    [("auto", "fewer_replicas", "verified"), ("guest", "reduced_tp", "not_verified")],
 )
-def test_dropout_does_not_excuse_doubled_gradients(tmp_path, patches, outcomes):
-    job = run_with_guests(
-        tmp_path,
-        f"{JOB} --hidden-dropout 0.1",
-        faults=[LOSS],
-        patches=patches,
-        settings=["cluster.return_timeout_seconds=1"],
+def test_a_job_with_dropout_gets_a_guest_only_on_request(tmp_path, choice, kind, outcome):
+    flags = f"{JOB} --tensor-model-parallel-size 2 --hidden-dropout 0.1"
+    settings = [f"megatron.damaged_replicas={choice}"]
+    job = run_with_guests(tmp_path, flags, gpus=4, faults=[LOSS], settings=settings)
+    assert [it for it in verdicts(job) if it[0] != "in_place"] == [(kind, outcome)]
+    assert ("--hidden-dropout draws other" in " ".join(job.run.output.split())) == (
+        choice == "auto"
     )
-    assert [it for kind, it in verdicts(job) if kind == "fewer_replicas"] == outcomes
-    assert (job.run.summary["outcome"] == "completed") == (not patches)
 
 
 @pytest.mark.parametrize("bug", [added_after_the_scripts_mask, added_twice])

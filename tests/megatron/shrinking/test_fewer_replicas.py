@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.gpu.conformance.catalog import NO_DROPOUT
 from tests.gpu.stock_megatron.jobs import SMALL
 from tests.gpu.stock_megatron.oracle import StockFailed, run_stock
 from tests.megatron.support import PROGRAMS
@@ -19,7 +20,8 @@ from tests.megatron.support.numbered import (
 CYCLIC = "--dataloader-type cyclic"
 
 
-DENSE = Job(f"{SHARDED} {CYCLIC} --samples 50 --eval-global-batch-size 6")
+# Megatron ignores the random state in a checkpoint of another number of ranks.
+DENSE = Job(f"{SHARDED} {CYCLIC} {NO_DROPOUT} --samples 50 --eval-global-batch-size 6")
 # The expert bias follows only the signs of differences. It takes few tokens for padding to show.
 MOE = Job(f"{EXPERTS} --num-experts 8 {MTP} {RECOMPUTED}", batch="--global-batch-size 6")
 SAVING = "--save saved --save-interval 1"
@@ -102,6 +104,15 @@ JOBS = {
         "--habit=counted_tokens",
         script=FORKED,
     ),
+    "sums of a fork in a pipeline": Job(
+        f"{PIPELINE} --habit=reduced_for_logging", script=FORKED, **PAIRS
+    ),
+    "router jitter": Job(f"{EXPERTS} --moe-input-jitter-eps 0.1"),
+    "generators for CUDA graphs": Job("--te-rng-tracker"),
+    "more replicas": Job(NO_DROPOUT, full=2, fewer=3, batch="--global-batch-size 8"),
+    "virtual stages in several groups": Job(
+        f"{VIRTUAL} {RECOMPUTED}", full=6, fewer=4, batch="--global-batch-size 36"
+    ),
     "per-token loss": Job(f"{EXPERTS} {MTP} {PER_TOKEN} --count-lengths"),
     "averaged reports": Job(f"--mean-loss {CYCLIC} --no-data-sharding --samples 47"),
     "loader workers, ramp and skipped iteration": Job(
@@ -124,7 +135,7 @@ JOBS = {
         f"{EXPERTS} {EP2} {SHARDED}", full=6, fewer=4, batch="--global-batch-size 12"
     ),
     "overlapped expert communication": Job(
-        f"{EXPERTS} {EP2} --overlap-moe-expert-parallel-comm --bf16",
+        f"{EXPERTS} {EP2} --overlap-moe-expert-parallel-comm --bf16 --train-iters 2",
         full=6,
         fewer=4,
         batch="--global-batch-size 12",
@@ -215,3 +226,16 @@ def test_a_loss_that_is_reduced_for_the_log_leaves_out_dummy_microbatches(tmp_pa
 def test_the_audit_finds_a_loss_that_depends_on_other_replicas(tmp_path, habit):
     with pytest.raises(StockFailed, match="the loss depends on allreduce across replicas"):
         Job(f"--habit={habit}", fewer=1, script=FORKED).run_fewer(tmp_path)
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    ("habit", "why"),
+    [
+        ("two_calls", "does not call the model exactly once"),
+        ("gathered_tokens", "launches _?all_?gather"),
+    ],
+)
+def test_the_audit_finds_a_script_that_would_see_dummy_microbatches(tmp_path, habit, why):
+    with pytest.raises(StockFailed, match=f"would see the dummy microbatches.*{why}"):
+        Job(f"--habit={habit}", script=FORKED).run_fewer(tmp_path)

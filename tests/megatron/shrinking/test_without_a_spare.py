@@ -9,14 +9,16 @@ import torch
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support.commands import everstep
 from tests.megatron.support.disturbances import wait_for_growth
-from tests.megatron.support.flags import EXPERTS, SHARDED
+from tests.megatron.support.flags import EXPERTS, PIPELINE, RECOMPUTED, SHARDED
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
-from tests.megatron.support.numbered import SCRIPT, samples
+from tests.megatron.support.numbered import FORKED, SCRIPT, samples
 from tests.megatron.support.without_a_spare import FLAGS
 
 EXPERT_GROUPS = "--expert-model-parallel-size 2 --global-batch-size 12 --micro-batch-size 1"
 LAYOUTS = [
-    pytest.param(f"{SHARDED} {EXPERTS}", 3, 2, id="MoE"),
+    pytest.param(f"{SHARDED} {EXPERTS} --moe-input-jitter-eps 0.1", 3, 2, id="MoE"),
+    pytest.param(f"{SHARDED} {RECOMPUTED}", 3, 2, id="recomputed", marks=pytest.mark.chaos),
+    pytest.param(f"{SHARDED} {PIPELINE}", 6, 4, id="pipeline", marks=pytest.mark.chaos),
     pytest.param(SHARDED, 3, 2, id="dense", marks=pytest.mark.chaos),
     pytest.param("", 3, 2, id="no distributed optimizer", marks=pytest.mark.chaos),
     pytest.param(
@@ -41,6 +43,12 @@ def check_log(job, iterations):
     assert "is missing" not in log
 
 
+def outcomes_on_fewer_replicas(job):
+    return [
+        it["outcome"] for it in job.entries("recovery_checked") if it["kind"] == "fewer_replicas"
+    ]
+
+
 @pytest.mark.parametrize(("flags", "full", "fewer"), LAYOUTS)
 def test_the_job_shrinks_and_grows_again(stock, tmp_path, flags, full, fewer):
     options = {"script": SCRIPT, "transformer_engine": True}
@@ -55,7 +63,8 @@ def test_the_job_shrinks_and_grows_again(stock, tmp_path, flags, full, fewer):
     )
     reference = stock(FLAGS, flags, ranks=full, **options)
     assert job.run.summary["outcome"] == "completed", job.run.output
-    assert [len(plan["degrees"]) for plan in job.entries("plan")] == [full, fewer, full]
+    assert [sum(map(sum, it["degrees"])) for it in job.entries("plan")] == [full, fewer, full]
+    assert outcomes_on_fewer_replicas(job) == ["verified"], job.run.output
     assert not any(plan["lost_steps"] for plan in job.entries("plan"))
     assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
     assert samples(job) == samples(reference)
@@ -63,6 +72,37 @@ def test_the_job_shrinks_and_grows_again(stock, tmp_path, flags, full, fewer):
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
         torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
         torch.testing.assert_close(ours.optimizer_state, theirs.optimizer_state, atol=1e-5, rtol=0)
+
+
+def scale_the_gradients():
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import _Step
+
+    _Step.ratio = property(lambda step, plain=_Step.ratio.fget: 1.1 * plain(step))
+
+
+def lose_one_of_two(folder, *flags, **options):
+    return run_job(
+        folder,
+        *(FLAGS, "--global-batch-size 8 --train-iters 5", *flags),
+        faults=[kill(2, "backward", 1)],
+        settings=["cluster.return_timeout_seconds=1"],
+        transformer_engine=True,
+        **options,
+    )
+
+
+@pytest.mark.chaos
+def test_dropout_does_not_hide_gradients_that_are_a_tenth_too_large(tmp_path):
+    job = lose_one_of_two(tmp_path, script=SCRIPT, patches=[scale_the_gradients])
+    assert outcomes_on_fewer_replicas(job) == ["retried", "mismatch"], job.run.output
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("habit", ["varying_draws", "seeds_by_replica"])
+def test_a_job_whose_masks_must_differ_trains_on_unverified(tmp_path, habit):
+    job = lose_one_of_two(tmp_path, f"--habit={habit}", script=FORKED)
+    assert outcomes_on_fewer_replicas(job) == ["not_verified"], job.run.output
+    assert job.run.summary["outcome"] == "completed"
 
 
 DIVERGES = f"""

@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,9 +15,9 @@ from tests.megatron.support import PROGRAMS
 
 SCRIPT, WRAPPER = PROGRAMS / "pretrain_numbered.py", PROGRAMS / "on_fewer_replicas.py"
 FORKED = PROGRAMS / "pretrain_forked.py"
-# Dropout masks depend on the layout. A large epsilon keeps Adam from hiding a wrong scale of the
-# gradient, and from amplifying the rounding errors of gradients that should be zero.
-FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 3
+# Dropout is on. A large epsilon keeps Adam from hiding a wrong scale of the gradient, and from
+# amplifying the rounding errors of gradients that should be zero.
+FLAGS = f"""{SMALL} --adam-eps 1e-3 --train-iters 3
 --lr-warmup-iters 1 --eval-interval 2"""
 NOT_COMPARED = ("elapsed time", "throughput")
 
@@ -52,12 +52,18 @@ class Job:
 
 
 def samples(run):
-    """The microbatches of each step of training, validation and test. Padding repeats one."""
+    """The microbatches of each step of training, validation and test, without repetitions."""
     steps = defaultdict(set)
     for file in run.folder.glob("samples-*.jsonl"):
         for counters, numbers in map(json.loads, file.read_text().splitlines()):
             steps[tuple(counters)].add(tuple(numbers))
     return steps
+
+
+def seen_by_script(run):
+    """How often `forward_step` has seen each microbatch of each step, on all ranks together."""
+    files = run.folder.glob("samples-*.jsonl")
+    return Counter(line for file in files for line in file.read_text().splitlines())
 
 
 def logged(run):
@@ -96,6 +102,6 @@ def differences(full, fewer, tolerance=1e-5):
 
 def assert_same_training(full, fewer, tolerance=1e-5):
     assert len(samples(full)) >= len(full.steps) + 2, "there is a validation and a test"
-    assert samples(fewer).keys() == samples(full).keys()
+    assert seen_by_script(fewer) == seen_by_script(full)
     assert logged(fewer).keys() == logged(full).keys()
     assert differences(full, fewer, tolerance) == []

@@ -32,6 +32,7 @@ from everstep.trainer.megatron_loop.adapter.model_sizes import expert_layers, mo
 from everstep.trainer.megatron_loop.adapter.module_settings import add_grids, of_language_model
 from everstep.trainer.megatron_loop.adapter.nvlink_neighbors import neighbor_settings
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
+from everstep.trainer.megatron_loop.adapter.repeatability import RANDOM_SETTINGS
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
 from everstep.trainer.megatron_loop.adapter.steps import arguments, skips
@@ -247,6 +248,8 @@ def _guests(args: Namespace) -> dict[str, Any]:
     found: dict[str, Any] = {"why_not": guest_limits.why_no_guests(args) or lacking}
     if not found["why_not"]:
         found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
+        random = (name for name in RANDOM_SETTINGS if getattr(args, name, None))
+        found["random_flag"] = next((f"--{name.replace('_', '-')}" for name in random), "")
         if args.pipeline_model_parallel_size > 1:
             found["why_same_stages"] = guest_limits.why_same_stages(args)
     found["model"] = model_sizes(args)

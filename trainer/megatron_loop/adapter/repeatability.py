@@ -69,13 +69,15 @@ def _random_setting(model: Sequence[nn.Module]) -> str:
     return ""
 
 
-def advance_generators() -> None:
+def advance_generators(*, on_gpu: bool) -> None:
     """Draw one number from each random generator, so that equal generators stay equal."""
     from megatron.core.tensor_parallel import get_cuda_rng_tracker
 
     random.random()
     np.random.random()
     torch.rand(1, device="cpu")
+    if not on_gpu:
+        return
     torch.rand(1, device="cuda")
     tracker = get_cuda_rng_tracker()
     for name in tracker.get_states():

@@ -56,6 +56,9 @@ class RecoveryCheck:
         """The verdicts on the disputed step, which wait for the second step."""
         self._defect = ""
         """What this rank's audit has found in the first step that failed it."""
+        job = assignment.config.megatron
+        self._has_other_masks = bool(assignment.plan.guests or job.modules or job.cuda_graphs)
+        """Whether the GPUs of another layout are known not to draw the same random numbers."""
         self._data = repeatability.TrainingData()
         if self._check is not None:
             self._data.find()
@@ -82,15 +85,17 @@ class RecoveryCheck:
             return ""
         return why_unusable(RecoveryKind.SAME_LAYOUT, self._verdicts.values())
 
-    def training_begins(self) -> None:
-        """Give a second attempt other random numbers, if the layout has changed them anyway.
+    def training_begins(self, *, has_shared_generators: bool) -> None:
+        """Give a second attempt other random numbers, where the layout has changed them anyway.
 
         The two attempts then differ if the step is random in a way that no flag shows.
+        `has_shared_generators` is whether the rank has loaded the random state of all replicas.
         """
+        self._has_other_masks |= not has_shared_generators
         check = self._check
         earlier = self._verdicts.get(check.kind) if check and check.has_other_layout else None
         if earlier and earlier.outcome is CheckOutcome.RETRIED:
-            repeatability.advance_generators()
+            repeatability.advance_generators(on_gpu=self._has_other_masks)
 
     def check_samples(self, step: int, counted: int) -> None:
         """Give up the layout and never return, unless the step has had the plan's samples.
@@ -174,7 +179,8 @@ class RecoveryCheck:
         is_exact = must_repeat_exactly(check, self._assignment.megatron.verdicts, is_asked=is_asked)
         seen = self._share("check", own_result)._replace(is_deterministic=is_exact)
         if check.has_other_layout:
-            why = repeatability.why_model_is_random(state.model)
+            is_same = audit.has_same_masks() and not self._has_other_masks
+            why = "" if is_same else repeatability.why_model_is_random(state.model)
             seen = seen._replace(why_other_masks=self._any_reason("other masks", why))
         elif check.known is not None and not seen.repeats(check.known):
             why = repeatability.why_start_is_random(state.model)

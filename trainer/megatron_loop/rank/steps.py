@@ -349,7 +349,9 @@ class StepCoordinator:
             self._resume = None
         elif self._state.iteration and self._assignment.rank == 0:
             audit.warn_of_unsaved_state(self._state.iteration)
-        self._check.training_begins()
+        # Megatron ignores the random state in a checkpoint of another number of ranks.
+        is_shared = self._resume is not None and not self._resume.has_unlike_generators
+        self._check.training_begins(has_shared_generators=is_shared)
 
     def _audit(self) -> None:
         """Look for state beyond stock Megatron's, much of which exists only after a step."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -39,6 +39,8 @@ from everstep.trainer.megatron_loop.state.restore import Restore
 from everstep.trainer.megatron_loop.state.snapshot_layout import Index
 from everstep.trainer.megatron_loop.votes.votes import Votes
 
+_GENERATORS: Final = "the GPU's generators"
+
 
 @dataclass(frozen=True)
 class _Saved:
@@ -63,6 +65,8 @@ class Resume:
         self._loaded_into: object = None
         self._checksums: dict[str, int] = {}
         self._of_host_state: dict[str, int] = {}
+        self.has_unlike_generators = False
+        """Whether the snapshot's replicas, whose number has changed, had other random states."""
 
     def load_early(self, state: TrainingState) -> None:
         """Load the snapshot in place of a checkpoint, within the script's own wrappers.
@@ -176,10 +180,12 @@ class Resume:
         """Look for state that differs between the snapshot's replicas, whose number has changed."""
         assignment = self._assignment
         saved = self._restore.share_of_values()
-        held = ((position, take_parts(values, tensors)) for position, values, tensors in saved)
+        held = ((at, take_parts(it, tensors) | _generators_in(it)) for at, it, tensors in saved)
+        names = replica_states.differing(replica_states.share(self._votes, held))
+        self.has_unlike_generators = _GENERATORS in names
         # Only this snapshot has the latest steps of a job that grows back.
         grows_back = assignment.has_all_replicas and not assignment.megatron.folder
-        for name in replica_states.differing(replica_states.share(self._votes, held)):
+        for name in (it for it in names if it != _GENERATORS):
             problem = f"{name} differs between the replicas, whose number has changed"
             _, tensors = parts.get(name, (None, []))
             is_sharded = is_of_optimizer(name) and any(it.numel() > 1 for it in tensors)
@@ -202,6 +208,10 @@ class Resume:
     def _warn(self, text: str) -> None:
         if self._assignment.rank == 0:
             say(f"WARNING: {text}")
+
+
+def _generators_in(values: dict[str, Any]) -> Parts:
+    return {_GENERATORS: (None, [values["random"]["cuda"], *values["random"]["tracker"].values()])}
 
 
 def _differing(expected: dict[str, int], found: dict[str, int]) -> list[str]:

@@ -160,6 +160,48 @@ def counted_tokens():
         return train(forward, *args, **kwargs)
 
 
+def two_calls():
+    @wrap(training, "train")
+    def _(train, forward_step, *args, **kwargs):
+        def forward(iterator, model):
+            batch = next(iterator)
+            with torch.no_grad():
+                forward_step(iter([batch]), model)
+            return forward_step(iter([batch]), model)
+
+        return train(forward, *args, **kwargs)
+
+
+def gathered_tokens():
+    @wrap(training, "train")
+    def _(train, forward_step, *args, **kwargs):
+        def forward(*more):
+            every = torch.zeros(mpu.get_data_parallel_world_size()).cuda()
+            group = mpu.get_data_parallel_group()
+            torch.distributed.all_gather_into_tensor(every, torch.ones(1).cuda(), group=group)
+            return forward_step(*more)
+
+        return train(forward, *args, **kwargs)
+
+
+def varying_draws():
+    """Only a microbatch's samples decide how many random numbers it draws."""
+
+    @wrap(GPTModel, "forward")
+    def _(forward, model, tokens, *args, **kwargs):
+        for _ in range(int(tokens[0, 0])):
+            torch.rand(1, device="cuda")
+        return forward(model, tokens, *args, **kwargs)
+
+
+def seeds_by_replica():
+    @wrap(training, "setup_model_and_optimizer")
+    def _(set_up, *args, **kwargs):
+        built = set_up(*args, **kwargs)
+        torch.cuda.manual_seed(mpu.get_data_parallel_rank())
+        return built
+
+
 def late_mean_of_all_replicas():
     @wrap(training, "train")
     def _(train, forward_step, *args, **kwargs):

@@ -6,7 +6,12 @@ from functools import partial
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, collectives, padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import (
+    audit,
+    collectives,
+    dummies,
+    padding,
+)
 from everstep.trainer.megatron_loop.adapter.wrapping import wrap
 
 RIGHT = audit.Audit(
@@ -81,13 +86,13 @@ def test_a_dummy_microbatch_adds_nothing_to_a_pair_that_the_script_sums(with_pee
         torch.distributed.all_reduce(summed := torch.ones(2))
         return loss, {"summed": summed, "own": torch.ones(2)}
 
-    _, report = padding._padding_loss(loss_function, torch.ones(()))
+    _, report = dummies.loss_of_script(loss_function, torch.ones(()))
     assert (report["summed"].tolist(), report["own"].tolist()) == ([3, 3], [0, 0])
 
 
 def test_a_dummy_microbatch_has_no_tokens_but_its_loss_can_be_divided_by_them():
     def as_in_megatron_14(num_microbatches):
-        loss, tokens, _ = padding._padding_loss(
+        loss, tokens, _ = dummies.loss_of_script(
             lambda it: (it, torch.tensor(7), {}), torch.ones(())
         )
         return loss / tokens / num_microbatches, tokens

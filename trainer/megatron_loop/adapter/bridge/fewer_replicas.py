@@ -75,7 +75,7 @@ class FullJob:
         return SimpleNamespace(size=lambda: self._replicas().full, real=call())
 
     def count_flops(self, call: Call) -> Any:
-        """Count FLOPs from the tokens that the ranks computed, without dummy microbatches."""
+        """Count FLOPs from the tokens that the ranks computed, and add those of guests."""
         from megatron.core.num_microbatches_calculator import get_num_microbatches
 
         group = call.arguments["dp_group"].real
@@ -84,7 +84,9 @@ class FullJob:
         replicas = self._padding.last_trained or self._replicas()
         stats = call()
         count = get_num_microbatches()
-        real = replicas.total_count(count) / (replicas.padded_count(count) * replicas.remaining)
+        real = replicas.total_count(count) / max(
+            replicas.remaining, len(replicas.microbatch_range(count))
+        )
         return replace(stats, **{name: round(n * real) for name, n in vars(stats).items() if n})
 
     def split_batch(self, call: Call) -> Any:

@@ -37,6 +37,11 @@ def end_step(counted: int) -> str:
     return found
 
 
+def has_same_masks() -> bool:
+    """Return whether this rank's latest step drew the random numbers of the job's original size."""
+    return current is None or current.has_same_masks
+
+
 def note_dealt(micro_batch_size: int, step: int, microbatches: int) -> None:
     """Record how far a training sampler advances for `step`, which may be far ahead."""
     if current is not None:
@@ -74,6 +79,8 @@ class Audit:
     checks_count: bool = False
     """Whether this rank has the losses, and so knows that the script reports no count itself."""
     has_weighted: bool = False
+    has_same_masks: bool = False
+    """Whether each microbatch drew the random numbers that it has at the job's original size."""
     dependence: Dependence = field(default_factory=Dependence)
     obstacle: str = ""
     """Anything else that the step has done, and that a changed layout gets wrong."""

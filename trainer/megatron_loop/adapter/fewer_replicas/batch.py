@@ -143,6 +143,40 @@ class Replicas:
         needed = -(-len(self.microbatch_range(full_count)) // self.remaining)
         return self.interleaving(full_count).padded(max(1, needed))
 
+    def microbatches(self, full_count: int, first: int) -> list[int]:
+        """Return the numbers of this replica's microbatches in a step that begins at `first`.
+
+        The original replicas draw in turn, so microbatch `n` is that of replica `n % full`. Those
+        of one replica stay together, so that a rank needs the samplers of only a few.
+
+        A dummy microbatch is a copy of a real one from the same step, so it causes no numerical
+        overflow that the step would not have anyway.
+        """
+        numbers = range(first, first + self.total_count(full_count))
+        by_replica = sorted(numbers, key=lambda n: n % self.full)
+        shared = self.microbatch_range(full_count)
+        each, rest = divmod(len(shared), self.remaining)
+        start = shared.start + self.own * each + min(self.own, rest)
+        own = sorted(by_replica[start : start + self.own_count(full_count)])
+        return own + (own or by_replica)[-1:] * (self.padded_count(full_count) - len(own))
+
+    def turns(self, full_count: int) -> list[int]:
+        """Return the place that each of those microbatches has in its original replica's step."""
+        is_exact = self.plan.deferral.is_exact
+        first = 0 if is_exact else self.consumed // self.plan.micro_batch_size
+        return [(n - first) // self.full for n in self.microbatches(full_count, first)]
+
+    def all_turns(self, full_count: int) -> int:
+        """Return the number of microbatches that an original replica would run in this step."""
+        return -(-self.total_count(full_count) // self.full)
+
+    def passes_before(self, full_count: int, turn: int, chunk: int, chunks: int) -> list[int]:
+        """Return how often an original replica has run each of its `chunks` before this pass."""
+        group = self.interleaved or 1
+        first = turn - turn % group
+        end = min(first + group, self.all_turns(full_count))
+        return [end] * chunk + [turn] + [first] * (chunks - chunk - 1)
+
     def deal(
         self,
         full_counts: Iterable[int],
@@ -151,25 +185,14 @@ class Replicas:
     ) -> Iterator[int]:
         """Yield the numbers of this replica's microbatches from `step` on, which begins at `first`.
 
-        The original replicas draw in turn, so microbatch `n` is that of replica `n % full`. Those
-        of one replica stay together, so that a rank needs the samplers of only a few.
-
-        A dummy microbatch is a copy of a real one from the same step, so it causes no numerical
-        overflow that the step would not have anyway. `note` gets each training step and its
-        microbatches.
+        `note` gets each training step and its microbatches.
         """
         then = self
         for full_count in full_counts:
             total = then.total_count(full_count)
             if note and not self.is_evaluating:
                 note(then.step, total)
-            by_replica = sorted(range(first, first + total), key=lambda n: n % self.full)
-            shared = then.microbatch_range(full_count)
-            each, rest = divmod(len(shared), self.remaining)
-            start = shared.start + self.own * each + min(self.own, rest)
-            own = sorted(by_replica[start : start + then.own_count(full_count)])
-            yield from own
-            yield from (own or by_replica)[-1:] * (then.padded_count(full_count) - len(own))
+            yield from then.microbatches(full_count, first)
             first += total
             consumed = then.consumed + total * self.plan.micro_batch_size
             then = replace(then, step=then.step + 1, consumed=consumed)

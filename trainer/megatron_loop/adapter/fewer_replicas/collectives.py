@@ -10,8 +10,10 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any, Final
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -22,6 +24,7 @@ Listener = Callable[[str, object], None]
 """Gets the name of a collective, and the tensors that receive its result."""
 
 _METHODS: Final = re.compile("_?(all|barrier|broadcast|gather|recv|reduce|scatter).*")
+_FUNCTIONAL: Final = "a functional collective"
 
 across_replicas: dict[Any, bool] = {}
 """For the groups of this plan that have been judged, the answer of `joins_replicas`."""
@@ -29,13 +32,14 @@ across_replicas: dict[Any, bool] = {}
 
 class _Thread(threading.local):
     listener: Listener | None = None
+    launcher: Callable[..., Any] | None = None
 
 
 _thread = _Thread()
 
 
 def attach() -> None:
-    """Make `reported_to` work until the plan ends."""
+    """Make `reported_to` and `launched_by` work until the plan ends."""
     from torch.distributed import _functional_collectives as functional
 
     hooks.replace(sys.modules[__name__], "across_replicas", {})
@@ -48,7 +52,9 @@ def attach() -> None:
         result = finish(tensor)
         # The group is not known here, and Megatron uses these only inside its models.
         if not torch.compiler.is_compiling() and _thread.listener:
-            _thread.listener("a functional collective", [tensor, result])
+            _thread.listener(_FUNCTIONAL, [tensor, result])
+        if not torch.compiler.is_compiling() and _thread.launcher:
+            _thread.launcher(_FUNCTIONAL, lambda: None)
         return result
 
     hooks.replace(functional, "_maybe_wrap_tensor", finish_and_report)
@@ -65,10 +71,17 @@ def reported_to(listener: Listener) -> Iterator[None]:
         _thread.listener = outer
 
 
+def launched_by(launcher: Callable[..., Any]) -> AbstractContextManager[object]:
+    """Leave each such collective to `launcher`, which gets its name, its method and arguments."""
+    return patch.object(_thread, "launcher", launcher)
+
+
 def _reporting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     def report_and_call(group: Any, *args: Any, **kwargs: Any) -> Any:
         if _thread.listener and joins_replicas(group):
             _thread.listener(name.strip("_"), args[:1] or kwargs)
+        if _thread.launcher and joins_replicas(group):
+            return _thread.launcher(name.strip("_"), partial(method, group), *args, **kwargs)
         return method(group, *args, **kwargs)
 
     return report_and_call

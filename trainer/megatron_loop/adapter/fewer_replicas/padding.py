@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from typing import Any
 from unittest.mock import patch
 
@@ -20,14 +20,19 @@ import torch
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, collectives, groups
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import storages_of
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.dummies import (
+    LastMicrobatch,
+    loss_of_script,
+)
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.random_numbers import (
+    RandomNumbers,
+    Sizes,
+)
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.recomputation import recomputing
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _MARK = "everstep_is_padding"
 """The attribute that marks the outputs of a dummy microbatch for its backward pass."""
-_NEGLIGIBLE = 2.0**-40
-"""A weight that vanishes in any sum with a real microbatch, but causes no division by zero."""
 
 
 @dataclass
@@ -48,6 +53,21 @@ class _Step:
     """The number of forward passes that each model chunk has started."""
     batches: Counter[int] = field(default_factory=Counter)
     """The number of batches that were read from each iterator."""
+    chunks: int = 1
+    chunk: int = 0
+    """The number of the model chunk whose forward pass has begun last."""
+    random: RandomNumbers | None = None
+    """What moves the generators, until the last forward pass has ended."""
+    has_same_masks: bool = False
+    last: dict[int, LastMicrobatch] = field(default_factory=dict)
+    """What the dummy microbatches of each model chunk repeat."""
+    recording: LastMicrobatch | None = None
+    """The one of those whose forward pass is running."""
+
+    @cached_property
+    def turns(self) -> list[int]:
+        """The place of each of this rank's microbatches in its original replica."""
+        return self.replicas.turns(self.full_count)
 
     @property
     def ratio(self) -> float:
@@ -98,6 +118,8 @@ class Padding:
         self._has_graph = False
         """Whether a full-iteration graph reads the batches, and may replay the schedule unseen."""
         self._step: _Step | None = None
+        self._sizes: dict[bool, Sizes] = {True: {}, False: {}}
+        """The random numbers that the passes draw, in training and in evaluation."""
         self.last_trained: Replicas | None = None
         """The division of the latest training step."""
 
@@ -172,7 +194,10 @@ class Padding:
         # With --freeze-all-layers, no step has a backward pass.
         is_audited = trains or (chunks[0].training and self.last_trained is None)
         watching = self._audit if is_audited else None
-        self._step = step = _Step(replicas, full_count, [*chunks], watching)
+        self._step = step = _Step(replicas, full_count, [*chunks], watching, chunks=len(chunks))
+        # MIMO deals its microbatches otherwise, and a captured generator cannot be read.
+        if self._audit.has_sampler and not torch.cuda.is_current_stream_capturing():
+            step.random = RandomNumbers(self._sizes[is_audited])
         kwargs["forward_step_func"] = partial(_forward, step, kwargs["forward_step_func"])
         kwargs["num_microbatches"] = count = replicas.padded_count(full_count)
         group = replicas.interleaving(full_count).group_for(count)
@@ -185,6 +210,11 @@ class Padding:
                 results = schedule(**kwargs)
         finally:
             self._step = None
+        if why := max((it.obstacle for it in step.last.values()), default=""):
+            self._audit.obstacle = (
+                f"the script would see the dummy microbatches that pad a step, because {why}; "
+                "add spares, or set megatron.protection to trusted if they cannot enter its sums"
+            )
         if is_audited:
             self._record_passes(step, len(chunks), results)
         if kwargs.get("collect_non_loss_data"):
@@ -198,6 +228,7 @@ class Padding:
 
     def _record_passes(self, step: _Step, chunks: int, reports: list[Any]) -> None:
         found = self._audit
+        found.has_same_masks = step.has_same_masks
         found.ran = [*step.started.values(), *[0] * (chunks - len(step.started))]
         found.checks_count = any(
             isinstance(report, dict) and "_samples_seen" not in report for report in reports or ()
@@ -239,44 +270,30 @@ def _planned_samples(replicas: Replicas) -> int:
 def _forward(
     step: _Step, script: Callable[..., Any], iterator: Any, model: Any, *args: Any, **kwargs: Any
 ) -> tuple[Any, Any]:
-    """Run the script's forward step, with a zero loss for a dummy microbatch.
+    """Run the script's forward step, or a dummy microbatch.
 
     Every schedule gives each model chunk its microbatches in order, and dummy microbatches come
     last.
     """
-    step.is_padding = step.started[id(model)] >= step.replicas.own_count(step.full_count)
+    microbatch = step.started[id(model)]
     step.started[id(model)] += 1
+    step.chunk = [*step.started].index(id(model))
+    real = step.replicas.own_count(step.full_count)
+    step.is_padding = microbatch >= real
+    if step.random and microbatch < len(step.turns):
+        place = step.turns[microbatch], step.chunk, step.chunks
+        step.random.pass_begins(step.replicas.passes_before(step.full_count, *place))
     if step.audit:
         script = partial(step.audit.dependence.watch_forward, script)
+    if microbatch + 1 == real < len(step.turns):
+        step.recording = step.last[step.chunk] = LastMicrobatch(model)
+        return step.recording.record(script, iterator, model, *args, **kwargs)
+    if not step.is_padding:
+        return script(iterator, model, *args, **kwargs)  # type: ignore[no-any-return]
+    if (last := step.last.get(step.chunk)) and not last.obstacle:
+        return last.repeat(iterator)
     output, loss_function = script(iterator, model, *args, **kwargs)
-    return output, partial(_padding_loss, loss_function) if step.is_padding else loss_function
-
-
-def _padding_loss(loss_function: Callable[..., Any], output: Any, **kwargs: Any) -> Any:
-    """Return a zero loss. The backward pass must still run, because collectives wait for it."""
-    if kwargs.get("non_loss_data"):
-        return loss_function(output, **kwargs)
-    shared: list[torch.Tensor] = []
-    all_reduce = wrap(torch.distributed.all_reduce, partial(_add_nothing, shared))
-    with patch.object(torch.distributed, "all_reduce", all_reduce):
-        loss, *tokens, report = loss_function(output, **kwargs)
-    # Megatron sums pairs of a loss and its tokens. For single values, see `average_losses`.
-    sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
-    # A pair that the script has summed over the replicas holds their real microbatches.
-    sums = [name for name in sums if storages_of(report[name]).isdisjoint(storages_of(shared))]
-    # 0.14 would divide by zero tokens, so there is one until `end_forward`.
-    return loss * 0, *(it * 0 + 1 for it in tokens), report | {key: report[key] * 0 for key in sums}
-
-
-def _add_nothing(shared: list[torch.Tensor], call: Call) -> Any:
-    """Keep a dummy microbatch out of a pair that the script sums over the replicas for its log."""
-    given = call.arguments
-    add = torch.distributed.ReduceOp.SUM
-    pair = given["tensor"]
-    is_pair = pair.numel() == 2 and pair.dtype == torch.float32 and not pair.requires_grad
-    if is_pair and given.get("op", add) == add and collectives.joins_replicas(given.get("group")):
-        shared.append(pair.mul_(_NEGLIGIBLE))
-    return call()
+    return output, partial(loss_of_script, loss_function)
 
 
 def _evaluates_means_of_microbatches() -> bool:
@@ -297,7 +314,10 @@ def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
 
 
 def read_batch(step: _Step, call: Call) -> Any:
-    step.batches[id(call.arguments["self"])] += 1
+    iterator = id(call.arguments["self"])
+    # A dummy discards its batch even from an iterator that the script does not read.
+    if iterator in step.batches or not (step.is_padding and step.last):
+        step.batches[iterator] += 1
     return step.audit.dependence.watch_read(call) if step.audit else call()
 
 
@@ -306,6 +326,13 @@ def end_forward(step: _Step, call: Call) -> Any:
         step.audit.has_weighted = True
     call.arguments["num_microbatches"] = step.full_count  # Megatron divides each loss by it.
     output, tokens = call()
+    step.recording = None
+    if step.random:
+        step.random.pass_ends(step.chunk)
+        if step.started.total() == step.chunks * len(step.turns):
+            passes = [step.replicas.all_turns(step.full_count)] * step.chunks
+            step.has_same_masks = step.random.step_ends(passes)
+            step.random = None
     if step.is_padding:
         setattr(_first_tensor(output), _MARK, True)
         tokens = tokens * 0
@@ -383,4 +410,4 @@ def average_losses(step: _Step, call: Call) -> Any:
     """
     weight = 0 if step.is_padding else step.padded_ratio
     call.arguments["losses"] = [loss.detach().float() * weight for loss in call.arguments["losses"]]
-    return call()
+    return step.recording.average(call) if step.recording else call()

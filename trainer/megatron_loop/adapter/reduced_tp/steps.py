@@ -93,7 +93,7 @@ class StepsWithGuests:
     ) -> Reports:
         full_count = kwargs["num_microbatches"]
         started = count(1)
-        last = self._replicas().padded_count(full_count) * len(kwargs["model"])
+        last = max(1, self._replicas().own_count(full_count)) * len(kwargs["model"])
         finalize = config.finalize_model_grads_func
 
         def forward_step(*args: Any, **more: Any) -> Any:

@@ -203,7 +203,7 @@ class Tape:
                 output = chunk(*entry.args, **entry.kwargs)
             if entry.gradients is None:
                 return output, None
-            sizes.add(outputs := _outputs_in(output))
+            sizes.add(outputs := outputs_in(output))
             if with_losses and entry.loss:
                 return output, entry.loss[0]
             return output, lambda _: (_loss_with(entry.gradients, outputs), *entry.tokens, {})
@@ -211,7 +211,7 @@ class Tape:
         return forward_step
 
     def _enter(self, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if not self._obstacle and _is_in_other_context():
+        if not self._obstacle and is_in_other_context():
             self.give_up(Obstacle.IN_CONTEXT)
         if self._obstacle:
             self._calls.append(None)
@@ -230,7 +230,7 @@ class Tape:
         self._spend(inputs.size if inputs.size < LARGE else self._new_bytes(inputs.tensors))
 
     def _leave(self, _: nn.Module, __: object, output: object) -> None:
-        outputs = _outputs_in(output)
+        outputs = outputs_in(output)
         self._returned = output, outputs, _versions(outputs)
 
     def _shared(self, value: Any) -> Any:
@@ -273,7 +273,7 @@ class Tape:
                 output.register_hook(partial(_keep_gradient, entry.gradients, number))
         ends = {it.grad_fn for it in outputs}
         loss, *entry.tokens, _ = result = function(*args, **kwargs)
-        if not outputs or _bypasses(loss, ends):
+        if not outputs or bypasses(loss, ends):
             self.give_up(Obstacle.BYPASSED)
         elif not (kept := _Kept(function)).has_graph and kept.size < LARGE:
             # Only a wrong output needs the function, so a large one must not fill the tape.
@@ -282,7 +282,7 @@ class Tape:
         return result
 
 
-def _is_in_other_context() -> bool:
+def is_in_other_context() -> bool:
     """Return whether a context that a replay lacks changes what the model computes or keeps."""
     engine = getattr(sys.modules.get(ENGINE), "FP8GlobalStateManager", None)
     if engine and (engine.is_fp8_enabled() or engine.is_fp8_calibration()):
@@ -315,7 +315,7 @@ def _loss_with(gradients: dict[int, Tensor], outputs: list[Tensor]) -> Tensor:
     return loss
 
 
-def _bypasses(loss: Any, ends: set[Any]) -> bool:
+def bypasses(loss: Any, ends: set[Any]) -> bool:
     """Return whether a gradient flows from `loss` to any weight without passing one of `ends`."""
     seen = {None, *ends}
     pending: list[Any] = [getattr(loss, "grad_fn", None)]
@@ -358,7 +358,8 @@ def _cells_of(function: FunctionType) -> Iterator[Any]:
             yield cell.cell_contents
 
 
-def _outputs_in(output: object) -> list[Tensor]:
+def outputs_in(output: object) -> list[Tensor]:
+    """Return the floating-point tensors in an `output` of any structure."""
     return [it for it in _leaves_of(output) if isinstance(it, Tensor) and it.is_floating_point()]
 
 
