@@ -7,6 +7,7 @@ import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL
+from tests.megatron.support.disturbances import complete_each_snapshot
 from tests.megatron.support.jobs import EVERY_STEP, check_same_bits, kill, run_job
 from tests.megatron.support.kernels import NO_CHECKS
 
@@ -50,7 +51,8 @@ def holds_model(folder, rank):
 
 def run_rounding(stock, folder, *flags, settings=()):
     (script := folder / "rounding.py").write_text(ROUNDING.format(focal=str(FOCAL)))
-    options = {"faults": [kill(4, "backward", 1, heal_at_step=0)], "patches": [note_kinds]}
+    patches = [note_kinds, complete_each_snapshot]
+    options = {"faults": [kill(4, "backward", 1, heal_at_step=0)], "patches": patches}
     job = run_job(
         folder, *FLAGS, *flags, script=script, settings=[EVERY_STEP, *settings], **options
     )

@@ -35,6 +35,17 @@ def lose_memory_with_workers(*nodes):
     AgentMachine.handle, Agent._snapshots_for = handling, forgetting
 
 
+def complete_each_snapshot():
+    """No step begins while a snapshot is on its way, however busy the machine is."""
+    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+
+    def beginning(steps, number, begin=StepCoordinator.step_begins):
+        begin(steps, number)
+        steps._snapshots.wait()
+
+    StepCoordinator.step_begins = beginning
+
+
 def wait_for_growth(step):
     """A job that lacks replicas waits before `step` until it is asked to pause for more."""
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator

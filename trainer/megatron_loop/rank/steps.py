@@ -344,13 +344,13 @@ class StepCoordinator:
         if self._has_begun or self._snapshots is None:
             return
         self._has_begun = True
+        # Megatron ignores the random state in a checkpoint of another number of ranks.
+        is_shared = self._resume is not None and not self._resume.has_unlike_generators
         if self._resume is not None:
             self._resume.finish()
             self._resume = None
         elif self._state.iteration and self._assignment.rank == 0:
             audit.warn_of_unsaved_state(self._state.iteration)
-        # Megatron ignores the random state in a checkpoint of another number of ranks.
-        is_shared = self._resume is not None and not self._resume.has_unlike_generators
         self._check.training_begins(has_shared_generators=is_shared)
 
     def _audit(self) -> None:
