@@ -96,7 +96,7 @@ def _is_of_further_iterations(it):
 
 def fewer_gpus(it):
     """**A job [continues without a lost GPU](reduced-tp.md#fewer-replicas)**, on the same samples.
-    Rounding and dropout may then differ, its checkpoints have fewer files, and fewer ranks end
+    Rounding may then differ, its checkpoints have fewer files, and fewer ranks end
     it."""
     if it.kind == "handler":
         is_of_lost_rank = it.name.endswith(f" on rank {it.scenario.ranks - 1}")

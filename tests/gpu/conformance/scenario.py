@@ -50,7 +50,7 @@ class Start:
 class Scenario:
     history: tuple = (Start(),)
     habits: str = ""
-    """Functions of user/habits.py, fragile.py or ordinary.py, the outermost first."""
+    """Functions of user/habits.py or of the modules that it names, the outermost first."""
     flags: str = ""
     nodes: int = 1
     ranks: int = 1

@@ -57,6 +57,27 @@ ORDINARY = {
         habits="has_caches_for_each_rank evaluates_on_rank_0_alone", ranks=2, settings=None
     ),
 }
+SPIKE = {
+    "flags": "--train-iters 34 --save-interval 17",
+    "settings": ("spike.window=16",),
+    "spike": 28,
+}
+SURGERY = {
+    "clamped": scenario(habits="clamps_its_weights"),
+    "clamped in shards": scenario(
+        habits="clamps_its_weights", flags="--bf16 --use-distributed-optimizer", ranks=2
+    ),
+    "one weight pruned": scenario(habits="prunes_its_smallest_weight", flags="--bf16"),
+    "one sign changed": scenario(habits="negates_one_weight"),
+    "masters shrunk": scenario(habits="shrinks_its_masters", flags="--bf16", ranks=2),
+    "moments reset": scenario(habits="resets_its_moments"),
+    "swapped for evaluations": scenario(
+        habits="evaluates_halved_weights", flags="--eval-interval 2"
+    ),
+    "seeded": scenario(habits="seeds_each_microbatch has_heavy_tailed_data", **SPIKE),
+    "a temporary hook": scenario(habits="scales_one_call_of_the_model", **SPIKE),
+    "noise in a spike": scenario(habits="draws_noise_in_a_layer has_heavy_tailed_data", **SPIKE),
+}
 
 
 def traits_of(seed):
@@ -132,6 +153,14 @@ def test_a_healthy_job_loses_nothing(traits, seed, request, tmp_path):
 @pytest.mark.parametrize("name", ORDINARY)
 def test_ordinary_habits_work_as_under_torchrun(name, tmp_path):
     check_healthy(ORDINARY[name], tmp_path)
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("name", SURGERY)
+def test_a_scripts_own_edits_are_taken_for_no_fault(name, tmp_path):
+    check_healthy(SURGERY[name], tmp_path)
+    if SURGERY[name].spike:
+        check_spike(SURGERY[name], tmp_path)
 
 
 @pytest.mark.chaos

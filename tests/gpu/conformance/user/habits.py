@@ -36,7 +36,7 @@ def run(train):
 
 def _of_healthy_jobs(name):
     # Bridge's script must import only the first, since the others import Megatron-LM's loop.
-    modules = map(import_module, ("stages", "fragile", "ordinary", "saving"))
+    modules = map(import_module, ("stages", "fragile", "ordinary", "saving", "surgery"))
     return next(getattr(it, name) for it in modules if hasattr(it, name))
 
 
