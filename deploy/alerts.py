@@ -645,9 +645,9 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         the status names it. After a second proof, the job removes it by itself. Have it replaced
         even if it passes `everstep health check`, as many such GPUs do.
 
-        The status then also lists the doubtful iterations and the checkpoint before them. Any gross
-        error in them would have shown as a spike, so most jobs can train on. To discard them, run
-        `everstep rollback`.
+        The job then returns to a state from before the first proof, and the status says whether it
+        had one. Errors may have begun earlier, so go back further with `everstep rollback` if the
+        loss looks wrong.
 
         If the status says that the check is banned, it has raised false alarms and no GPU is to
         blame. Run `everstep gpu-check`.

@@ -153,7 +153,7 @@ class HookedJob(Job):
         self._suspects = Suspects(self, policy)
         self._results = WrongResults(self, policy, states, end, self._rollbacks, self._suspects)
         self._problems = Problems(self, policy, states, checks, self._results)
-        self._proofs = Proofs(self, policy, states, self._rollbacks)
+        self._proofs = Proofs(self, policy, self._rollbacks)
         self._hung = HungRanks(self, self.errors)
         self._hung_storage = HungStorage(self, policy)
 
@@ -446,7 +446,8 @@ class HookedJob(Job):
         if ends := self._end.if_script_ended():
             return result + ends
 
-        result += self._proofs.prepare_plan(now)
+        # A replay's proofs stop the ranks at once, so no tick may have come since.
+        result += self._proofs.check(now)
         self._checks.faulty = self._proofs.faulty()
         effects, state = self._state_choice.choose(
             now,
@@ -548,6 +549,7 @@ class HookedJob(Job):
     def running_checks(self) -> Sequence[Check]:
         """Return the checks of requests, of the guests' speed, of idle GPUs and of warnings."""
         checks = (
+            self._rollbacks.stop_for_faulty,
             self._calibration.calibrate,
             self._pauses.reconsider,
             self._warm_ups.order,

@@ -6,11 +6,13 @@ from dataclasses import dataclass
 
 from everstep.elastic.protocol.anomalies import Diagnosis
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
     CheckOffEntry,
     GpuProvenEntry,
     ProofEntry,
+    RollbackEntry,
 )
 
 
@@ -23,6 +25,8 @@ class ProofHistory:
     proven_gpus: int = 0
     last_proof: ProofEntry | None = None
     last_proven: GpuProvenEntry | None = None
+    returned_to: int | None = None
+    """The earliest iteration before that GPU's first proof to which the job has gone back."""
 
     def add(self, entry: JournalEntry) -> None:
         """Account for a journal entry."""
@@ -35,9 +39,18 @@ class ProofHistory:
             case GpuProvenEntry():
                 self.proven_gpus += 1
                 self.last_proven = entry
+                self.returned_to = None
+            case PlanEntry():
+                self._resume(entry.generation, entry.resume_step)
+            case RollbackEntry():
+                self._resume(entry.generation + 1, entry.resume_step)
             case CheckOffEntry(kind=kind):
                 # The proofs of a check that is off are withdrawn.
                 if self.last_proof and self.last_proof.kind == kind:
                     self.last_proof = None
                 if (last := self.last_proven) and last.kind == kind and last.gpu in entry.gpus:
-                    self.last_proven = None
+                    self.last_proven = self.returned_to = None
+
+    def _resume(self, generation: int, step: int) -> None:
+        if self.last_proven and self.last_proven.is_undone_by(generation, step):
+            self.returned_to = step if self.returned_to is None else min(self.returned_to, step)

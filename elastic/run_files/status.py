@@ -159,6 +159,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     last_proof: ProofEntry | None = None
     last_proven_gpu: GpuProvenEntry | None = None
     """The latest GPU that was proven faulty, with the steps that it may have spoiled."""
+    returned_to: int | None = None
+    """The iteration before those steps to which the job has gone back, or null if it has not."""
     lost_gpus: tuple[LostGpu, ...] = ()
     update_problem: str | None = None
     """Why the latest update was refused or reverted, if it was."""
@@ -303,6 +305,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         spike_since=stats.spikes.since,
         last_proof=stats.proofs.last_proof,
         last_proven_gpu=stats.proofs.last_proven,
+        returned_to=stats.proofs.returned_to,
         last_rollback=stats.spikes.latest_rollback,
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
         incidents=latest_incidents(stats.history.incidents, SHOWN_FAILURES),

@@ -90,6 +90,7 @@ from everstep.elastic.protocol.journal.requests import (
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
     CheckOffEntry,
+    ErrorsKeptEntry,
     GpuProvenEntry,
     NonFiniteEntry,
     ProofEntry,
@@ -352,6 +353,11 @@ def _of_anomalies(entry: JournalEntry) -> str | None:
             fate = "stays until another can replace it" if entry.stays else "is removed"
             doubt = f"It may have spoiled {doubtful_steps_of(entry)}"
             return f"WARNING: GPU {entry.device} is faulty, and {fate}. {doubt}"
+        case ErrorsKeptEntry():
+            return (
+                f"WARNING: GPU {entry.device} was first proven wrong in {step_name(entry.step)}. "
+                "The job has no earlier state to return to, and keeps its weights"
+            )
         case AnomalyEntry(diagnosis=Diagnosis.TRANSIENT, action=Remedy.REDO):
             return f"WARNING: Transient error: {spike_of(entry)}"
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES:

@@ -42,6 +42,22 @@ def doubtful_steps_of(entry: GpuProvenEntry) -> str:
     return f"{steps}, after the checkpoint of {step_name(entry.checkpoint)}"
 
 
+def _doubt_of(proven: GpuProvenEntry, returned_to: int | None) -> str:
+    """Say what is left of a faulty GPU's errors, and how to go back further."""
+    if returned_to == 0:
+        return "none of its errors are left, since the job has returned to the start"
+    earlier = "Errors may have begun earlier"
+    if returned_to is None:
+        return (
+            f"{doubtful_steps_of(proven)}. These are still in the weights. {earlier}, and "
+            "`everstep rollback RUN_DIR` lists the iterations to go back to."
+        )
+    return (
+        f"the job has returned to iteration {returned_to}, before its first proof. {earlier}. "
+        f"To go back further, run `everstep rollback RUN_DIR --to {returned_to - 1}`."
+    )
+
+
 def spike_rows(status: JobStatus) -> Iterator[tuple[str, str]]:
     """Yield the rows of `everstep status` about spikes, proofs, rollbacks and skipped batches."""
     if status.spike_since is not None:
@@ -49,7 +65,7 @@ def spike_rows(status: JobStatus) -> Iterator[tuple[str, str]]:
     if proof := status.last_proof:
         yield "wrong result", f"on {proof.device} {proof.finding}"
     if proven := status.last_proven_gpu:
-        yield "doubtful", f"because of {proven.device}: {doubtful_steps_of(proven)}"
+        yield "doubtful", f"because of {proven.device}: {_doubt_of(proven, status.returned_to)}"
     if status.last_rollback is not None:
         yield "last rollback", rollback_of(status.last_rollback)
     if status.skipped_batches:

@@ -62,6 +62,8 @@ class Shortage:
         reason = job.failures.with_first_failure(
             f"{reason}, and no GPUs arrived within {duration(seconds)}"
         )
-        is_saved = self._states.is_saved(state)
+        # After a rollback to the start, another allocation needs nothing from this one.
+        starts_over = self._states.rollback is not None and not state.holders
+        is_saved = self._states.is_saved(state) or starts_over
         self._end.begin("interrupted" if is_saved else "halted", reason)
         return result + self._end.finish(state, self._states.writes.problem if not is_saved else "")

@@ -63,6 +63,9 @@ class StateChoice:
             return result + waits, None
         decided = self._rollbacks.decide()
         if decided is not None:
+            if self._rollbacks.is_under_way:
+                # With other weights, a rerun's result would say nothing about its suspects.
+                self._results.give_up_rerun()
             effects, chosen = self.choose(now, is_trial=is_trial, has_failed_load=has_failed_load)
             return result + decided + effects, chosen
 

@@ -10,6 +10,7 @@ Wrong products remove a GPU even if the job needs it, provided that other GPUs p
 On weaker evidence, such a job trains on with a warning until another GPU can replace it. So does a
 later allocation that gets the GPU again, since it might otherwise never start.
 
+The job then goes back to before the first proof of a GPU that it has removed (`rollbacks`).
 The journal has all that the next leader or allocation needs, under the GPUs' physical names.
 
 Each other GPU with a proof raises the bar by two proofs, though a rare bug in a kernel may still
@@ -30,7 +31,6 @@ from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.results.rollbacks import Rollbacks
-from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -84,15 +84,11 @@ def many(gpus: int, stages: int) -> int:
 class Proofs:
     """The proofs against the GPUs of `job`, and what follows from them."""
 
-    def __init__(
-        self, job: Job, policy: FailurePolicy, states: States, rollbacks: Rollbacks
-    ) -> None:
+    def __init__(self, job: Job, policy: FailurePolicy, rollbacks: Rollbacks) -> None:
         self._job = job
         self._policy = policy
-        self._states = states
         self._rollbacks = rollbacks
-        self._settings = job.anomalies.settings
-        self._seconds = self._settings.transient_window_seconds
+        self._seconds = job.anomalies.settings.transient_window_seconds
         self._seen: set[EntryId | None] = set()
         self._proofs: list[ProofEntry] = []
         """The proofs that still count, oldest first."""
@@ -104,7 +100,6 @@ class Proofs:
         self._fenced: set[Member] = set()
         self._needed: dict[DeviceId, object] = {}
         """The GPUs that the job could not spare, with its workers at the time."""
-        self._rolled_back = 0
         self._told: Scrutiny | None = Scrutiny()
         self._banned_for: object = None
 
@@ -119,6 +114,9 @@ class Proofs:
         self._proofs = journaled.of(ProofEntry)
         self._seen = {entry.identity for entry in self._proofs}
         self._proven = {entry.gpu: entry for entry in journaled.of(GpuProvenEntry)}
+        # Retention spares the checkpoint before a proof only for as long as that counts.
+        recent = (it for it in journaled.of(GpuProvenEntry) if it.found_at > now - self._seconds)
+        self._rollbacks.recall_faulty(recent, journaled)
         for off in journaled.of(CheckOffEntry):
             self._switch_off(off)
         for failure in journaled.of(FailureEntry):
@@ -273,6 +271,7 @@ class Proofs:
         self._off[off.kind] = off
         self._proofs = list(filter(stands, self._proofs))
         self._proven = {gpu: it for gpu, it in self._proven.items() if stands(it)}
+        self._rollbacks.faulty = list(filter(stands, self._rollbacks.faulty))
 
     # A GPU that is wrong.
 
@@ -323,15 +322,13 @@ class Proofs:
         present = self._devices([gpu]).get(gpu)
         device = present or DeviceId.parse(last.device)
         worker = job.members.workers().get(device) if present else None
-        trains = worker in job.placed
-        is_needed = trains and self._needs(device, now)
+        is_needed = worker in job.placed and self._needs(device, now)
         is_fatal = is_needed and kind == ProofKind.PRODUCT and len(job.placed) > 1
         is_sure = gpu in self._with_enough(kind, NEEDED_PROOFS) or self._was_alone_in_replay(gpu)
         if is_fatal and not is_sure:
             return []
         stays = is_needed and not is_fatal
-        first = min(it.step for it in proofs)
-        wants_rollback = self._settings.on_correct_result == "rollback"
+        first = min(it.step for it in self._proofs if it.gpu == gpu)
         entry = self._proven[gpu] = GpuProvenEntry(
             generation=self._generation,
             device=str(device),
@@ -341,10 +338,12 @@ class Proofs:
             last_step=max(last.step, job.step_in_flight()),
             checkpoint=next((it.step for it in job.saves.usable if it.step < first), None),
             stays=stays,
-            rolls_back=wants_rollback and trains and not stays,
+            rolls_back=not stays,
             found_at=now,
             reason=f"{counted(len(proofs), 'proof')} of wrong results; {last.finding}",
         )
+        if entry.rolls_back:
+            self._rollbacks.faulty.append(entry)
         if worker is None:
             # An anomaly would blame whatever GPU has its number now.
             return [entry]
@@ -400,24 +399,6 @@ class Proofs:
             )
 
     # The next plan.
-
-    def prepare_plan(self, now: float) -> list[Effect]:
-        """Keep proven GPUs out of it, and under the policy `rollback` their doubtful steps too."""
-        # A replay's proofs stop the ranks at once, so no tick may have come since.
-        return self.check(now) + self._roll_back()
-
-    def _roll_back(self) -> list[Effect]:
-        generation = self._generation
-        due = [it for it in self._proven.values() if it.rolls_back and it.generation == generation]
-        if not due or self._rolled_back == generation:
-            return []
-        self._rolled_back = generation
-        entry = min(due, key=lambda it: it.step)
-        last = max(entry.last_step, self._states.committed)
-        # A few wrong products never justify starting the run over.
-        if not (self._states.before(entry.step) and self._job.anomalies.may_roll_back(last)):
-            return []
-        return self._rollbacks.abandon(entry.step, last, f"{entry.device} has computed wrongly")
 
     def faulty(self) -> frozenset[DeviceId]:
         """Return the GPUs that are proven faulty, or on trial."""

@@ -8,10 +8,15 @@ loads an older one and still skips the same batches.
 If no state from before a spike is left, only the latest step is skipped, and a long stretch of bad
 data takes several rollbacks. If --check-weight-hash-across-dp-replicas-interval finds different
 weights, the job goes back to the last passed check or earlier, and skips no data.
+
+Nor does the rollback to before a faulty GPU's first proof, which comes before any other. It needs
+no limit, since a GPU is convicted only once. If no state is that old, the job keeps its weights.
 """
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -23,8 +28,14 @@ from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.restore_points import RestorePoint
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
-from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
+from everstep.elastic.protocol.journal.training import (
+    ErrorsKeptEntry,
+    GpuProvenEntry,
+    RollbackEntry,
+    StepsCorruptEntry,
+)
 from everstep.elastic.protocol.messages import Anomaly, RollbackRequested
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.formatting import counted
@@ -57,6 +68,10 @@ class Rollbacks:
         self._requests: dict[str, RollbackRequested] = {}
         self._answered: set[str] = set()
         self._wanted: _Wanted | None = None
+        self._ruled_out: tuple[int, str] | None = None
+        """The first step that the next plan may not load whatever is decided, and the reason."""
+        self.faulty: list[GpuProvenEntry] = []
+        """The GPUs whose wrong results the job has yet to take out of its weights."""
         self._abandoned = 0 if job.plans else job.shape.megatron.abandoned
         """The last iteration that was abandoned since the latest plan."""
 
@@ -70,7 +85,7 @@ class Rollbacks:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the next plan skips a batch or rolls back, for the data's sake or on request."""
+        """Whether the next plan skips a batch or rolls back, other than for corrupt weights."""
         return self._wanted is not None or self._is_decided
 
     def recall(self, journaled: Journaled) -> list[Effect]:
@@ -94,6 +109,19 @@ class Rollbacks:
                 self._job.anomalies.may_roll_back(corrupt.last_step)
         return result
 
+    def recall_faulty(self, proven: Iterable[GpuProvenEntry], journaled: Journaled) -> None:
+        """Take over those of the `proven` GPUs whose rollback an earlier leader has left open."""
+        kept = {it.identity for it in journaled.of(ErrorsKeptEntry)}
+        self.faulty = [it for it in proven if it.rolls_back and _kept(it).identity not in kept]
+        plans: list[Plan | PlanEntry] = [*journaled.of(PlanEntry), *self._job.plans.values()]
+        for plan in plans:
+            self._forget_undone(plan)
+
+    def _forget_undone(self, plan: Plan | PlanEntry) -> None:
+        self.faulty = [
+            it for it in self.faulty if not it.is_undone_by(plan.generation, plan.resume_step)
+        ]
+
     # What is wanted.
 
     def record_bad_data(self, anomaly: Anomaly, cause: str) -> None:
@@ -112,9 +140,10 @@ class Rollbacks:
 
     def rule_out(self, step: int, cause: str) -> None:
         """Keep the next plan from loading `step` or a later one. A request waits for its turn."""
-        earlier = self._states.rollback if self._wanted is None else None
         self._wanted = None
-        self._states.rollback = min(earlier or (step, cause), (step, cause))
+        self._states.rollback = self._ruled_out = min(
+            self._ruled_out or (step, cause), (step, cause)
+        )
 
     def abandon(self, first: int, last: int, cause: str) -> list[Effect]:
         """Rule out these steps for good, even if Megatron's tracker names one of them."""
@@ -159,12 +188,29 @@ class Rollbacks:
         needs_newest = newest is not None and newest.step < before <= self._states.committed
         return job.stop_ranks(_cause_of(request), now, urgent=needs_newest)
 
+    def stop_for_faulty(self, now: float) -> list[Effect]:
+        """Stop the running ranks for a GPU whose removal does not, as after a requeue."""
+        job = self._job
+        for proven in self.faulty:
+            names = job.members.physical_names()
+            trains = any(names.get(member.device) == proven.gpu for member in job.placed)
+            if job.ending or (trains and proven.generation == self._generation):
+                continue
+            if self._states.takes_snapshots or job.saves.is_on:
+                return job.stop_ranks(_blame(proven), now, urgent=False)
+            return self._keep_errors(proven)
+        return []
+
     def take_request(self) -> None:
         """Let the next plan serve a waiting request, now that the ranks have stopped."""
         if (request := self._next_request) is not None:
-            states = self._states
-            step = max([states.committed, *(state.step for state in states.loadable())]) + 1
+            step = self._newest() + 1
             self._want(_Wanted(request, _cause_of(request), step, self._first_changed(request)))
+
+    def _newest(self) -> int:
+        """Return the last step that is committed, or that any known state has."""
+        states = self._states
+        return max([states.committed, *(state.step for state in states.before(sys.maxsize))])
 
     def _first_changed(self, request: RollbackRequested) -> int:
         """Return the first step that a request abandons, or that only this request skips."""
@@ -178,19 +224,34 @@ class Rollbacks:
 
     # The decision.
 
+    def _next_faulty(self) -> GpuProvenEntry | None:
+        """Return the GPU with the earliest wrong result that the next plan might load."""
+        if not self.faulty or not self._job.plans:
+            # The first plan loads what the launcher has chosen. `stop_for_faulty` follows.
+            return None
+        end = min(self._newest() + 1, self._ruled_out[0] if self._ruled_out else sys.maxsize)
+        loaded = (it for it in self.faulty if it.step < end)
+        return min(loaded, key=lambda it: it.step, default=None)
+
     def aim(self) -> None:
-        """Go back by as much of the margin as the known states allow."""
-        if (wanted := self._wanted) is not None:
+        """Say how far to go back, with as much of a margin as the known states allow."""
+        self._states.rollback = self._ruled_out
+        if (proven := self._next_faulty()) is not None:
+            self._states.rollback = proven.step, _blame(proven)
+        elif (wanted := self._wanted) is not None:
             steps = (state.step + 1 for state in self._states.before(wanted.before))
             before = max(wanted.before - wanted.margin, min(steps, default=wanted.before))
             self._states.rollback = before, wanted.cause
 
     def decide(self) -> list[Effect] | None:
         """Decide on the wanted rollback once all states are known. Returns None without one."""
+        if (proven := self._next_faulty()) is not None:
+            return self._leave_errors(proven)
         if (wanted := self._wanted) is None:
             return None
-        state = self._target(wanted)
-        self._wanted = self._states.rollback = None
+        state = self._target(wanted.before, is_request=isinstance(wanted.origin, RollbackRequested))
+        self._wanted = None
+        self._states.rollback = self._ruled_out
         step = wanted.step
         skip = RollbackEntry(
             generation=self._generation,
@@ -210,13 +271,31 @@ class Rollbacks:
             return self._record(replace(skip, reason=f"{wanted.cause}; {why}"))
         return self._record(replace(skip, data=(state.step + 1, step), resume_step=state.step + 1))
 
-    def _target(self, wanted: _Wanted) -> RestorePoint | None:
+    def _leave_errors(self, proven: GpuProvenEntry) -> list[Effect]:
+        state = self._target(proven.step, is_request=False)
+        if state is None:
+            return self._keep_errors(proven)
+        entry = RollbackEntry(
+            generation=self._generation,
+            step=max(self._newest() + 1, self._job.step_in_flight()),
+            data=None,
+            resume_step=state.step + 1,
+            reason=_blame(proven),
+        )
+        return self._record(entry)
+
+    def _keep_errors(self, proven: GpuProvenEntry) -> list[Effect]:
+        self.faulty.remove(proven)
+        self.aim()
+        return [_kept(proven)]
+
+    def _target(self, before: int, *, is_request: bool) -> RestorePoint | None:
         """Return the state to roll back to, which is the job's initial one only as an exception."""
         state = self._states.to_load()
-        if isinstance(state, NoPlan) or state.step >= wanted.before:
+        if isinstance(state, NoPlan) or state.step >= before:
             return None
-        is_exact = state.step + 1 == wanted.before
-        is_young = isinstance(wanted.origin, Anomaly) and not self._job.saves.has_saved
+        is_exact = state.step + 1 == before
+        is_young = not (is_request or self._job.saves.has_saved)
         return state if state.holders or state.is_on_disk or is_exact or is_young else None
 
     def _serve(
@@ -291,13 +370,25 @@ class Rollbacks:
         self._recent = [it for it in self._recent if it.step >= plan.resume_step - steps]
         abandoned = self._abandoned
         self._abandoned = 0
+        self._ruled_out = None
+        self._forget_undone(plan)
         megatron_part = replace(plan.megatron, rollbacks=tuple(self._recent), abandoned=abandoned)
         return replace(plan, megatron=megatron_part)
 
 
 def _counts(entry: RollbackEntry) -> bool:
     """Return whether a decision counts toward rerun.max_rollbacks."""
-    return not (entry.only_skips or entry.request)
+    return entry.data is not None and not (entry.only_skips or entry.request)
+
+
+def _blame(proven: GpuProvenEntry) -> str:
+    return f"{proven.device} has computed wrongly in iteration {proven.step + 1}"
+
+
+def _kept(proven: GpuProvenEntry) -> ErrorsKeptEntry:
+    return ErrorsKeptEntry(
+        generation=proven.generation, device=proven.device, gpu=proven.gpu, step=proven.step
+    )
 
 
 def _cause_of(request: RollbackRequested) -> str:

@@ -85,7 +85,7 @@ class WrongResults:
             case Remedy.ROLLBACK if is_corrupt:
                 return self._leave_corrupt_weights(anomaly, cause)
             case Remedy.SKIP | Remedy.ROLLBACK:
-                self._give_up_rerun()
+                self.give_up_rerun()
                 self._rollbacks.record_bad_data(anomaly, cause)
             case Remedy.HALT:
                 self._halt(anomaly, cause)
@@ -197,7 +197,8 @@ class WrongResults:
         groups = [it for it in groups_of(plan, self._job.shape) if not rejecting.isdisjoint(it)]
         return seen._replace(sources=tuple(groups[0]) if len(groups) == 1 else ())
 
-    def _give_up_rerun(self) -> None:
+    def give_up_rerun(self) -> None:
+        """Keep the next plan from rerunning a step."""
         self._job.pending_reruns.order(None)
         self._is_rerunning = False
 
@@ -215,7 +216,7 @@ class WrongResults:
         if settings.has_policy or not job.limits.max_restarts:
             self._end.begin(self.outcome, cause)
             return
-        self._give_up_rerun()
+        self.give_up_rerun()
         self._policy.evidence.add(Error(ErrorKind.RESULT, cause, anomaly.at, step=anomaly.step))
 
     def record_blame(self, anomaly: Anomaly) -> list[Effect]:

@@ -119,11 +119,31 @@ class GpuProvenEntry(JournalEntry, frozen=True, kw_only=True, tag="gpu_proven"):
     """Whether the job uses the GPU until another can replace it. It does so if it needs the GPU,
     and either has no other or has no proofs of the kind `product`."""
     rolls_back: bool
-    """Whether the job goes back before the doubtful steps, if it has a state from then."""
+    """Whether the job goes back before the doubtful steps, as it does unless the GPU stays. If it
+    has no state from then, `errors_kept` follows."""
     found_at: float
     """The time of the decision."""
     reason: str
     """The number of proofs, and the last one."""
+
+    def is_undone_by(self, generation: int, resume_step: int) -> bool:
+        """Return whether the plan `generation` continues without the doubtful steps."""
+        return not self.stays and generation > self.generation and resume_step <= self.step
+
+
+class ErrorsKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="errors_kept"):
+    """The job has no state from before a faulty GPU's first proof, and keeps its weights."""
+
+    identified_by = ("generation", "gpu")
+
+    generation: int
+    """The `generation` of the `gpu_proven` entry."""
+    device: str
+    """The GPU."""
+    gpu: str
+    """Its UUID, or else `host/index`."""
+    step: int
+    """The step of its first proof."""
 
 
 class CheckOffEntry(JournalEntry, frozen=True, kw_only=True, tag="check_off"):
@@ -155,14 +175,14 @@ class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):
 
 
 class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
-    """The job returns to an earlier state and skips data, after an anomaly or on request."""
+    """The job returns to an earlier state, and may skip data, after an anomaly or on request."""
 
     identified_by = ("generation", "step", "data", "request")
 
     generation: int
     """The recovery generation that the rollback ends."""
     step: int
-    """The step that had the numerical fault, or that a request interrupted."""
+    """The step that had the numerical fault, or that a request or a GPU's removal interrupted."""
     data: tuple[int, int] | None
     """The indices of the first and the last global batch that are skipped, or null if none is. Each
     index is one less than the number of its iteration."""

@@ -8,7 +8,7 @@ from tests.gpu.conformance.observations import journal_of, output_of
 
 TROUBLE = """failure attempt_failed retry script_error hang stalled connection_lost quiesce restart
 rollback recovery_checked gpus_blamed quarantined steps_corrupt replicas_differ controller_error
-checkpoint_given_up proof gpu_proven check_off"""
+checkpoint_given_up proof gpu_proven errors_kept check_off"""
 """The journal's events that tell of a recovery or of blame."""
 
 

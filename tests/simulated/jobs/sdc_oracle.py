@@ -7,6 +7,12 @@ from collections import Counter
 
 from sdc_scenarios import LONG_RUN
 
+from everstep.elastic.protocol.journal.training import (
+    ErrorsKeptEntry,
+    GpuProvenEntry,
+    RollbackEntry,
+)
+
 STEPS_TO_REMOVE = 20
 """The steps that a GPU may still train after its second proof."""
 PROOFS_TO_STOP = 6
@@ -47,8 +53,11 @@ class _Oracle:
         is_finite = math.isfinite(sum(run.losses.values()) + sum(run.norms.values()))
         self._clock.check(not is_finite, "step %d is replaced without a proof", step)
 
-    def hears_of_proof(self):
+    def hears_of_proof(self, step):
         """A rank has sent one more proof."""
+
+    def loads(self, plan, state):
+        """The ranks of a plan begin with this state."""
 
 
 class FaultyOracle(_Oracle):
@@ -56,7 +65,8 @@ class FaultyOracle(_Oracle):
 
     Only a NaN that repeats may cost other GPUs too, and only those of the same replica are fenced.
     Replicas that share experts count as one. An infinity that replays expose is never trained on,
-    and a finite result is replaced only on proof.
+    and a finite result is replaced only on proof. The job returns once to before the first proof of
+    a GPU that it has removed, or says that it cannot.
     """
 
     def __init__(self, world):
@@ -65,6 +75,10 @@ class FaultyOracle(_Oracle):
         self._proof_at = -math.inf
         self._is_proven = False
         self._steps_since = 0
+        self._proofs = []
+        self._settled = None
+        self._undone = 0, math.inf
+        """The last generation with the faulty GPU, and the step to which the job has returned."""
 
     @property
     def is_over(self):
@@ -79,7 +93,31 @@ class FaultyOracle(_Oracle):
         self._replica.update(world.name_of(member.device) for member in members)
         self.figures["errors"] += 1
 
-    def hears_of_proof(self):
+    def loads(self, plan, state):
+        world, check = self._world, self._clock.check
+        generation, step = self._undone
+        check(state.weights > generation or state.step <= step, "an abandoned state is loaded")
+        returns = [it for it in world.journal.of(RollbackEntry) if not it.skipped]
+        check(len(returns) <= 1, "the job returns again")
+        proven = next((it for it in world.journal.of(GpuProvenEntry) if not it.stays), None)
+        # An allocation's first plan is the launcher's choice.
+        if proven is None or self._settled or not plan.megatron.is_recovery:
+            return
+        self._settled = proven
+        window = world.config.rerun.transient_window_seconds
+        first = min(step for at, step in self._proofs if at > proven.found_at - window)
+        if not any(step <= first for step in world.kept_steps):
+            check(world.journal.of(ErrorsKeptEntry), "errors stay in the weights unannounced")
+            self.figures["errors kept"] = 1
+            return
+        check(state.step <= first, "the errors since step %d stay in the weights", first)
+        saved = max((step for step in world.checkpoints if step <= first), default=0)
+        check(state.step >= saved, "the job returns to step %d, not to %d", state.step, saved)
+        self._undone = proven.generation, state.step
+        self.figures["returned"] = len(returns)
+
+    def hears_of_proof(self, step):
+        self._proofs.append((self._clock.now, step))
         window = self._world.config.rerun.transient_window_seconds
         # The first of the two must still count when the trial ends.
         self._is_proven |= self._clock.now - self._proof_at < 0.9 * window
@@ -113,6 +151,8 @@ class FaultyOracle(_Oracle):
 
     def completed(self):
         self.figures["proven"] = int(self._is_proven)
+        is_removed = any(not it.stays for it in self._world.journal.of(GpuProvenEntry))
+        self._clock.check(self._settled or not is_removed, "errors stay without a recovery")
 
 
 class NeededOracle(FaultyOracle):
@@ -123,8 +163,8 @@ class NeededOracle(FaultyOracle):
 
     is_over = False
 
-    def hears_of_proof(self):
-        super().hears_of_proof()
+    def hears_of_proof(self, step):
+        super().hears_of_proof(step)
         self.figures["proofs"] += 1
         self._is_proven = self.figures["proofs"] >= PROOFS_TO_STOP and self._has_peers
 
@@ -159,6 +199,8 @@ class HealthyOracle(_Oracle):
         world = self._world
         is_start = self.figures["plans"] == world.allocations
         self._clock.check(world.job.policy or is_start, "a healthy job starts its script again")
+        returns = [it for it in world.journal.of(RollbackEntry) if not it.skipped]
+        self._clock.check(not returns, "a healthy job gives up steps for a GPU")
 
     def replaces(self, step, run):
         self._clock.check(False, "the right result of step %d is replaced", step)

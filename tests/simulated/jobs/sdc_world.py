@@ -38,6 +38,7 @@ from everstep.elastic.protocol.journal.recovery import ResumedEntry
 from everstep.elastic.protocol.messages import (
     Failed,
     Fence,
+    Finalized,
     Origin,
     PhaseDone,
     Quiesce,
@@ -58,6 +59,8 @@ LIMITS = HealthConfig()
 SAVES = CheckpointConfig(location="/save", every_steps=10**9)
 IN_PLACE = 0.2
 """The time of a recovery that needs no new process, as a share of that of a start."""
+SAVES_PER_RUN = 40
+"""A job with a faulty GPU saves at most so often. Others save only when they are requeued."""
 PAUSE_STEPS = 2
 """The number of steps in which the ranks agree to pause."""
 CLOSE_STEPS = 12
@@ -138,6 +141,8 @@ class _World:
         self.oracle = oracle(self)
         self.newest = State(0, 0, quiet_curve())
         """The newest state that a plan could load."""
+        self.checkpoints = {}
+        """The states in --save, by their next step."""
         self.ranks = None
         self.allocations = 0
         self._events = sorted({*job.spikes, job.steps})
@@ -196,7 +201,7 @@ class _World:
         if self.ranks:
             shape = self._requeued(shape)
         self.allocations += 1
-        self._saved = self.newest
+        self._first = self.newest
         self._reported = self.newest
         self._snapshots = {}
         self.fenced = set()
@@ -208,6 +213,7 @@ class _World:
     def _requeued(self, shape):
         """Resume from a checkpoint. The cluster has no other hosts, but numbers them anew."""
         plan, step = self.ranks.plan, self.newest.step
+        self.checkpoints[step] = self.newest
         training = {self.hosts[member.device.node] for member in plan.members}
         broken = {name.partition("/")[0] for name in self.removed}
         self.bad_hosts = tuple(sorted(broken | (set(self.bad_hosts) - training)))
@@ -277,6 +283,7 @@ class _World:
                     self._warm = {}
                 stage.processes = self._warm
                 stage.hold({name: plan for name, (plan, _) in self._snapshots.items()})
+                stage.saved_steps = tuple(step - 1 for step in self.checkpoints)
                 stage.answer()
             else:
                 self.clock.now += 1
@@ -291,7 +298,11 @@ class _World:
         clock.log("%s", _Shown(plan))
         self.oracle.planned(plan)
         restore = plan.megatron.restore
-        self.newest = self._reported = self._snapshots[restore][1] if restore else self._saved
+        saved = self.checkpoints.get(plan.resume_step, self._first)
+        self.newest = self._reported = self._snapshots[restore][1] if restore else saved
+        clock.check(self.newest.step == plan.resume_step, "the plan's state does not exist")
+        self.oracle.loads(plan, self.newest)
+        self.checkpoints = {k: v for k, v in self.checkpoints.items() if k <= plan.resume_step}
         self._snapshots = {k: v for k, v in self._snapshots.items() if k.step < plan.resume_step}
         is_warm = plan.is_in_place and self._warm.keys() >= plan.members
         self._warm |= dict.fromkeys(plan.members, (Origin.KEPT,))
@@ -394,11 +405,22 @@ class _World:
         if not self._has_committed:
             self._has_committed = True
             self.journal.add(ResumedEntry(at=now, generation=plan.generation, step=step))
+        is_due = state.step >= max(self.checkpoints, default=0) + self.job.steps / SAVES_PER_RUN
+        if self.job.fault and is_due:
+            self.checkpoints[state.step] = state
+            saved = CheckpointId(step, plan.generation)
+            self._stage.report_all([Finalized(saved, plan.placement[0].member, 9)])
+
+    @property
+    def kept_steps(self):
+        """The steps with which a plan could begin. A run that has saved does not start over."""
+        in_memory = (state.step for _, state in self._snapshots.values())
+        return {*in_memory, *(self.checkpoints or [0])}
 
     def send_proofs(self, found):
         """Take a rank's proofs to the controller."""
         self.clock.log("%s has a proof", found.member.device)
-        self.oracle.hears_of_proof()
+        self.oracle.hears_of_proof(found.proofs[max(found.proofs)].step)
         self._close_steps = CLOSE_STEPS
         self._stage.report_all([found])
         self._may_change_leader()

@@ -33,11 +33,12 @@ def test_a_gpu_with_proofs_is_removed_for_all_seeds():
         f"\nOf {figures['products']} GPUs with wrong products, {figures['products gone']} were "
         f"removed, including all {figures['proven']} that gave two proofs. So were "
         f"{figures['other gone']} of {figures['other']} with other errors. "
-        f"{figures['with others']} jobs also lost healthy GPUs to a NaN that repeated."
+        f"{figures['with others']} jobs also lost healthy GPUs to a NaN that repeated. "
+        f"{figures['returned']} were rolled back, and {figures['errors kept']} had no state for it."
     )
     if len(SEEDS) >= 16:
         verdicts = "persistent, so fence", "persistent, so redo", "transient, so redo"
-        assert all(figures[it] for it in ("proven", *verdicts)), figures
+        assert all(figures[it] for it in ("proven", "returned", *verdicts)), figures
 
 
 def test_a_job_that_needs_a_proven_gpu_stops_unless_it_has_no_other_for_all_seeds():

@@ -15,6 +15,7 @@ from sdc_world import (
 )
 
 from everstep.elastic.controller.results import proofs
+from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.state.anomalies import Anomalies
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.plan import PendingRerun
@@ -60,6 +61,11 @@ def test_training_on_with_a_proven_gpu_because_the_job_needs_it_is_found():
 
     bug = patch.object(proofs, "NEEDED_PROOFS", 10**6)
     assert_found(bug, "a proven GPU trains on", world_that_needs_its_faulty_gpu, suits)
+
+
+def test_errors_that_stay_in_the_weights_are_found():
+    bug = patch.object(Rollbacks, "_leave_errors", Rollbacks._keep_errors)
+    assert_found(bug, "stay in the weights", faulty_world, lambda job: job.fault.products)
 
 
 def test_proofs_that_a_requeue_forgets_are_found():

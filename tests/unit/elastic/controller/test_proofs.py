@@ -8,6 +8,7 @@ from builders import failed
 from megatron_stage import MegatronStage, shape_of
 from msgspec.structs import replace
 
+from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.results.proofs import (
     FINAL_STEPS,
@@ -15,13 +16,20 @@ from everstep.elastic.controller.results.proofs import (
     TRIAL_STEPS,
     WINDOWS_KEPT,
 )
+from everstep.elastic.controller.state.saves import NO_SAVES
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import CheckOffEntry, GpuProvenEntry, ProofEntry
-from everstep.elastic.protocol.messages import Anomaly, Fence
+from everstep.elastic.protocol.messages import (
+    Anomaly,
+    Fence,
+    Quiesce,
+    RollbackRequested,
+    WriteSnapshot,
+)
 from everstep.elastic.protocol.proofs import Proof, ProofKind, ScrutinyChanged
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -31,6 +39,7 @@ from everstep.health.events import DeviceId, FaultKind
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.base.proofs import RAISED_SHARE, USUAL_SHARE, Proofs
 from everstep.trainer.views.event_text import describe
+from everstep.trainer.views.spikes_text import spike_rows
 
 FAULTY = DeviceId(1, 1)
 OTHER = DeviceId(2, 0)
@@ -42,14 +51,17 @@ any_leader = pytest.mark.parametrize("successors", [False, True], ids=["one", "m
 
 
 class Job(MegatronStage):
-    """A job on these `hosts`, whose journal begins with the findings of an `earlier` one."""
+    """A job on these `hosts`, whose journal begins with the findings of an `earlier` one.
 
-    def __init__(self, *args, hosts="abcd", earlier=None, **kwargs):
+    Without one, it begins with `journal`.
+    """
+
+    def __init__(self, *args, hosts="abcd", earlier=None, journal=(), **kwargs):
         self._hosts = hosts
         self._reporters = {}
         self.step = 0
         kept = ProofEntry | GpuProvenEntry | CheckOffEntry
-        entries = [it for it in earlier.effects if isinstance(it, kept)] if earlier else []
+        entries = [it for it in earlier.effects if isinstance(it, kept)] if earlier else journal
         super().__init__(*args, journaled=Journaled(entries), **kwargs)
 
     def record(self, node, **fields):
@@ -153,7 +165,7 @@ def convicted(kind=ProofKind.PRODUCT, **options):
 
 
 @any_leader
-def test_two_proofs_remove_the_gpu_and_the_job_resumes_from_its_last_commit(successors):
+def test_two_proofs_remove_the_gpu_and_the_job_returns_to_the_checkpoint_before_them(successors):
     job = convicted(successors=successors)
     assert job.fenced == [FAULTY]
     (entry,) = job.entries("gpu_proven")
@@ -161,7 +173,7 @@ def test_two_proofs_remove_the_gpu_and_the_job_resumes_from_its_last_commit(succ
     (anomaly,) = job.entries("anomaly")
     assert (anomaly["device"], anomaly["diagnosis"]) == (str(FAULTY), "persistent")
     job.obey_fence()
-    assert job.plan.resume_step == 11 and FAULTY not in job.training
+    assert job.plan.resume_step == 4 and not job.plan.left_out and FAULTY not in job.training
     assert job.rank(THIRD).share == USUAL_SHARE and job.rank(THIRD).doubtful_since == 6
     assert len(job.entries("proof")) == 2 and len(job.fenced) == 1
 
@@ -358,11 +370,12 @@ def test_a_later_allocation_that_needs_the_same_gpu_trains_with_a_warning():
 
 
 def replaced_in_a_small_job(steps, **options):
-    """Return a job in which two GPUs are many, so many `steps` after it has removed `FAULTY`."""
+    """Return a job in which two GPUs are many, so many `steps` beyond its removal of `FAULTY`."""
     shape = shape_of(tensor=1, stages=3, replicas=2)
     job = convicted(shape=shape, per_node=2, spares=2, **options)
+    removed_in = job.step
     job.obey_fence()
-    job.train(steps)
+    job.train(removed_in - job.step + steps)
     return job
 
 
@@ -414,7 +427,7 @@ def test_a_second_flip_removes_the_gpu_before_the_job_runs_out_of_rollbacks(succ
     job = after_flips(FAULTY, FAULTY, successors=successors)
     assert job.fenced == [FAULTY] and "bit 3 flipped" in job.output
     job.obey_fence()
-    assert job.plan.resume_step == 4 and FAULTY not in job.training
+    assert job.plan.resume_step == 0 and FAULTY not in job.training
 
 
 def test_flips_on_many_gpus_switch_that_check_off():
@@ -467,23 +480,201 @@ def test_wrong_recomputations_leave_a_needed_gpu_in_the_job_until_a_spare_comes(
     assert job.plan.generation == 2 and FAULTY not in job.training
 
 
+def doubt_in_status(job):
+    history = ProofHistory()
+    for entry in job.all_entries:
+        history.add(entry)
+    status = Mock(last_proven_gpu=history.last_proven, returned_to=history.returned_to)
+    status.configure_mock(spike_since=None, last_rollback=None, skipped_batches=())
+    return dict(spike_rows(status)).get("doubtful")
+
+
+def requeued(earlier, saved, **options):
+    """Return the next allocation, with the whole journal and the checkpoint of the step `saved`."""
+    checkpoint = CheckpointId(saved, earlier.plan.generation)
+    shape = earlier.shape.with_megatron(first_step=saved + 1, saved=checkpoint)
+    job = Job(shape, journal=earlier.all_entries, **options)
+    job.step = saved + 1
+    return job
+
+
 @any_leader
-def test_the_policy_rollback_returns_to_the_checkpoint_before_the_proofs(successors):
-    job = convicted(reruns=RerunConfig(on_correct_result="rollback"), successors=successors)
-    job.obey_fence()
-    assert job.plan.resume_step == 4 and not job.plan.left_out and FAULTY not in job.training
+@pytest.mark.parametrize("fault", [None, 1], ids=["real", "injected"])
+def test_the_job_returns_once_and_gives_up_its_later_checkpoints(successors, fault):
+    job = convicted(successors=successors)
+    job.finalize(10)
+    job.saved_steps = 3, 10
+    assert "iterations 7-12, after the checkpoint of iteration 4. These are" in doubt_in_status(job)
+    job.obey_fence(fault=fault)
+    assert (job.plan.resume_step, job.plan.megatron.abandoned) == (4, 12)
+    assert "node1/1 has computed wrongly in iteration 7" in job.output
+    assert doubt_in_status(job) == (
+        "because of node1/1: the job has returned to iteration 4, before its first proof. Errors "
+        "may have begun earlier. To go back further, run `everstep rollback RUN_DIR --to 3`."
+    )
+    job.saved_steps = (3,)
     job.train(10)
     job.kill(OTHER)
     job.recover()
-    assert job.plan.resume_step == 14
+    assert job.plan.resume_step == 14 and len(job.sent(Quiesce)) == 2
 
 
-def test_the_policy_rollback_never_starts_the_run_over_for_proofs():
-    job = Job(reruns=RerunConfig(on_correct_result="rollback"))
+@any_leader
+def test_a_failure_before_the_first_step_after_the_return_loads_no_later_checkpoint(successors):
+    job = convicted(successors=successors)
+    job.finalize(10)
+    job.saved_steps = 3, 10
+    job.report_fence()
+    job.answer()
+    job.kill(OTHER)
+    job.answer()
+    assert (job.plan.generation, job.plan.resume_step, job.plan.megatron.abandoned) == (3, 4, 12)
+
+
+@any_leader
+def test_a_snapshot_before_the_proof_is_written_before_later_checkpoints_go(successors):
+    job = convicted(successors=successors)
+    job.finalize(10)
+    job.snapshot(5)
+    job.snapshot(6)
+    job.report_fence()
+    job.answer()
+    assert [order.snapshot.step for order in job.sent(WriteSnapshot)][-1] == 5
+    job.write_snapshot()
+    assert job.plan.resume_step == 6
+
+
+@any_leader
+def test_a_proof_after_the_newest_state_needs_no_rollback(successors):
+    job = Job(successors=successors)
+    job.train(2)
+    job.prove(FAULTY, 2)
+    job.replayed(Diagnosis.PERSISTENT, FAULTY)
+    job.wait()
+    job.obey_fence()
+    job.train()
+    assert job.plan.resume_step == 2 and not job.entries("rollback")
+    assert job.controller.generation == job.plan.generation
+    assert "has returned to iteration 2" in doubt_in_status(job)
+
+
+@any_leader
+def test_an_earlier_proof_of_another_kind_counts_and_ends_the_rerun(successors):
+    job = Job(successors=successors)
+    for step in 1, 3:
+        job.train(2)
+        job.finalize(step)
+        job.prove(FAULTY, kind=ProofKind.RECOMPUTATION if step == 1 else ProofKind.PRODUCT)
+    job.prove(FAULTY)
+    job.replayed(Diagnosis.PERSISTENT, FAULTY)
+    job.wait()
+    job.obey_fence()
+    assert (job.plan.resume_step, job.plan.pending_rerun) == (2, None)
+
+
+def test_a_job_that_has_yet_to_save_returns_to_its_start():
+    job = Job()
+    job.train(2)
     job.prove(FAULTY, 2)
     job.train()
     job.obey_fence()
-    assert job.plan.resume_step == TRIAL_STEPS
+    assert job.plan.resume_step == 0 and "none of its errors are left" in doubt_in_status(job)
+
+
+def test_a_job_that_needs_the_gpu_and_returns_to_its_start_may_be_requeued():
+    job = Job(**PIPELINE)
+    job.train(2)
+    job.keep_proving(FAULTY, NEEDED_PROOFS + TRIAL_STEPS)
+    job.report_fence()
+    job.answer()
+    job.wait(job.limits.spawn_timeout_seconds)
+    assert job.finish.outcome == "interrupted" and not job.sent(WriteSnapshot)
+
+
+@any_leader
+@pytest.mark.parametrize("why", ["no --save", "saved since", "deleted"])
+def test_without_an_earlier_state_the_job_trains_on_and_says_so(successors, why):
+    job = Job(successors=successors, **({"checkpoints": NO_SAVES} if why == "no --save" else {}))
+    job.train(6)
+    if why == "deleted":
+        job.finalize(5)
+    job.prove(FAULTY, 2)
+    job.train()
+    if why != "no --save":
+        job.finalize(9)
+        job.saved_steps = (9,)
+    job.obey_fence()
+    job.train()
+    assert (job.plan.generation, job.plan.resume_step) == (2, 11) and not job.finish
+    assert not job.plan.megatron.abandoned and not job.entries("steps_corrupt")
+    assert "in iteration 7. The job has no earlier state to return to" in job.output
+    assert "These are still in the weights" in doubt_in_status(job)
+
+
+@any_leader
+def test_proofs_that_are_withdrawn_before_the_next_plan_cost_no_steps(successors):
+    job = convicted(successors=successors)
+    job.report_fence()
+    job.prove(OTHER)
+    job.prove(THIRD)
+    job.answer()
+    assert job.entries("check_off") and job.plan.resume_step == 11
+    assert doubt_in_status(job) is None and not job.entries("errors_kept")
+
+
+@any_leader
+def test_a_requeue_before_the_return_only_postpones_it(successors):
+    earlier = convicted()
+    earlier.finalize(10)
+    job = requeued(earlier, 10, successors=successors)
+    job.wait()
+    job.recover()
+    assert (job.plan.resume_step, job.plan.megatron.abandoned) == (4, 12)
+    job.train()
+    assert len(job.sent(Quiesce)) == 1
+
+
+def test_a_requeue_after_the_return_does_not_repeat_it():
+    earlier = convicted()
+    earlier.obey_fence()
+    earlier.train(10)
+    earlier.finalize(13)
+    job = requeued(earlier, 13)
+    job.train()
+    assert job.plan.resume_step == 14 and not job.sent(Quiesce)
+
+
+@any_leader
+def test_the_job_returns_for_a_gpu_that_it_has_left_behind_during_its_trial(successors):
+    earlier = Job()
+    earlier.train(4)
+    earlier.finalize(3)
+    earlier.prove(FAULTY, 2)
+    earlier.train(2)
+    earlier.finalize(5)
+    job = requeued(earlier, 5, hosts="wxyz", successors=successors)
+    job.train(TRIAL_STEPS + 1)
+    job.recover()
+    assert job.plan.resume_step == 4 and not job.fenced
+
+
+@any_leader
+def test_the_return_leaves_the_limit_of_rollbacks_to_corrupt_weights(successors):
+    job = convicted(reruns=RerunConfig(max_rollbacks=1), successors=successors)
+    job.obey_fence()
+    job.train(2)
+    job.weights_differ(6, 6)
+    assert job.plan.generation == 3 and not job.finish
+
+
+def test_a_request_is_served_if_the_job_has_no_state_before_the_proof():
+    job = Job()
+    job.prove(FAULTY, 2)
+    job.train()
+    job.finalize(2)
+    job.handle(RollbackRequested("r", 3, ()))
+    job.obey_fence()
+    assert job.plan.resume_step == 3
 
 
 def test_a_rank_sends_two_proofs_a_step_and_none_once_it_is_interrupted():
