@@ -56,6 +56,12 @@ class _Oracle:
     def hears_of_proof(self, step):
         """A rank has sent one more proof."""
 
+    def hears_of(self, anomaly):
+        """A rank has reported an anomaly."""
+
+    def commits(self, step):
+        """A step that the ranks have run is committed."""
+
     def loads(self, plan, state):
         """The ranks of a plan begin with this state."""
 
@@ -65,8 +71,10 @@ class FaultyOracle(_Oracle):
 
     Only a NaN that repeats may cost other GPUs too, and only those of the same replica are fenced.
     Replicas that share experts count as one. An infinity that replays expose is never trained on,
-    and a finite result is replaced only on proof. The job returns once to before the first proof of
-    a GPU that it has removed, or says that it cannot.
+    and a finite result is replaced only on proof, and else reported.
+
+    The job returns once to before the first proof of a GPU that it has removed, or says that it
+    cannot.
     """
 
     def __init__(self, world):
@@ -76,6 +84,8 @@ class FaultyOracle(_Oracle):
         self._is_proven = False
         self._steps_since = 0
         self._proofs = []
+        self._unreported = set()
+        """The steps of this plan with a finite error that replays have exposed."""
         self._settled = None
         self._undone = 0, math.inf
         """The last generation with the faulty GPU, and the step to which the job has returned."""
@@ -95,6 +105,7 @@ class FaultyOracle(_Oracle):
 
     def loads(self, plan, state):
         world, check = self._world, self._clock.check
+        self._unreported.clear()
         generation, step = self._undone
         check(state.weights > generation or state.step <= step, "an abandoned state is loaded")
         returns = [it for it in world.journal.of(RollbackEntry) if not it.skipped]
@@ -133,7 +144,19 @@ class FaultyOracle(_Oracle):
         if run.is_wrong and run.grad_norm >= GROSS:
             is_exposed = run.is_outvoted and math.isinf(run.grad_norm)
             self._clock.check(not is_exposed, "an exposed error in step %d is kept", step)
+            if run.is_outvoted:
+                self._unreported.add(step)
             self.figures["gross errors kept"] += 1
+
+    def hears_of(self, anomaly):
+        if anomaly.step in self._unreported:
+            self._unreported.remove(anomaly.step)
+            self._clock.check(not anomaly.suspects, "a GPU is named without a proof")
+
+    def commits(self, step):
+        self._clock.check(
+            step not in self._unreported, "the error in step %d is kept silently", step
+        )
 
     def removes(self, gpus):
         """The GPUs that are fenced or banned have changed."""

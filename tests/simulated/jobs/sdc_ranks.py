@@ -157,7 +157,9 @@ class Ranks:
         if is_due or self._gate.needs_snapshot(self.state.step - 1):
             self._world.snapshot(self.state)
             while self._uncommitted:
-                self._reruns.step_committed(*self._uncommitted.pop(0))
+                done, reading = self._uncommitted.pop(0)
+                self._reruns.step_committed(done, reading)
+                self._world.oracle.commits(done.step)
 
     def _noticed(self):
         """Return the GPUs whose errors have any effect."""

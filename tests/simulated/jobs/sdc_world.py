@@ -428,6 +428,7 @@ class _World:
     def send(self, anomaly):
         """Take a rank's report to the controller."""
         self.oracle.figures[f"{anomaly.diagnosis}, so {anomaly.remedy}"] += 1
+        self.oracle.hears_of(anomaly)
         if anomaly.step < self.newest.step:
             # It only tells of a spike that is committed.
             self._stage.report(anomaly.member.device.node, anomaly)

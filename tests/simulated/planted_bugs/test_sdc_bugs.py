@@ -19,6 +19,7 @@ from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.state.anomalies import Anomalies
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.plan import PendingRerun
+from everstep.trainer.megatron_loop.reruns.reruns import Reruns
 from everstep.trainer.numerics import trigger
 from everstep.trainer.numerics.verdict import Evidence, Verdict
 
@@ -97,6 +98,16 @@ def test_blaming_a_gpu_for_a_nan_that_vanishes_on_fewer_replicas_is_found():
 
     bug = patch.object(PendingRerun, "lacks_control", False)
     assert_found(bug, "healthy GPUs are removed", healthy_world, suits)
+
+
+def test_keeping_an_infinity_that_two_replays_outvote_is_found():
+    bug = patch.object(Evidence, "is_outvoted", False)
+    assert_found(bug, "an exposed error", faulty_world, lambda job: job.fault.sizes[1] == 1e30)
+
+
+def test_keeping_an_outvoted_result_without_a_report_is_found():
+    bug = patch.object(Reruns, "step_committed", lambda *_: None)
+    assert_found(bug, "kept silently", faulty_world, lambda job: job.fault.sizes == (1e4, 1e4))
 
 
 def test_replacing_a_finite_result_without_a_proof_is_found():
