@@ -79,7 +79,7 @@ _RESPONSES: Final[dict[str, str]] = {
     Action.SWAP_SPARE: "moved the work to spare GPUs",
     Action.DROP_REPLICA: "continued with fewer replicas",
     Action.RESIZE: "continued at a new size",
-    Action.RESTORE: "resumed from an older snapshot or a checkpoint",
+    Action.RESTORE: "resumed from an earlier state",
 }
 _ENDINGS: Final = {
     "completed": "completed",
