@@ -15,6 +15,7 @@ from tests.megatron.support.numbered import (
     assert_same_training,
     differences,
     logged,
+    seen_by_script,
 )
 
 CYCLIC = "--dataloader-type cyclic"
@@ -107,6 +108,7 @@ JOBS = {
     "sums of a fork in a pipeline": Job(
         f"{PIPELINE} --habit=reduced_for_logging", script=FORKED, **PAIRS
     ),
+    "two calls of the model": Job("--habit=two_calls", script=FORKED),
     "router jitter": Job(f"{EXPERTS} --moe-input-jitter-eps 0.1"),
     "generators for CUDA graphs": Job("--te-rng-tracker"),
     "more replicas": Job(NO_DROPOUT, full=2, fewer=3, batch="--global-batch-size 8"),
@@ -135,7 +137,7 @@ JOBS = {
         f"{EXPERTS} {EP2} {SHARDED}", full=6, fewer=4, batch="--global-batch-size 12"
     ),
     "overlapped expert communication": Job(
-        f"{EXPERTS} {EP2} --overlap-moe-expert-parallel-comm --bf16 --train-iters 2",
+        f"{EXPERTS} {EP2} --overlap-moe-expert-parallel-comm --bf16 {NO_DROPOUT}",
         full=6,
         fewer=4,
         batch="--global-batch-size 12",
@@ -229,13 +231,9 @@ def test_the_audit_finds_a_loss_that_depends_on_other_replicas(tmp_path, habit):
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize(
-    ("habit", "why"),
-    [
-        ("two_calls", "does not call the model exactly once"),
-        ("gathered_tokens", "launches _?all_?gather"),
-    ],
-)
-def test_the_audit_finds_a_script_that_would_see_dummy_microbatches(tmp_path, habit, why):
-    with pytest.raises(StockFailed, match=f"would see the dummy microbatches.*{why}"):
-        Job(f"--habit={habit}", script=FORKED).run_fewer(tmp_path)
+@pytest.mark.parametrize("habit", ["gathered_on_one_rank", "penalized_weights"])
+def test_a_script_that_must_run_the_dummies_itself_trains_as_at_full_size(tmp_path, habit):
+    job = Job(f"--habit={habit} --tensor-model-parallel-size 2", script=FORKED, **PAIRS)
+    full, fewer = job.run_full(tmp_path / "full"), job.run_fewer(tmp_path / "fewer")
+    assert seen_by_script(fewer) > seen_by_script(full)
+    assert differences(full, fewer) == []

@@ -172,14 +172,28 @@ def two_calls():
         return train(forward, *args, **kwargs)
 
 
-def gathered_tokens():
+def gathered_on_one_rank():
+    """All TP ranks meet in `forward_step`, but only the first gathers across the replicas."""
+
     @wrap(training, "train")
     def _(train, forward_step, *args, **kwargs):
         def forward(*more):
-            every = torch.zeros(mpu.get_data_parallel_world_size()).cuda()
-            group = mpu.get_data_parallel_group()
-            torch.distributed.all_gather_into_tensor(every, torch.ones(1).cuda(), group=group)
+            all_reduce(one := torch.ones(1).cuda(), group=mpu.get_tensor_model_parallel_group())
+            if mpu.get_tensor_model_parallel_rank() == 0:
+                every = [one.clone() for _ in range(mpu.get_data_parallel_world_size())]
+                torch.distributed.all_gather(every, one, group=mpu.get_data_parallel_group())
             return forward_step(*more)
+
+        return train(forward, *args, **kwargs)
+
+
+def penalized_weights():
+    @wrap(training, "train")
+    def _(train, forward_step, *args, **kwargs):
+        def forward(iterator, model):
+            output, loss_function = forward_step(iterator, model)
+            weight = unwrap_model(model).decoder.final_layernorm.weight
+            return output, lambda losses: loss_function(losses + weight.square().mean())
 
         return train(forward, *args, **kwargs)
 

@@ -4,6 +4,10 @@ The dummy calls the model again with the arguments of the replica's last real mi
 loss is zero. So it takes part in the model's collectives, such as those of experts, FP8 or FSDP. To
 each sum that the script itself forms across replicas, as for its log, it adds zeros.
 
+The script must run the dummy itself if the replica has no real microbatch, if the loss reaches the
+weights by another way than the model's output, as in distillation, or if the script gathers across
+replicas in each microbatch.
+
 Replicas could do without dummies where no collective couples their passes. But that shows only once
 the passes run, a wrong guess would hang the job, and such a replica would merely wait for the rest.
 """
@@ -11,8 +15,9 @@ the passes run, a wrong guess would hang the job, and such a replica would merel
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -22,8 +27,7 @@ from torch import Tensor, nn
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import collectives
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import storages_of
-from everstep.trainer.megatron_loop.adapter.replay.tape import (
-    Obstacle,
+from everstep.trainer.megatron_loop.adapter.model_calls import (
     bypasses,
     is_in_other_context,
     outputs_in,
@@ -33,8 +37,14 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 _NEGLIGIBLE: Final = 2.0**-40
 """A weight that vanishes in any sum with a real microbatch, but causes no division by zero."""
 
-_Sums = list[tuple[Tensor, Tensor]]
-"""The results of the script's sums across replicas: in the real microbatch, and in the dummy."""
+
+@dataclass
+class _Dummy:
+    """What a dummy microbatch has computed so far."""
+
+    outputs: list[Any] = field(default_factory=list)
+    sums: list[tuple[Tensor, Tensor]] = field(default_factory=list)
+    """The results of the script's sums across replicas: in the real microbatch, and in this one."""
 
 
 class LastMicrobatch:
@@ -42,48 +52,55 @@ class LastMicrobatch:
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
-        self._obstacle = ""
-        self._launches: list[Callable[[], _Sums]] = []
-        """The script's collectives across replicas, each as a dummy takes part in it."""
-        self._calls: list[tuple[int, Callable[[], Any]]] = []
-        """The calls of the model, each with the number of collectives before it."""
+        self._needs_script = False
+        self._actions: list[Callable[[_Dummy], object]] = []
+        """The calls of the model and the collectives across replicas, as a dummy makes them."""
         self._in_forward_step = 0
-        """The number of collectives before the loss function."""
+        """The number of those before the loss function."""
         self._is_below_script = False
-        self._output: Any = None
+        self._eager = ExitStack()
+        self._outputs: list[Any] = []
         self._pick: Callable[[Any], Any] | None = None
-        """What takes the result of `forward_step` from the model's output, if it is part of it."""
+        """What takes the result of `forward_step` from the last output, if it is part of that."""
         self._has_loss = False
         self._tokens: list[Tensor] = []
         self._report: dict[str, Any] = {}
 
-    @property
-    def obstacle(self) -> str:
-        """The reason why only the script could run a dummy, as a clause, or ""."""
-        if len(self._calls) != 1:
-            return Obstacle.NOT_ONE_CALL.value
-        if not (self._pick or self._has_loss):
-            return Obstacle.CHANGED_OUTPUT.value
-        return self._obstacle
+    @cached_property
+    def can_repeat(self) -> bool:
+        """Whether a dummy needs no script. All ranks that share the microbatch must ask."""
+        from megatron.core import parallel_state
+
+        can = not self._needs_script and bool(self._pick or self._has_loss)
+        if not parallel_state.is_initialized():  # MIMO has only its own groups.
+            return can
+        # They would wait for each other in the script, as when it broadcasts the batch.
+        group = parallel_state.get_tensor_and_context_parallel_group()
+        if group.size() == 1:
+            return can
+        flag = torch.full((1,), int(can), dtype=torch.int32, device="cuda")
+        dist.all_reduce(flag, dist.ReduceOp.MIN, group)
+        return bool(flag.item())
 
     def record(
         self, script: Callable[..., Any], iterator: Any, /, *args: Any, **kwargs: Any
     ) -> tuple[Any, Any]:
         """Run the `script`'s forward step."""
-        model = self._model
         is_plan = kwargs.get("return_schedule_plan")
         name = "build_schedule_plan" if is_plan else "forward"
-        call = partial(self._call_model, getattr(model, name), is_in_other_context())
-        with collectives.launched_by(self._launch), patch.object(model, name, call):
+        call = partial(self._call_model, getattr(self._model, name), is_in_other_context())
+        with self._in_script(), patch.object(self._model, name, call):
             result, loss_function = script(iterator, *args, **kwargs)
-        output, self._output = self._output, None
-        self._in_forward_step = len(self._launches)
-        if result is output:
+        outputs, self._outputs = self._outputs, []
+        self._in_forward_step = len(self._actions)
+        if not outputs:
+            self._needs_script = True
+        elif result is outputs[-1]:
             self._pick = lambda output: output
-        elif isinstance(output, tuple | list) and result is output[0]:
+        elif isinstance(outputs[-1], tuple | list) and result is outputs[-1][0]:
             self._pick = lambda output: output[0]
         # A schedule plan runs later, and detaches its output from the loss.
-        ends = None if is_plan else {it.grad_fn for it in outputs_in(output)}
+        ends = None if is_plan else {it.grad_fn for it in outputs_in(outputs)}
         return result, loss_function and partial(self._record_loss, ends, loss_function)
 
     def average(self, call: Call) -> Any:
@@ -93,47 +110,59 @@ class LastMicrobatch:
         with self._below_script():
             averages = call()
         call.arguments["losses"] = [*map(torch.zeros_like, call.arguments["losses"])]
-        self._launches.append(lambda: [(averages, call())])
+        self._actions.append(lambda dummy: dummy.sums.append((averages, call())))
         return averages
 
     def repeat(self, iterator: Any) -> tuple[Any, Any]:
         """Run a dummy's forward step. The `iterator` has a batch for it, which is discarded."""
         if iterator is not None:
             next(iterator, None)
-        ((before, call_model),) = self._calls
-        sums = self._launched(slice(before))
-        output = call_model()
-        sums += self._launched(slice(before, self._in_forward_step))
+        dummy = _Dummy()
+        for action in self._actions[: self._in_forward_step]:
+            action(dummy)
+        output = dummy.outputs.pop()
         if self._has_loss:
-            return output, partial(self._zero_loss, sums)
+            return output, partial(self._zero_loss, dummy)
         assert self._pick is not None
         return self._pick(output), None
+
+    @contextmanager
+    def _in_script(self) -> Iterator[None]:
+        """Compiled code would launch its collectives unseen, so the script's runs eagerly."""
+        with collectives.launched_by(self._launch), self._eager:
+            self._eager.enter_context(torch.compiler.set_stance("force_eager"))
+            yield
+
+    def _below_script(self) -> AbstractContextManager[object]:
+        return patch.object(self, "_is_below_script", True)
 
     def _call_model(
         self, method: Callable[..., Any], had_context: bool, /, *args: Any, **kwargs: Any
     ) -> Any:
-        if is_in_other_context() != had_context:
-            self._obstacle = Obstacle.IN_CONTEXT.value
-        if any(it.grad_fn for it in outputs_in([args, kwargs])):
-            self._obstacle = Obstacle.BYPASSED.value
+        is_in_context = torch.is_grad_enabled() and is_in_other_context() and not had_context
+        if is_in_context or any(it.grad_fn for it in outputs_in([args, kwargs])):
+            self._needs_script = True
         casts = torch.is_autocast_enabled("cuda")
         casting = torch.autocast("cuda", torch.get_autocast_dtype("cuda"), enabled=casts)
-        self._calls.append((len(self._launches), partial(casting(method), *args, **kwargs)))
+        again = casting(method if torch.is_grad_enabled() else torch.no_grad()(method))
+        self._actions.append(lambda dummy: dummy.outputs.append(again(*args, **kwargs)))
+        self._eager.close()
         with self._below_script():
-            self._output = method(*args, **kwargs)
-        return self._output
+            output = method(*args, **kwargs)
+        self._eager.enter_context(torch.compiler.set_stance("force_eager"))
+        self._outputs.append(output)
+        return output
 
     def _record_loss(
         self, ends: set[Any] | None, function: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         self._has_loss = True
-        with collectives.launched_by(self._launch):
+        with self._in_script():
             result = function(*args, **kwargs)
         if not kwargs.get("non_loss_data"):
             loss, *self._tokens, report = result
             self._report = dict(report)
-            if ends is not None and bypasses(loss, ends):
-                self._obstacle = Obstacle.BYPASSED.value
+            self._needs_script |= ends is not None and bypasses(loss, ends)
         return result
 
     def _launch(self, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -143,51 +172,43 @@ class LastMicrobatch:
             tensors, options = args
             is_sum = options.reduceOp == dist.ReduceOp.SUM
             own = [torch.zeros_like(it) if is_sum else it.detach().clone() for it in tensors]
-            self._launches.append(partial(_reduce_again, method, tensors, own, options))
+            self._actions.append(partial(_reduce_again, method, tensors, own, options))
         elif name == "barrier":
-            self._launches.append(partial(_meet_again, partial(method, *args, **kwargs)))
+            self._actions.append(lambda _: _wait(method(*args, **kwargs)))
         else:
-            self._obstacle = f"the script launches {name} across replicas in each microbatch"
+            # The sizes of any other may depend on the microbatches.
+            self._needs_script = True
         with self._below_script():
             return method(*args, **kwargs)
 
-    @contextmanager
-    def _below_script(self) -> Iterator[None]:
-        with patch.object(self, "_is_below_script", True):
-            yield
-
-    def _launched(self, which: slice) -> _Sums:
-        return [pair for launch in self._launches[which] for pair in launch()]
-
-    def _zero_loss(self, sums: _Sums, output: Any, *, non_loss_data: bool = False) -> Any:
+    def _zero_loss(self, dummy: _Dummy, output: Any, *, non_loss_data: bool = False) -> Any:
         """The backward pass must still run, because collectives wait for it."""
-        sums = sums + self._launched(slice(self._in_forward_step, None))
+        for action in self._actions[self._in_forward_step :]:
+            action(dummy)
         if non_loss_data:
             return None
-        loss = sum(it.flatten()[:0].sum().float() for it in outputs_in(output))
+        loss = sum(it.flatten()[:0].sum().float() for it in outputs_in([*dummy.outputs, output]))
         report = _without_sums(self._report)
         # A sum across replicas holds the real microbatches that the others have just run.
         for name, value in self._report.items():
-            for real, again in sums:
-                if not storages_of(value).isdisjoint(storages_of(real)):
+            for real, again in dummy.sums:
+                if storages_of(value) & storages_of(real):
                     first = value.storage_offset() - real.storage_offset()
                     report[name] = again.as_strided(value.shape, value.stride(), first)
         return loss, *map(_one_token, self._tokens), report
 
 
 def _reduce_again(
-    method: Callable[..., Any], real: list[Tensor], own: list[Tensor], options: Any
-) -> _Sums:
+    method: Callable[..., Any], real: list[Tensor], own: list[Tensor], options: Any, dummy: _Dummy
+) -> None:
     tensors = [it.clone() for it in own]
-    if work := method(tensors, options):
-        work.wait()
-    return [*zip(real, tensors, strict=True)]
+    _wait(method(tensors, options))
+    dummy.sums += zip(real, tensors, strict=True)
 
 
-def _meet_again(barrier: Callable[[], Any]) -> _Sums:
-    if work := barrier():
+def _wait(work: Any) -> None:
+    if work is not None:
         work.wait()
-    return []
 
 
 def _without_sums(report: dict[str, Any]) -> dict[str, Any]:
@@ -202,7 +223,7 @@ def _one_token(tokens: Tensor) -> Tensor:
 
 
 def loss_of_script(loss_function: Callable[..., Any], output: Any, **kwargs: Any) -> Any:
-    """Return a zero loss for a dummy that the script must run, since there is none to repeat."""
+    """Return a zero loss for a dummy that the script must run."""
     if kwargs.get("non_loss_data"):
         return loss_function(output, **kwargs)
     shared: list[Tensor] = []

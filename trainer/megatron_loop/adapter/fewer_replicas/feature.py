@@ -103,6 +103,7 @@ DUMMY_MICROBATCHES: Final = Feature(
         ),
         "megatron.core.utils:get_model_config",
         "megatron.core.parallel_state:is_initialized",
+        "megatron.core.parallel_state:get_tensor_and_context_parallel_group",
         "megatron.core.parallel_state:get_expert_model_parallel_world_size",
         "megatron.core.tensor_parallel:get_expert_parallel_rng_tracker_name",
         "megatron.core.tensor_parallel.random:get_cuda_rng_tracker",

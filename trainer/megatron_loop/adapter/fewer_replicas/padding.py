@@ -53,6 +53,8 @@ class _Step:
     """The number of forward passes that each model chunk has started."""
     batches: Counter[int] = field(default_factory=Counter)
     """The number of batches that were read from each iterator."""
+    needed: set[int] = field(default_factory=set)
+    """The iterators that the script reads. A dummy discards a batch even from the others."""
     chunks: int = 1
     chunk: int = 0
     """The number of the model chunk whose forward pass has begun last."""
@@ -210,11 +212,6 @@ class Padding:
                 results = schedule(**kwargs)
         finally:
             self._step = None
-        if why := max((it.obstacle for it in step.last.values()), default=""):
-            self._audit.obstacle = (
-                f"the script would see the dummy microbatches that pad a step, because {why}; "
-                "add spares, or set megatron.protection to trusted if they cannot enter its sums"
-            )
         if is_audited:
             self._record_passes(step, len(chunks), results)
         if kwargs.get("collect_non_loss_data"):
@@ -246,7 +243,7 @@ class Padding:
         found.must_read = self._first_rank_reads and torch.distributed.get_rank() == 0
         found.real = replicas.own_count(full_count)
         found.padded = replicas.padded_count(full_count)
-        found.batches = step.batches
+        found.batches = Counter({it: step.batches[it] for it in step.needed})
         found.step = library.current().current_step()
         found.planned = _planned_samples(replicas)
         found.trained = replicas.total_count(step.full_count) * calculator.get_micro_batch_size()
@@ -290,7 +287,7 @@ def _forward(
         return step.recording.record(script, iterator, model, *args, **kwargs)
     if not step.is_padding:
         return script(iterator, model, *args, **kwargs)  # type: ignore[no-any-return]
-    if (last := step.last.get(step.chunk)) and not last.obstacle:
+    if (last := step.last.get(step.chunk)) and last.can_repeat:
         return last.repeat(iterator)
     output, loss_function = script(iterator, model, *args, **kwargs)
     return output, partial(loss_of_script, loss_function)
@@ -315,9 +312,9 @@ def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
 
 def read_batch(step: _Step, call: Call) -> Any:
     iterator = id(call.arguments["self"])
-    # A dummy discards its batch even from an iterator that the script does not read.
-    if iterator in step.batches or not (step.is_padding and step.last):
-        step.batches[iterator] += 1
+    step.batches[iterator] += 1
+    if not (step.is_padding and step.last):
+        step.needed.add(iterator)
     return step.audit.dependence.watch_read(call) if step.audit else call()
 
 

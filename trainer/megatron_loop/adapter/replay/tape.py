@@ -12,30 +12,31 @@ wrong, and if that would take `forward_step` too, the first result stays.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
-from dataclasses import dataclass, field, is_dataclass
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
-from types import FunctionType, SimpleNamespace
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from everstep.trainer.megatron_loop.adapter.model_calls import (
+    bypasses,
+    is_in_other_context,
+    leaves_of,
+    outputs_in,
+)
 from everstep.trainer.megatron_loop.adapter.replay.generators import Generators, RandomState
 from everstep.trainer.megatron_loop.adapter.replay.state import is_same
 
 LARGE: Final = 1 << 20
 """The bytes from which a mask or a loss function is too large to keep for each microbatch."""
-MOST_NODES: Final = 1000
-"""The size of an autograd graph beyond which it has more than a loss function."""
 MASKED: Final = -1e38
 """The output up to which a logit is masked, by -inf or by the lowest number of its type."""
 MEASURED_AT_ONCE: Final = 32 << 20
 """The bytes of an output that are copied at a time, since logits may take gigabytes."""
-ENGINE: Final = "transformer_engine.pytorch.module.base"
 
 ForwardStep = Callable[..., tuple[Any, Any]]
 
@@ -60,7 +61,7 @@ class _Kept:
 
     def __init__(self, value: object) -> None:
         self._value = value
-        self._leaves = _leaves_of(value)
+        self._leaves = leaves_of(value)
         self.tensors = [it for it in self._leaves if isinstance(it, Tensor)]
         self._versions = _versions(self.tensors)
         self.has_graph = False
@@ -72,7 +73,7 @@ class _Kept:
 
     @property
     def is_intact(self) -> bool:
-        leaves = _leaves_of(self._value)
+        leaves = leaves_of(self._value)
         is_same_count = len(leaves) == len(self._leaves)
         has_same_leaves = is_same_count and all(map(is_same, leaves, self._leaves))
         return has_same_leaves and _versions(self.tensors) == self._versions
@@ -282,19 +283,6 @@ class Tape:
         return result
 
 
-def is_in_other_context() -> bool:
-    """Return whether a context that a replay lacks changes what the model computes or keeps."""
-    engine = getattr(sys.modules.get(ENGINE), "FP8GlobalStateManager", None)
-    if engine and (engine.is_fp8_enabled() or engine.is_fp8_calibration()):
-        return True
-    try:
-        # This fails under such hooks, for which torch has no public query.
-        with torch.autograd.graph.disable_saved_tensors_hooks(""):
-            return not torch.is_grad_enabled()
-    except RuntimeError:
-        return True
-
-
 def _pieces_of(tensor: Tensor) -> tuple[Tensor, ...]:
     if (size := _bytes(tensor)) <= MEASURED_AT_ONCE:
         return (tensor,)
@@ -313,54 +301,6 @@ def _loss_with(gradients: dict[int, Tensor], outputs: list[Tensor]) -> Tensor:
         outputs[number].register_hook(lambda _, it=gradient: it.clone())
         loss = loss + outputs[number].sum()
     return loss
-
-
-def bypasses(loss: Any, ends: set[Any]) -> bool:
-    """Return whether a gradient flows from `loss` to any weight without passing one of `ends`."""
-    seen = {None, *ends}
-    pending: list[Any] = [getattr(loss, "grad_fn", None)]
-    while pending:
-        if (node := pending.pop()) not in seen:
-            if not node.next_functions or len(seen) > MOST_NODES:
-                return True
-            seen.add(node)
-            pending += (it for it, _ in node.next_functions)
-    return False
-
-
-def _leaves_of(value: Any, depth: int = 6) -> list[Any]:
-    if isinstance(value, Tensor) or not depth or (parts := _parts_of(value)) is None:
-        return [value]
-    found = []
-    for part in parts:
-        if part is None or isinstance(part, Tensor):
-            found.append(part)
-        else:
-            found += _leaves_of(part, depth - 1)
-    return found
-
-
-def _parts_of(value: Any) -> Iterable[Any] | None:
-    if isinstance(value, list | tuple | dict):
-        parts = value.values() if isinstance(value, dict) else value
-        return parts if len(parts) <= MOST_NODES else None
-    if isinstance(value, partial):
-        return value.func, *value.args, *value.keywords.values()
-    if isinstance(value, FunctionType):
-        return *(value.__defaults__ or ()), *_cells_of(value)
-    is_record = is_dataclass(value) or isinstance(value, SimpleNamespace)
-    return getattr(value, "__dict__", {}).values() if is_record else None
-
-
-def _cells_of(function: FunctionType) -> Iterator[Any]:
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # The variable has no value yet.
-            yield cell.cell_contents
-
-
-def outputs_in(output: object) -> list[Tensor]:
-    """Return the floating-point tensors in an `output` of any structure."""
-    return [it for it in _leaves_of(output) if isinstance(it, Tensor) and it.is_floating_point()]
 
 
 def _whole(tensor: Tensor) -> Tensor:

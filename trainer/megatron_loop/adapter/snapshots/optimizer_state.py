@@ -228,17 +228,19 @@ class OptimizerState:
 
     def find_edits(self) -> None:
         """Launch a comparison of the model's weights with their masters, for `addresses`."""
-        casts = [it.cast for it in self._trained if it.cast is not None]
-        if (places := list(map(Tensor.data_ptr, casts))) != self._places:
-            self._places, count, batches = places, 0, defaultdict[int, list[Tensor]](list)
+        pairs = (it for s in self._trained if s.cast is not None for it in (s.weight, s.cast))
+        if (places := list(map(Tensor.data_ptr, pairs))) != self._places:
+            self._places, count, batches = places, 0, defaultdict[object, list[Tensor]](list)
             for shard, own in self._own_parts():
                 for part in (own[at : at + COMPARED] for at in range(0, len(own), COMPARED)):
                     for region in shard.cast_regions(part):
                         master = shard.weight.detach().view(-1)[part.start : part.stop]
-                        batches[(count := count + len(part)) // COMPARED] += master, region.values
+                        # Only small parts are joined, since that copies them.
+                        count += len(part)
+                        batches[count // COMPARED, len(part) == COMPARED] += master, region.values
             self._batches = [(it[::2], it[1::2]) for it in batches.values()]
         if self._batches and not self.is_edited:
-            differ = [torch.cat(a).to(b[0].dtype).ne(torch.cat(b)).any() for a, b in self._batches]
+            differ = [_joined(a).to(b[0].dtype).ne(_joined(b)).any() for a, b in self._batches]
             self._comparison = HostCopies({EDITED: torch.stack(differ)}, stream_for("small state"))
 
     def find_again(self) -> None:
@@ -514,6 +516,10 @@ def _sub_optimizers(optimizer: Any) -> dict[Tensor, Any]:
         for group in inner.param_groups
         for updated in group["params"]
     }
+
+
+def _joined(parts: list[Tensor]) -> Tensor:
+    return torch.cat(parts) if len(parts) > 1 else parts[0]
 
 
 def _is_cast(leaf: Any, *pair: Tensor) -> bool:
