@@ -12,8 +12,8 @@ pytestmark = pytest.mark.chaos
 OPTIONS = {"script": PROGRAMS / "pretrain_masked.py", "transformer_engine": True}
 BERT = f"{SMALL} --train-iters 5 --attention-backend unfused --no-persist-layer-norm"
 T5 = f"{BERT} --decoder-seq-length 8 --calculate-per-token-loss"
-# Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
-EXACT = "--hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3"
+# Dropout is on. Adam would amplify the rounding of tiny gradients.
+EXACT = "--adam-eps 1e-3"
 
 
 @pytest.mark.parametrize(

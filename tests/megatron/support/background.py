@@ -27,7 +27,7 @@ from tests.megatron.support import PROGRAMS
 from tests.support.launcher import Run, launch, launch_forked
 
 PACED = PROGRAMS / "pretrain_paced.py"
-# Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
+# A checkpoint of another size loses the dropout masks, and Adam would amplify tiny rounding errors.
 ENDLESS = f"""{SMALL} {LOCAL_LAYERS} --num-layers 1 --global-batch-size 4 --eval-iters 0
 --hidden-dropout 0 --attention-dropout 0 --lr 1e-3 --adam-eps 1e-3
 --train-iters 100000 --eval-interval 100000"""

@@ -22,7 +22,7 @@ STOCK = {"script": RECIPE, "transformer_engine": True, "checkout": bridge.PATH}
 """What `run_stock` needs for it."""
 EXACT = """mixed_precision=None model.hidden_dropout=0.0 model.attention_dropout=0.0
 optimizer.adam_eps=1e-3"""
-"""Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients."""
+"""A guest draws other dropout masks, and Adam would amplify the rounding of tiny gradients."""
 HIDDEN, FFN, GROUP_ROWS, VOCABULARY, LAYERS = 32, 64, 16, 128, 2
 
 

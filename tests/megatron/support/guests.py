@@ -12,7 +12,7 @@ from tests.gpu.stock_megatron.jobs import SMALL
 from tests.megatron.support.jobs import run_job
 from tests.megatron.support.numbered import SCRIPT, samples
 
-# Dropout masks depend on the layout. A large epsilon keeps Adam from hiding a wrong scale of the
+# A guest draws other dropout masks. A large epsilon keeps Adam from hiding a wrong scale of the
 # gradient, and from amplifying the rounding errors of gradients that should be zero.
 FLAGS = f"{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --micro-batch-size 1"
 # The model is so small that the planner would always find dropping faster, and that a step

@@ -9,7 +9,7 @@ from tests.megatron.support.jobs import run_job
 from tests.megatron.support.numbered import SCRIPT
 from tests.support.cli import call, scale
 
-# Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
+# A checkpoint of another size loses the dropout masks, and Adam would amplify tiny rounding errors.
 FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 19
 --global-batch-size 16 --micro-batch-size 2 --eval-interval 9"""
 OPTIONS = {"script": SCRIPT, "transformer_engine": True}

@@ -10,7 +10,7 @@ from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.jobs import kill, run_job
 from tests.megatron.support.numbered import SCRIPT, samples
 
-# Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
+# A checkpoint of another size loses the dropout masks, and Adam would amplify tiny rounding errors.
 FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 11
 --micro-batch-size 1 --eval-interval 5"""
 

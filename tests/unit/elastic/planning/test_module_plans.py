@@ -138,7 +138,8 @@ def test_each_microbatch_gets_the_embeddings_of_its_own_samples(encoders, langua
         # Megatron's bridge hands on what the encoders send in this order.
         got = [n for some in sent for pieces in some for piece in pieces for n in samples(piece)]
         taken = range(round_ * bridge.languages, (round_ + 1) * bridge.languages)
-        due = [min(each, microbatches - 1) * size + n for each in taken for n in range(size)]
+        real = [each - bridge.languages * (each >= microbatches) for each in taken]
+        due = [each * size + n for each in real for n in range(size)]
         assert got == due
         for some in sent:
             assert len(some) == max(1, bridge.languages // bridge.encoders)

@@ -41,7 +41,9 @@ CASES = {
     "overflow": (seen("float16", norm=math.nan), "postponed"),
     "dropout": (seen(norm=1.1, why_other_masks="dropout"), "not_verified"),
     "dropout that agrees by chance": (seen(why_other_masks="dropout"), "not_verified"),
-    "doubled gradients with dropout": (seen(norm=2, why_other_masks="dropout"), "mismatch"),
+    "any norm with other masks": (seen(norm=9, why_other_masks="dropout"), "not_verified"),
+    "no norm with other masks": (seen(norm=math.nan, why_other_masks="dropout"), "mismatch"),
+    "a doubled loss with other masks": (seen(loss=2, why_other_masks="dropout"), "mismatch"),
     "another batch": (seen(norm=2, tokens=60, why_other_data="loader"), "not_verified"),
     "half the batch with dropout": (seen(why_other_masks="dropout", defect="2 of 4"), "mismatch"),
 }
@@ -129,6 +131,10 @@ def norms(*values, **kwargs):
     return [seen(norm=value, **kwargs) for value in values]
 
 
+def blurred_losses(*values):
+    return [seen(loss=value, why_other_masks="dropout") for value in values]
+
+
 IN_PLACE = {
     "correct": (norms(1), "verified verified"),
     "wrapped twice": (norms(2, 1), "mismatch verified"),
@@ -137,15 +143,9 @@ IN_PLACE = {
     "nondeterministic": (norms(1.01, 1.02, 0.99), "not_verified not_verified"),
     "nondeterministic and wrapped twice": (norms(2, 1.02, 0.99), "mismatch not_verified"),
     "dropout": (norms(1.1, why_other_masks="dropout"), "not_verified not_verified"),
-    "strong dropout": (norms(2, 2, 0.5, why_other_masks="dropout"), "not_verified not_verified"),
-    "dropout and wrong layout": (
-        norms(2, 2, 2.2, why_other_masks="dropout"),
-        "not_verified mismatch",
-    ),
-    "dropout and wrapped twice": (
-        norms(2.2, 1.1, why_other_masks="dropout"),
-        "mismatch not_verified",
-    ),
+    "strong dropout": (blurred_losses(2, 2, 0.5), "not_verified not_verified"),
+    "dropout and wrong layout": (blurred_losses(2, 2, 2.04), "not_verified mismatch"),
+    "dropout and wrapped twice": (blurred_losses(2.2, 1.01), "mismatch not_verified"),
     "half the batch in place": ([seen(defect="2 of 4"), seen()], "mismatch verified"),
     "half the batch always": (norms(1, 1, defect="2 of 4"), "postponed mismatch"),
 }
@@ -225,11 +225,10 @@ def share_of_mismatches(scale, norm_noise, why="dropout", trials=1000):
     return mismatches / trials
 
 
-@pytest.mark.parametrize("why", ["dropout", ""], ids=["known dropout", "hidden dropout"])
-def test_other_masks_excuse_their_own_noise_but_not_a_factor_of_two(why):
-    assert share_of_mismatches(1, 0.05, why) < 0.01
-    assert share_of_mismatches(2, 0.05, why) > 0.99
-    assert share_of_mismatches(0.5, 0.05, why) > 0.99
+def test_a_gradient_norm_alone_fails_no_recovery_with_other_masks():
+    assert share_of_mismatches(1, 0.05, why="") < 0.01, "no flag shows this dropout"
+    assert share_of_mismatches(1, 0.3, "dropout") < 0.01
+    assert share_of_mismatches(2, 0.05, "dropout") < 0.01
 
 
 def twice(check, first, second):

@@ -8,6 +8,7 @@ import pytest
 
 from everstep.elastic.planning.costs.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral, TwoSizes
+from everstep.elastic.protocol.interleaving import forward_order
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
@@ -191,3 +192,13 @@ def test_usual_jobs_can_shrink():
 )
 def test_the_reason_names_what_is_in_the_way(name, value, said):
     assert said in why_not(Namespace(**USUAL | {name: value}))
+
+
+@pytest.mark.parametrize(("count", "group", "chunks"), [(5, 0, 1), (8, 4, 3), (7, 4, 2)])
+def test_a_pass_has_its_place_in_the_order_of_the_original_replica(count, group, chunks):
+    replicas = Replicas(full=3, remaining=2, own=1, stages=2, interleaved=group)
+    order = forward_order(count, chunks, 2, group) if group else [(n, 0) for n in range(count)]
+    before = [0] * chunks
+    for turn, chunk in order:
+        assert replicas.passes_before(count, turn, chunk, chunks) == before
+        before[chunk] += 1

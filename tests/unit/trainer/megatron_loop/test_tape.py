@@ -14,6 +14,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from everstep.trainer.megatron_loop.adapter import model_calls
 from everstep.trainer.megatron_loop.adapter.replay import own_code, tape
 from everstep.trainer.megatron_loop.adapter.replay.own_code import OwnCode
 from everstep.trainer.megatron_loop.adapter.replay.state import SMALL_BYTES, State
@@ -140,7 +141,9 @@ def test_what_a_replay_would_miss_is_an_obstacle_and_trains_as_ever(step, obstac
 @contextmanager
 def fp8_autocast():
     manager = SimpleNamespace(is_fp8_enabled=lambda: True)
-    with patch.dict(sys.modules, {tape.ENGINE: SimpleNamespace(FP8GlobalStateManager=manager)}):
+    with patch.dict(
+        sys.modules, {model_calls.ENGINE: SimpleNamespace(FP8GlobalStateManager=manager)}
+    ):
         yield
 
 
