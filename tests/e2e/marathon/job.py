@@ -24,7 +24,7 @@ SOURCES = (
     ROOT / "tests/gpu/stock_megatron/pretrain_plain.py",
 )
 # Stock Megatron can divide the batch among any number of the nodes. Dropout masks would differ
-# between those layouts, and their noise would hide a damaged state.
+# after a checkpoint of another size, and their noise would hide a damaged state.
 FLAGS = f"""{SMALL} {LOCAL_LAYERS} --num-layers 1 --hidden-dropout 0 --attention-dropout 0
 --bf16 --use-distributed-optimizer --micro-batch-size 1 --global-batch-size {BATCH}
 --tokenizer-type NullTokenizer --vocab-size 256 --split 8,1,1

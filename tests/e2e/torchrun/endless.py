@@ -13,7 +13,7 @@ from tests.gpu.stock_megatron.oracle import connections, run_stock, words
 from tests.support.launcher import EVERSTEP, launch
 
 PACED = ROOT / "tests/megatron/support/programs/pretrain_paced.py"
-# One, two or three replicas can share the batch. Dropout masks would depend on their number, and
+# One, two or three replicas can share the batch. Their checkpoints would lose dropout masks, and
 # Adam would amplify the rounding of tiny gradients.
 FLAGS = f"""{SMALL} {LOCAL_LAYERS} --num-layers 1 --micro-batch-size 1 --global-batch-size 6
 --hidden-dropout 0 --attention-dropout 0 --lr 1e-3 --adam-eps 1e-3

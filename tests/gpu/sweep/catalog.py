@@ -466,7 +466,8 @@ PARALLELISM = {
         """
 --num-layers-per-virtual-pipeline-stage 1 --num-layers 4
 --ddp-reduce-scatter-with-fp32-accumulation --grad-reduce-in-bf16""",
-        f"{PP2} {SHARDED}",
+        # With dropout, rounding alone changes one gradient norm by a quarter, under torchrun too.
+        f"{PP2} {SHARDED} --hidden-dropout 0 --attention-dropout 0",
         LOST_GPU,
         ranks=2,
     ),
