@@ -109,7 +109,8 @@ def test_an_upgrade_does_not_restart_a_job_whose_agents_are_taking_new_leases(cl
 
     async def return_after_first_read(prefix):
         found = await read(prefix)
-        await store.put(agent, b"pod")
+        for key in agent, keys.leader_key("run1"):
+            await store.put(key, b"pod")
         store.get_prefix = read
         return found
 
