@@ -28,6 +28,7 @@ def lose_two_gpus(step, phase, **kwargs):
     return [kill(step, phase, 2, slot=0, **kwargs), kill(step, phase, 3, slot=1, **kwargs)]
 
 
+@pytest.mark.chaos
 def test_tp3_becomes_tp2_and_returns(stock, tmp_path):
     flags = JOB, LLAMA, BUCKETS, HABITS, "--calculate-per-token-loss --clip-grad .1"
     flags += ("--train-iters 8 --eval-interval 5",)

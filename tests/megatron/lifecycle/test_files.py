@@ -68,6 +68,7 @@ def test_the_job_file_and_the_faults_may_come_from_pipes(job):
     assert run.exit_code == 0 and job.entries("fault_injected"), run.output
 
 
+@pytest.mark.chaos
 def test_a_run_with_files_of_another_user_is_refused(job):
     job.configure()
     job.run_dir.mkdir()

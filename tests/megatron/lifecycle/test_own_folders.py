@@ -1,5 +1,7 @@
 """A script may create its --save, and a job leaves nothing in /dev/shm."""
 
+import pytest
+
 from tests.megatron.support.background import EVERSTEP, PACED
 from tests.megatron.support.jobs import kill
 from tests.support.shared_memory import isolated, warn_unless_isolated
@@ -16,6 +18,7 @@ runpy.run_path("{PACED}", run_name="__main__")
 """
 
 
+@pytest.mark.chaos
 def test_a_script_makes_its_save_and_nothing_stays_beside_it_or_in_shared_memory(job):
     warn_unless_isolated(job.folder)
     (script := job.folder / "train.py").write_text(SCRIPT)

@@ -11,6 +11,7 @@ from tests.support.launcher import Run, launch, wait_for
 SHORT = "--train-iters 10"
 
 
+@pytest.mark.chaos
 def test_job_survives_the_loss_of_its_terminal(job):
     job.configure(SHORT)
     # The command leads the terminal's session, so the kernel sends it SIGHUP.

@@ -46,7 +46,7 @@ def most_connections(ledger):
 @pytest.mark.parametrize(
     ("flags", "ranks", "expected"),
     [
-        pytest.param(f"{TP2} {OVERLAP} --num-layers 1", 6, [5, 1, 2], id="TP2"),
+        chaos("TP2", f"{TP2} {OVERLAP} --num-layers 1", 6, [5, 1, 2]),
         chaos("TP1", OVERLAP, 3, [3, 1, 1]),
         chaos("PP2", PP2, 6, [6, 1, 3]),
         chaos("deterministic", f"{TP2} --num-layers 1 --deterministic-mode", 6, [5, 2, 3]),

@@ -31,6 +31,7 @@ def stop_early():
     StepCoordinator.step_begins = beginning
 
 
+@pytest.mark.chaos
 def test_the_other_group_of_experts_stays_through_a_kill(stock, tmp_path):
     job = run(tmp_path, kill(3, "optimizer", heal_at_step=0), settings=SAME_SIZE)
     check_in_place(job, stock(FLAGS, ranks=4, **ENGINE), kept=[2])

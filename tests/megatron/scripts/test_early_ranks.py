@@ -5,6 +5,7 @@ import sys
 from contextlib import suppress
 
 import psutil
+import pytest
 
 from tests.e2e.scripts.command import kill
 from tests.e2e.torchrun.jobs import Job
@@ -45,6 +46,7 @@ def run(job, options=""):
     assert seen <= ranks
 
 
+@pytest.mark.chaos
 def test_early_ranks_start_resume_and_recover_with_stock_losses(stock, tmp_path, monkeypatch):
     expected = stock(*FLAGS, ranks=2).losses
     for name, value in (variables(2) | SECRETS | {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}).items():
