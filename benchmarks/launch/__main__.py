@@ -5,7 +5,7 @@
 The checkout's pretrain_gpt.py trains a small model with Transformer Engine, on emulated GPUs.
 everstep, with its defaults, and torchrun take turns. There are three parts:
 
-    warm  A first start and a resume on --nodes of one GPU, until the first step begins (warm.py).
+    warm  A first start and a resume of each of --sizes, until the first step begins (warm.py).
     cold  A resume of one node's --replicas with a cold page cache, until the first iteration ends
           (resumes.py). Nothing else is slow, so reading ahead has little to gain.
     slow  The same with the published start costs, on storage whose rate makes the load a third of
@@ -47,6 +47,7 @@ from everstep.trainer.selftest.commands import RunError, scratch_folder
 from tests.emulator.environment import emulated_gpus
 
 PARTS = WARM, COLD, SLOW = "warm", "cold", "slow"
+SIZES = (1, 1), (1, 8), (3, 1)
 ETCD = ROOT / ".venv/bin"
 """Where `make setup` installs etcd, which .venv-conda lacks."""
 
@@ -67,8 +68,9 @@ def main() -> None:
         inputs = scratch / "inputs"
         with _gpus(1):
             prepare(inputs, checkout)
-            for nodes in dict.fromkeys(options.nodes) if WARM in options.only else ():
-                warm.compare(launchers, inputs, nodes, options.runs)
+        for nodes, gpus in dict.fromkeys(options.sizes) if WARM in options.only else ():
+            with _gpus(gpus):
+                warm.compare(launchers, inputs, nodes, gpus, options.runs)
         for replicas in dict.fromkeys(options.replicas) if has_resumes else ():
             with _gpus(replicas):
                 resumes = Resumes(launchers, inputs, replicas)
@@ -86,20 +88,26 @@ def _options() -> argparse.Namespace:
     add("--megatron-lm", type=Path, required=True, metavar="CHECKOUT")
     add("--only", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=", ".join(PARTS))
     add("--against", metavar="VERSION", help="a commit or checkout to add to `warm` and `cold`")
-    add("--nodes", type=int, nargs="+", default=[1, 3], help="the sizes of the job in `warm`")
+    add("--sizes", type=_size, nargs="+", default=SIZES, help="the NODESxGPUS of the job in `warm`")
     add("--replicas", type=int, nargs="+", default=[2, 8], help="its sizes in `cold` and `slow`")
     add("--runs", type=int, default=3, help="the repetitions of each start in `warm` and `cold`")
     add("--start-costs", type=float, default=1.0, metavar="FACTOR", help="scales those of `slow`")
     options = parser.parse_args()
     if not (options.megatron_lm / SCRIPT).is_file():
         parser.error(f"{options.megatron_lm} has no {SCRIPT}. Name a checkout of Megatron-LM.")
-    if min(options.runs, *options.nodes, *options.replicas) < 1:
-        parser.error("--runs, --nodes and --replicas must be at least 1.")
-    if max(options.replicas) > MAX_GPUS:
-        parser.error(f"--replicas must be at most {MAX_GPUS}.")
+    nodes, gpus = zip(*options.sizes, strict=True)
+    if min(options.runs, *nodes, *gpus, *options.replicas) < 1:
+        parser.error("--runs, --sizes and --replicas must be at least 1.")
+    if max(*gpus, *options.replicas) > MAX_GPUS:
+        parser.error(f"--replicas, and the GPUs of --sizes, must be at most {MAX_GPUS}.")
     if not 0 <= options.start_costs <= 1:
         parser.error("--start-costs must be between 0 and 1.")
     return options
+
+
+def _size(text: str) -> tuple[int, int]:
+    nodes, gpus = map(int, text.split("x"))
+    return nodes, gpus
 
 
 def _set_environment(checkout: Path, scratch: Path) -> None:

@@ -26,16 +26,9 @@ from everstep.trainer.selftest.commands import RunError, command, log_tail, wait
 from everstep.trainer.selftest.gpu_check.launchers import TINY
 from everstep.trainer.selftest.offspring import no_offspring
 
-PHASES = (
-    "before the read",
-    "the read, and all beside it",
-    "to the plan, with the burn-in",
-    "the ranks' set-up",
-)
+PHASES = "to the plan, with the imports and the burn-in", "the ranks' set-up"
 FIRST_ITERATION = "the first iteration"
 SCRIPT = "pretrain_gpt.py"
-READING = "everstep.trainer.inspection.subprocess_main"
-"""What the command line of the process that reads the script contains."""
 STEPS = 3
 LIMIT_SECONDS = 900.0
 FLAGS = f"""{TINY} --bf16 --micro-batch-size 1 --lr 1e-3 --train-iters 1000 --exit-interval {STEPS}
@@ -47,10 +40,19 @@ import pretrain_gpt
 from megatron.core.datasets.utils import compile_helpers
 compile_helpers()
 """
+_ALLOW_PATHS = """
+import pathlib as _pathlib
+from megatron.core import safe_globals as _safe
+if hasattr(_safe, "SafeDCPUnpickler"):
+    _safe.SafeDCPUnpickler._SAFE_CLASSES |= {(_pathlib.PosixPath.__module__, "PosixPath")}
+"""
+"""Without this, stock Megatron 0.21 cannot load its checkpoints on Python 3.13."""
 _NOTE_STEP = """
-    import os, time
-    with open(os.environ["STEP_NOTES"], "a") as notes:
-        print(time.time(), get_args().consumed_train_samples, file=notes)
+    import os as _os, time as _time
+    from megatron.training import global_vars as _vars
+    _state = getattr(_vars, "get_train_state", _vars.get_args)()
+    with open(_os.environ["STEP_NOTES"], "a") as _notes:
+        print(_time.time(), _state.consumed_train_samples, file=_notes)
 """
 
 
@@ -71,7 +73,8 @@ def prepare(inputs: Path, checkout: Path) -> None:
     if signature is None:
         raise RunError(f"{checkout / SCRIPT} has no function forward_step. Use another version.")
     inputs.mkdir()
-    (inputs / SCRIPT).write_text(source.replace(signature[0], signature[0] + _NOTE_STEP))
+    probe = _ALLOW_PATHS + signature[0] + _NOTE_STEP
+    (inputs / SCRIPT).write_text(source.replace(signature[0], probe))
 
     lengths = np.full(200, 24, np.int32)
     tokens = np.random.default_rng(0).integers(127, size=int(lengths.sum()), dtype=np.uint16)
@@ -181,15 +184,7 @@ class Job:
         plans = [it.at for it in journal if isinstance(it, PlanEntry) and began < it.at]
         if len(plans) != 1:
             raise RunError(f"everstep has made {len(plans)} plans, but a healthy start has one.")
-        reading = [
-            sample.at
-            for sample in samples
-            if any(READING in usage.command for usage in sample.processes.values())
-        ]
-        if not reading:
-            raise RunError(f"No process has run {READING}, so the read cannot be timed.")
-        margin = INTERVAL_SECONDS / 2
-        return [began, reading[0] - margin, reading[-1] + margin, plans[0]]
+        return [began, plans[0]]
 
     def _seconds(self, begin: float, end: float, samples: Sequence[Sample]) -> Seconds:
         before, after = seconds_until(begin, samples), seconds_until(end, samples)

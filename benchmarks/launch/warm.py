@@ -1,6 +1,6 @@
 """Times a first start and a resume until every rank has begun its first step.
 
-The model is tiny, and each node has one GPU. File caches are warm, the emulator shrinks the
+The model is tiny, and each GPU has a replica. File caches are warm, the emulator shrinks the
 burn-in, and a CUDA context costs nothing. So this shows what the launchers themselves take.
 """
 
@@ -14,17 +14,18 @@ from pathlib import Path
 from benchmarks.launch.jobs import Job, Start
 from benchmarks.launch.launchers import TORCHRUN, Launcher
 from benchmarks.launch.tables import describe, print_table
+from everstep.health.formatting import counted
 from everstep.trainer.selftest.commands import progress
 
 FIRST_START, RESUME = "first start", "resume"
 
 
-def compare(launchers: Sequence[Launcher], inputs: Path, nodes: int, runs: int) -> None:
+def compare(launchers: Sequence[Launcher], inputs: Path, nodes: int, gpus: int, runs: int) -> None:
     """Let the launchers take turns, and print a table for each kind of start."""
-    size = "1 node" if nodes == 1 else f"{nodes} nodes"
+    size = f"{counted(nodes, 'node')} of {counted(gpus, 'GPU')}"
     found: dict[str, dict[Launcher, list[Start]]] = defaultdict(lambda: defaultdict(list))
     for run, kind, launcher in product(range(runs), (FIRST_START, RESUME), launchers):
-        job = Job(inputs, inputs.with_name(f"warm-{nodes}-{run}"), nodes)
+        job = Job(inputs, inputs.with_name(f"warm-{nodes}-{gpus}-{run}"), nodes, gpus)
         start = job.start(launcher, resumes=kind == RESUME, saves=launcher != TORCHRUN)
         found[kind][launcher].append(start)
         progress(f"{size}, {kind}, {launcher.name}: {describe(start)}")

@@ -276,7 +276,7 @@ class NodeProcesses:
         spec = self._spec
         log = spec.logs / member.log_name
         survivor = None if thorough else self._survivors.pop(device, None)
-        connection = survivor.connection if survivor else self._spawner.fork(device)
+        connection = survivor.connection if survivor else self._spawner.fork()
         spool = open_worker_log(log)
         worker = WorkerSpec(
             member=member,

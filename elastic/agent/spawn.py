@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import select
 import signal
@@ -41,15 +40,12 @@ from everstep.elastic.linux.system_calls import adopt_orphans, memfd_create, pid
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.run_files.output import open_log
 from everstep.health.classify import describe_exit
-from everstep.health.events import DeviceId
 
 SHORT_LIFE_SECONDS = 60.0
 """A fork server that exits sooner than this is restarted only after a pause."""
 FIRST_PAUSE_SECONDS = 1.0
 LONGEST_PAUSE_SECONDS = 60.0
 """The limit up to which the pause between fork server restarts doubles."""
-UNCLAIMED_SECONDS = 60.0
-"""The time for which early workers wait for their agent, once the fork server is ready."""
 
 ServerEvent: TypeAlias = Notice | ForkServerEnded
 
@@ -99,27 +95,12 @@ def reap_orphans(group: int) -> bool:
     return False
 
 
-def discard(early: Connection) -> None:
-    """Kill a process of `ForkServer.start_early`. If it is forked only later, it ends by itself."""
-    with early, contextlib.suppress(EOFError, OSError):
-        if early.poll():
-            pid = early.recv()
-            # The id of a process that has ended may be another's by now.
-            if not _is_hung_up(early):
-                os.killpg(pid, signal.SIGKILL)
-                threading.Thread(target=_reap_group, args=(pid,), daemon=True).start()
-
-
-def _reap_group(group: int) -> None:
-    with contextlib.suppress(ChildProcessError):
-        while True:
-            reap(-group, 0)
-
-
-def _is_hung_up(connection: Connection | socket.socket) -> bool:
-    closed = select.poll()
-    closed.register(connection, select.POLLHUP)
-    return bool(closed.poll(0))
+def discard(unused: Connection) -> None:
+    """Wait for the process of a `ForkServer.fork` that is not needed, and end it."""
+    with contextlib.suppress(EOFError, OSError):
+        with unused:
+            pid = unused.recv()
+        reap(pid, 0)
 
 
 class ForkServer:
@@ -132,8 +113,6 @@ class ForkServer:
     def __init__(
         self, preload: tuple[str, ...], log: Path, variables: Mapping[str, str] | None = None
     ) -> None:
-        self.early_workers: dict[DeviceId, Connection] = {}
-        """The processes of `start_early` that are to be the first workers of these devices."""
         self.answers_due = 1
         """The number of bytes on `control` after which the server is ready."""
         # Workers are orphaned when they start, and this process must become their parent.
@@ -172,7 +151,9 @@ class ForkServer:
     @property
     def has_ended(self) -> bool:
         """Whether the server has exited."""
-        return _is_hung_up(self.control)
+        closed = select.poll()
+        closed.register(self.control, select.POLLHUP)
+        return bool(closed.poll(0))
 
     def call(self, function: Callable[[], None]) -> None:
         """Have the server call `function` before it forks again. This does not wait."""
@@ -197,23 +178,6 @@ class ForkServer:
         with theirs:
             self._request(FORK, theirs.fileno())
         return ours
-
-    def start_early(self, main: Callable[..., None], *args: Any) -> Connection:
-        """Do what `fork` does, but have the process run `main` first, with its output in memory.
-
-        `main` must call `fork_server.serve` to become a `Child`.
-        """
-        connection = self.fork()
-        with os.fdopen(memfd_create("early"), "wb") as output, contextlib.suppress(OSError):
-            fcntl.fcntl(output, fcntl.F_SETFL, os.O_APPEND)
-            send_output(connection, output.fileno())
-            connection.send((main, args))
-        return connection
-
-    def discard_early_workers(self) -> None:
-        """End the early workers that no agent has asked for."""
-        while self.early_workers:
-            discard(self.early_workers.popitem()[1])
 
     def start(self, main: Callable[..., None], log: Path, *args: Any) -> Child:
         """Fork a process that runs `main`, and wait until that process exists.
@@ -278,14 +242,9 @@ class Spawner:
         with contextlib.suppress(ValueError):
             self._listeners.remove(listener)
 
-    def fork(self, device: DeviceId | None = None) -> Connection:
+    def fork(self) -> Connection:
         """Request a process from the current fork server, which must be ready."""
         assert self._server is not None, "no fork server was ever ready"
-        if device in self._server.early_workers:
-            early = self._server.early_workers.pop(device)
-            if not _is_hung_up(early):
-                return early
-            early.close()
         return self._server.fork()
 
     def begin(
@@ -340,7 +299,6 @@ class Spawner:
             while server.answers_due and await loop.sock_recv(server.control, 1):
                 server.answers_due -= 1
             if not server.answers_due:
-                loop.call_later(UNCLAIMED_SECONDS, server.discard_early_workers)
                 self._is_ready = True
                 for listener in list(self._listeners):
                     listener(Notice.FORK_SERVER_READY)
@@ -350,7 +308,6 @@ class Spawner:
             pass
         finally:
             self._is_ready = False
-            server.discard_early_workers()
             status = await _closed(server)
         return status
 

@@ -195,7 +195,7 @@ def start(arguments: list[str], log: Path) -> int:
         # If this one ends, the next one is started as in the product.
         spawn.ForkServer.__init__ = begin  # type: ignore[method-assign]
         adopt_orphans()
-        self.early_workers, self.answers_due = {}, 1
+        self.answers_due = 1
         self.control, self._process = control, server  # type: ignore[assignment]
 
     spawn.ForkServer.__init__ = adopt  # type: ignore[method-assign]

@@ -13,6 +13,7 @@ from everstep.elastic.planning.shape.job_shape import preferred_devices
 from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.burn_in.checks import LONG, QUICK, Thoroughness, check_device
 from everstep.trainer.burn_in.findings import BurnInOutcome
+from everstep.trainer.burn_in.matmuls import Multiply
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 
@@ -24,11 +25,24 @@ def find_defect(
 
     Returns an empty string if the device passes or the burn-in is off.
     """
-    level = _thoroughness(config.health.burn_in, device, thorough=spec.thorough)
-    if level is None or spec.skips_burn_in:
+    if spec.skips_burn_in:
         return ""
     has_fault = any(_corrupts_matmuls(fault, spec, config) for fault in spec.faults)
     multiply = _wrong_matmul if has_fault else torch.matmul
+    return first_defect(device, dtype, config.health.burn_in, multiply, thorough=spec.thorough)
+
+
+def first_defect(
+    device: torch.device,
+    dtype: torch.dtype,
+    setting: str,
+    multiply: Multiply = torch.matmul,
+    *,
+    thorough: bool = False,
+) -> str:
+    """Do what `find_defect` does, for this `setting` of `health.burn_in`."""
+    if (level := _thoroughness(setting, device, thorough=thorough)) is None:
+        return ""
     wrong = (
         f"{finding.check}: {finding.detail}"
         for finding in check_device(device, (dtype,), level, multiply)

@@ -243,6 +243,13 @@ def show_config(
     typer.echo(describe_all(width) if every else describe_common(width))
 
 
+def _will_fork_workers(words: list[str]) -> bool:
+    """Return whether a fork server that starts now is likely to suit the job."""
+    # Only a node's first task continues. Under torchrun, it has variables to drop before that.
+    is_later_task = "--slurm" in words and os.environ.get("SLURM_LOCALID", "0") != "0"
+    return not (is_later_task or TORCHRUN in os.environ)
+
+
 def main() -> None:
     """Run the ``everstep`` program with the arguments of this process."""
     if os.getpid() == 1:
@@ -264,11 +271,12 @@ def main() -> None:
     if words and words[0] in JOB_COMMANDS:
         spool_own_output()
         prefix_logged_warnings()
-    # Of the processes that torchrun or srun starts on a node, only the first one continues.
-    is_first = TORCHRUN not in os.environ or os.environ.get("LOCAL_RANK") == "0"
-    is_first &= "--slurm" not in words or os.environ.get("SLURM_LOCALID", "0") == "0"
-    if words[:1] == ["megatron"] and is_first:
+    if words[:1] == ["megatron"] and "--dry-run" in words:
         start_early()
+    elif words[:1] in (["megatron"], ["run"], ["agent"]) and _will_fork_workers(words):
+        from everstep.trainer.launch.starting import first_server
+
+        first_server.start()
     if words[:1] in (["megatron"], ["run"]):
         from everstep.elastic.launch.signals import interrupt_on_signals
 

@@ -143,11 +143,10 @@ def megatron(
         with refusing(ValueError), StartWatch([], 0.0).watching():
             run_dir = launch.run_dir_of_nodes(prefers_save=not is_allocated)
         launch = replace(launch, nodes=nnodes or allocation.nodes)
-        with importing_ahead(lambda: run_dir, launch.per_node):
+        with importing_ahead(lambda: run_dir):
             raise typer.Exit(_run_node(launch, allocation, run_dir))
     else:
-        workers = launch.nodes * launch.per_node
-        with importing_ahead(lambda: _likely_run_dir(launch), workers):
+        with importing_ahead(lambda: _likely_run_dir(launch)):
             _run_here(launch)
 
 

@@ -30,6 +30,7 @@ from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import installed_version
+from everstep.trainer.inspection.inputs import InputWatch
 from everstep.trainer.inspection.read_process import Died, ReadProcess, outcome_of
 from everstep.trainer.launch.reading.command_form import variables_for_reading
 from everstep.trainer.launch.reading.flags import Flags, without_hooks
@@ -50,7 +51,6 @@ from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns, find_gpu
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks, ReadFailed
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
-from everstep.trainer.megatron_loop.worker.shared_imports import may_share_megatron
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import Exec, on_exec
@@ -83,7 +83,9 @@ def read(question: bytes) -> Flags:
     if isinstance(outcome, InputRefused):
         raise outcome
     flags: Flags = _after_death(script, outcome.code) if isinstance(outcome, Died) else outcome
-    flags.notes.extend(notes)
+    if notes:
+        # The next start may be able to query the GPU.
+        flags = msgspec.structs.replace(flags, notes=[*flags.notes, *notes], inputs=None)
     if left:
         flags.notes.append(
             f"WARNING: Reading the script has created {', '.join(few([*map(str, left)]))}, "
@@ -123,6 +125,7 @@ class _Read:
         found = reading.Findings()
         before = set(sys.modules)
         hooks.attach(grids := Grids())
+        watch = InputWatch()
         stand_ins = StandIns(self.gpu, is_available=self.has_gpu)
 
         def files() -> tuple[str, ...]:
@@ -136,8 +139,14 @@ class _Read:
                     raise outcome
                 flags = _flags(self.script, outcome, grids, found, self.execs)
                 new = tuple(str(path) for path in self.process.files.created if path.is_dir())
+                # Nobody has watched a wrapper, or the script before its last `exec`.
+                is_watched = not (self.script.wrapper or self.execs or found.error)
                 answer = msgspec.structs.replace(
-                    flags, files=files(), folders=new, plain_load=_plain_load(outcome)
+                    flags,
+                    files=files(),
+                    folders=new,
+                    plain_load=_plain_load(outcome),
+                    inputs=watch.end(files()) if is_watched else None,
                 )
                 found.error = found.error or _unseen_load(outcome)
             except BaseException as error:
@@ -272,7 +281,7 @@ def _flags(
         notes.append(f"Each recovery waits for the script to import Megatron, because {why}.")
     missing = installation.missing_here(args)
     path = tuple(map(str, sys.path))
-    start = code_archive.Start(found.variables, execs, shares_megatron=may_share_megatron())
+    start = code_archive.Start(found.variables, execs)
     return Flags(
         facts.settings, notes, (), path, missing, imports, start=start, supplied=found.supplied
     )

@@ -34,6 +34,8 @@ from everstep.trainer.script.interception import Function, Plain, Scan, intercep
 
 MAX_BYTES: Final = 2**30
 """The limit of the private files, which share the temporary directory with the whole node."""
+LOOKS_AT: Final = "everstep.looks_at"
+"""The audit event for a path that is read or tested. Python has none for the tests."""
 _MAX_COPIED_BYTES: Final = MAX_BYTES // 4
 _READ_ONLY_OPTIONS: Final = {"mode=ro", *(f"immutable={it}" for it in ("1", "true", "yes", "on"))}
 _MAX_LINKS: Final = 40
@@ -169,6 +171,7 @@ class PrivateFiles:
         return seen
 
     def _for_reading(self, path: Any, folder: int | None = None, *, follows: bool = True) -> Any:
+        sys.audit(LOOKS_AT, path)
         if not (self._places and path and isinstance(path, str | bytes | os.PathLike)):
             return path
         # Resolving is slow, and `inspect` looks at thousands of installed files.

@@ -1,25 +1,32 @@
 """Starts the subprocess that reads a script, and that sees no GPU.
 
-It needs seconds to import torch before it looks at its question. `everstep megatron` therefore
-starts one ahead of its own imports, which is why this module needs only the standard library.
+It needs seconds to import torch before it looks at its question. A launch therefore asks a fork of
+its fork server (`launch.starting.head_start`). A dry run starts a process ahead of its own imports,
+which is why this module needs only the standard library.
 """
 
 from __future__ import annotations
 
 import atexit
+import gc
 import json
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Final
 
 from everstep.elastic.linux.shared_memory import remove_files_of
 
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
 READING: Final = "everstep.trainer.inspection.megatron_script"
+_REPLY: Final = "everstep.trainer.inspection.subprocess_main:reply"
 _CPU_ONLY: Final = {
     "CUDA_VISIBLE_DEVICES": "",
     "OMP_NUM_THREADS": "1",
@@ -30,6 +37,8 @@ _CPU_ONLY: Final = {
 MAX_SECONDS: Final = 900.0
 """The age limit of an early process. A spare node may wait for days, in which packages change."""
 _early: list[_Reader] = []
+ask_fork: Callable[[str, bytes], bytes | None] | None = None
+"""Gets the answer from a process that has torch already, or None if there is no such process."""
 
 
 def start_early() -> None:
@@ -54,6 +63,8 @@ def ask(
     function: str, question: bytes, variables: Mapping[str, str], wrapper: Sequence[str] = ()
 ) -> subprocess.CompletedProcess[bytes]:
     """Have a subprocess set `variables` after its imports, and call ``module:function``."""
+    if ask_fork and not wrapper and (answer := ask_fork(function, question)):
+        return subprocess.CompletedProcess([function], 0, answer, b"")
     if _early and not wrapper and _early[-1].is_current(variables):
         ended = _early.pop().ask(function, question, variables)
         # Its imports may have run into an outage, which the launcher has since waited out.
@@ -61,6 +72,16 @@ def ask(
             return ended
     discard_early()
     return _Reader(wrapper).ask(function, question, variables)
+
+
+def answer_in_fork(
+    launcher: Connection, function: str, question: bytes, environment: Mapping[str, str]
+) -> None:
+    """Take on the environment of a subprocess, and send its answer."""
+    os.environ.clear()
+    os.environ.update({**environment, **_CPU_ONLY})
+    gc.set_threshold(1_000_000)
+    launcher.send_bytes(resolve_name(_REPLY)(function, question))
 
 
 class _Reader:

@@ -79,8 +79,6 @@ class Start(msgspec.Struct, frozen=True):
     """How often the script replaces itself with a new Python before it trains."""
     is_guessed: bool = False
     """Whether its read has failed, so that nobody knows what it imports or generates."""
-    shares_megatron: bool = False
-    """Whether its imports are expected to start no CUDA, so that the fork server can make them."""
     read_error: str = ""
     """How its read has failed, if it has."""
 
@@ -132,6 +130,8 @@ class CodeSnapshot(msgspec.Struct, frozen=True):
     """A digest of everstep and the installed Megatron at that time."""
     stamps: dict[str, Stamp] = {}
     """The stamps that the files had when they were read."""
+    read: bytes = b""
+    """The result of that run, if a later start may use it (`launch.reading.last_read`)."""
 
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""

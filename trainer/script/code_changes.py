@@ -24,7 +24,7 @@ def encoded_changes(old: CodeSnapshot, new: CodeSnapshot) -> bytes:
         return b""
     files = {path: new.files[path] for path in paths if path in new.files}
     # The stamps of a large checkout would count against etcd's size limit for the changes.
-    changed = replace(new.storable(), files=files, stamps={})
+    changed = replace(new.storable(), files=files, stamps={}, read=b"")
     changes = _Changes(changed, tuple(sorted(paths - files.keys())))
     return zlib.compress(msgspec.msgpack.encode(changes))
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import wait
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -18,21 +19,24 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from everstep.elastic.agent.spawn import Child
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.health.events import DeviceId
-from everstep.trainer.launch.starting import head_start
-from everstep.trainer.launch.starting.head_start import HeadStart, last_code
+from everstep.trainer.launch.reading.last_read import last_code
+from everstep.trainer.launch.starting import first_server
+from everstep.trainer.launch.starting.first_server import FirstServer
+from everstep.trainer.launch.starting.head_start import HeadStart
 from everstep.trainer.megatron_loop.worker import shared_imports
+from everstep.trainer.megatron_loop.worker.early_test import Order
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.code_archive import CodeSnapshot, Import, Start
-from tests.e2e.fork_server import early_worker
+from tests.e2e.fork_server import early_server
+from tests.emulator.environment import variables
 from tests.support.launcher import wait_until_gone
 
 DEVICE = DeviceId(0, 0)
 SECONDS = 60.0
-LIBRARY = b"""import os, resource
-resource.setrlimit(resource.RLIMIT_NOFILE, (200, 300))
+LIBRARY = b"""import os
+IMPORTER = os.getpid()
 print("a warning of the library", flush=True)
 with open(os.path.dirname(__file__) + "/imported", "w") as fifo:
     fifo.write(f"{os.getpid()}\\n")
@@ -54,72 +58,64 @@ def importers(tmp_path: Path) -> Iterator[Iterator[int]]:
         yield iter(lambda: wait([fifo], SECONDS) and int(fifo.readline()), [])
 
 
+@pytest.fixture(autouse=True)
+def gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in variables(2).items():
+        monkeypatch.setenv(name, value)
+
+
 @pytest.fixture
 def begun(monkeypatch: pytest.MonkeyPatch) -> Iterator[HeadStart]:
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    late = {*head_start.LATE_VARIABLES, "PYTEST_CURRENT_TEST"}
-    monkeypatch.setattr(head_start, "LATE_VARIABLES", late)
-    started = HeadStart((early_worker.__name__,))
+    late = {*first_server.LATE_VARIABLES, "PYTEST_CURRENT_TEST"}
+    monkeypatch.setattr(first_server, "LATE_VARIABLES", late)
+    started = HeadStart(FirstServer((early_server.__name__,)))
     yield started
     started.end()
     code_archive.release()
 
 
-def read(begun: HeadStart, code: CodeSnapshot, gpu: int = 0) -> None:
+def read(begun: HeadStart, code: CodeSnapshot, gpu: int | None = None) -> None:
     code_archive.hold(code)
-    begun.confirm(code, {DEVICE: gpu})
+    begun.confirm(code, Order([] if gpu is None else [(DEVICE, gpu)], "float32", "auto", None))
 
 
-def first_worker(begun: HeadStart, log: Path) -> SimpleNamespace:
-    with log.open("ab") as output:
-        server = begun.take(output.fileno())
-        assert server is not None
-        with closing(server):
-            connection: Connection = server.early_workers[DEVICE]
-            worker = Child(connection, early_worker.describe, output.fileno())
-            with connection:
-                found = connection.recv()
+def workers(begun: HeadStart, log: Path, count: int = 1) -> list[SimpleNamespace]:
+    found = []
+    with log.open("ab") as output, closing(begun.take(output.fileno())) as server:
+        for _ in range(count):
+            worker = server.start(early_server.describe, log)
+            with worker.connection:
+                found.append(worker.connection.recv())
             worker.join()
+        assert len(server.control.recv(100)) == server.answers_due
     return found
 
 
-def test_a_resume_keeps_the_standby_that_imported_before_the_read(
+def test_a_resume_imports_once_before_the_read_and_tests_the_gpu_once(
     begun, importers, tmp_path, monkeypatch
 ):
-    begun.guess(code_in(tmp_path), 1)
-    standby = next(importers)
-    os.kill(standby, signal.SIGHUP)
+    asks = b"from torch.cuda import current_device, get_device_capability as ask; MAJOR, _ = ask()"
+    code = code_in(tmp_path, LIBRARY + asks)
+    begun.guess(code)
+    importer = next(importers)
+    os.kill(importer, signal.SIGHUP)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "=lo")
-    read(begun, code_in(tmp_path))
-    found = first_worker(begun, tmp_path / "log")
-    assert (found.standby, found.interface, found.open_files) == (standby, "=lo", 300)
+    answer = begun.read(f"{early_server.__name__}:where", b"")
+    assert json.loads(answer) == [None, ["", True, False]]
+    read(begun, code, gpu=1)
+    first, second = workers(begun, tmp_path / "log", 2)
+    for it in first, second:
+        assert (it.importer, it.major, it.interface, it.gpu) == (importer, 9, "=lo", 1)
+        assert it.has_started_cuda
+    assert (first.tested.uuid[-2:], first.tested.defect, second.tested) == ("01", "", None)
     assert (tmp_path / "log").read_text() == "a warning of the library\n"
-    assert found.is_fit
     assert begun.take(1) is None
 
 
-@pytest.mark.parametrize("line", [b"os.dup(2)", b"os.dup2(os.pipe()[1], 1)"])
-def test_an_import_that_keeps_or_redirects_the_output_is_repeated(begun, importers, tmp_path, line):
-    read(begun, code_in(tmp_path, LIBRARY + line))
-    assert not first_worker(begun, tmp_path / "log").is_fit
-    assert (tmp_path / "log").read_text() == "a warning of the library\n"
-
-
-@pytest.mark.parametrize("what", ["file", "import", "variable", "gpu"])
-def test_a_standby_is_replaced_if_the_read_differs(begun, importers, tmp_path, what):
-    last = code_in(tmp_path)
-    begun.guess(last, 1)
-    outdated = next(importers)
-    changed = {
-        "file": code_in(tmp_path, LIBRARY + b"EDITED = 1"),
-        "import": replace(last, imports=(replace(last.imports[0], variables={"MODE": "1"}),)),
-        "variable": replace(last, start=Start({"CUDA_DEVICE_MAX_CONNECTIONS": "1"})),
-    }
-    read(begun, changed.get(what, last), gpu=int(what == "gpu"))
-    assert not wait_until_gone([outdated], SECONDS)
-    standby = next(importers)
-    assert first_worker(begun, tmp_path / "log").standby == standby
-    assert (tmp_path / "log").read_text() == "a warning of the library\n"
+def test_a_test_that_fails_leaves_the_gpu_to_the_worker(begun, tmp_path):
+    read(begun, code_in(tmp_path, b""), gpu=7)
+    (worker,) = workers(begun, tmp_path / "log")
+    assert (worker.tested, worker.has_started_cuda) == (None, False)
 
 
 @pytest.mark.parametrize("what", ["variable", "path", "directory", "code", "outage"])
@@ -136,42 +132,49 @@ def test_nothing_is_used_after_the_launcher_has_changed(begun, tmp_path, monkeyp
     assert begun.take(1) is None
 
 
-def test_a_server_that_has_imported_other_code_is_not_used(begun, importers, tmp_path):
-    begun.guess(replace(code_in(tmp_path), start=Start(shares_megatron=True)), 0)
+@pytest.mark.parametrize("what", ["file", "variable"])
+def test_a_server_that_has_imported_other_code_is_not_used(begun, importers, tmp_path, what):
+    last = code_in(tmp_path)
+    begun.guess(last)
     server = next(importers)
-    read(begun, code_in(tmp_path, b"EDITED = 1"))
+    changed = {
+        "file": code_in(tmp_path, b"EDITED = 1"),
+        "variable": replace(last, start=Start({"CUDA_DEVICE_MAX_CONNECTIONS": "1"})),
+    }
+    read(begun, changed[what])
     assert begun.take(1) is None
     assert not wait_until_gone([server], SECONDS)
 
 
 @pytest.mark.parametrize(
-    ("text", "is_shared"), [(b"", True), (b"STARTS_CUDA = 1", False), (b"1 / 0", False)]
+    ("text", "why"),
+    [
+        ("import threading as t; t.Thread(target=t.Event().wait).start()", "started a thread"),
+        ("import torch; torch.cuda.init()", "started CUDA"),
+        ("import os; os.environ.get('LOCAL_RANK')", "read LOCAL_RANK"),
+        ("1 / 0", "raised ZeroDivisionError"),
+    ],
 )
-def test_workers_inherit_megatron_unless_its_import_starts_cuda(begun, tmp_path, text, is_shared):
-    read(begun, replace(code_in(tmp_path, text), start=Start(shares_megatron=True)))
-    with (tmp_path / "log").open("ab") as log, closing(begun.take(log.fileno())) as server:
-        server.discard_early_workers()
-        worker = server.start(early_worker.has_library, tmp_path / "log")
-        with worker.connection:
-            assert worker.connection.recv() == is_shared
-        worker.join()
-        assert len(server.control.recv(100)) == server.answers_due
-    assert (tmp_path / "log").read_text().count("cannot share") == (not is_shared)
+def test_workers_do_not_inherit_an_import_that_would_harm_them(begun, tmp_path, text, why):
+    read(begun, code_in(tmp_path, f"IMPORTER = 1; {text}".encode()))
+    (worker,) = workers(begun, tmp_path / "log")
+    assert (worker.importer, worker.gpu) == (None, 1)
+    assert (tmp_path / "log").read_text().count(why) == 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_early_processes_end_with_their_launcher(importers, tmp_path, number):
     (tmp_path / "library.py").write_bytes(LIBRARY)
     (tmp_path / "code.zip").write_bytes(code_in(tmp_path).archive())
-    command = [sys.executable, "-m", early_worker.__name__, str(tmp_path)]
+    command = [sys.executable, "-m", early_server.__name__, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as launcher:
         try:
-            standby = next(importers)
+            server = next(importers)
             started = [it.pid for it in psutil.Process(launcher.pid).children(recursive=True)]
         finally:
             launcher.send_signal(number)
         assert launcher.communicate()[0] == b""
-    assert standby in started
+    assert server in started
     assert not wait_until_gone(started, SECONDS)
 
 

@@ -120,7 +120,7 @@ class Spawner:
     def remove_listener(self, listener: Callable[[ServerEvent], None]) -> None:
         self.tell = lambda _: None
 
-    def fork(self, _device: object) -> Connection:
+    def fork(self) -> Connection:
         ours, theirs = Pipe()
         self.asked[ours.fileno()] = theirs
         if self.forks:

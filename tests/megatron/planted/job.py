@@ -113,7 +113,6 @@ def _share_imports():
     def adopt(self, *arguments):
         if not servers:
             return start_server(self, *arguments)
-        self.early_workers = {}
         self.answers_due = 1
         self.control, self._process = servers.pop()
         return None

@@ -1,10 +1,8 @@
-"""Jobs whose launcher is a new process, so that their first ranks begin before the job does."""
+"""Jobs whose launcher is a new process, so that their imports begin before the job does."""
 
 import json
 import sys
-from contextlib import suppress
 
-import psutil
 import pytest
 
 from tests.e2e.scripts.command import kill
@@ -16,11 +14,9 @@ from tests.megatron.support.jobs import SETTINGS, TINY
 from tests.support.launcher import launch
 
 SCRIPT = f"""
-import os, runpy, sys, traceback
-if any(frame.name == "_run_early" for frame in traceback.extract_stack()):
+import os, runpy, sys
+if os.environ["TORCHELASTIC_RUN_ID"] != "read":
     assert "megatron.training" in sys.modules
-    with open("early", "a") as file:
-        print(os.getpid(), file=file)
 sys.path.insert(0, {str(FOCAL.parent)!r})
 runpy.run_path({str(FOCAL)!r}, run_name="__main__")
 """
@@ -29,25 +25,17 @@ SAVES = "--save saved --load saved --save-interval 100 --exit-interval 4"
 
 
 def run(job, options=""):
-    """Run one launch, and check that exactly its early standbys have become its first ranks."""
+    """Run one launch, and return its output."""
     settings = " ".join(f"--set {each}" for each in SETTINGS)
     line = f"megatron --nproc-per-node 2 --run-dir {job.run_dir} {settings} {options} train.py"
     shell = ("sh", "-c", 'exec "$@" >output 2>&1', "sh", sys.executable, "-m", "everstep")
-    (job.folder / "early").write_text("")
-    seen = set()
     with launch(" ".join((line, *FLAGS, SAVES)).split(), shell) as host:
-        launcher = psutil.Process(host.process.pid)
-        while psutil.wait_procs([launcher], 0.5)[1]:
-            with suppress(psutil.Error):
-                below = launcher.children(recursive=True)
-                seen |= {it.pid for it in below if "early standby" in " ".join(it.cmdline())}
-    ranks = {*map(int, (job.folder / "early").read_text().split())}
-    assert len(ranks) == 2, (job.folder / "output").read_text()
-    assert seen <= ranks
+        host.process.wait()
+    return (job.folder / "output").read_text()
 
 
 @pytest.mark.chaos
-def test_early_ranks_start_resume_and_recover_with_stock_losses(stock, tmp_path, monkeypatch):
+def test_a_job_that_imports_and_reads_once_has_stock_losses(stock, tmp_path, monkeypatch):
     expected = stock(*FLAGS, ranks=2).losses
     for name, value in (variables(2) | SECRETS | {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}).items():
         monkeypatch.setenv(name, value)
@@ -56,8 +44,8 @@ def test_early_ranks_start_resume_and_recover_with_stock_losses(stock, tmp_path,
     (tmp_path / "faults.yaml").write_text(json.dumps([kill(6, "backward", 1, 0, heal_at_step=0)]))
     job = Job(tmp_path)
     with no_harm(tmp_path, job.run_dir.name, SAVES):
-        run(job)
-        run(job, "--faults faults.yaml")
+        assert "Reading" in run(job)
+        assert "Reading" not in run(job, "--faults faults.yaml")
     assert len(job.entries("plan")) == 3
     assert [line["loss"] for line in job.steps()] == expected
     assert not job.entries("fork_server_lost")

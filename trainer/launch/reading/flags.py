@@ -23,6 +23,13 @@ from everstep.trainer.script import code_archive
 from everstep.trainer.script.plain_load import PlainLoad
 
 
+class Inputs(msgspec.Struct, frozen=True):
+    """The variables that a read has looked at, and the stamp of each such path (`last_read`)."""
+
+    variables: set[str]
+    stamps: dict[str, str]
+
+
 class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """The result of reading a script's flags."""
 
@@ -48,6 +55,10 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """Whether the script gets no hooks only because its read has failed."""
     plain_load: PlainLoad | None = None
     """What the script would save and load without hooks, if it has parsed a --save."""
+    inputs: Inputs | None = None
+    """All that the result depends on, if that is known."""
+    record: bytes = b""
+    """This result as a later start can check and use it."""
 
 
 def why_unread(script: Script, protection: str) -> str:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,6 +34,7 @@ from everstep.trainer.launch.reading.first_save import (
 from everstep.trainer.launch.reading.flags import Flags, check_against_flags, without_hooks
 from everstep.trainer.launch.reading.hidden_runs import has_similar_run, named_save, pointed_save
 from everstep.trainer.launch.reading.job_code import final_code, open_script
+from everstep.trainer.launch.reading.last_read import read_unless_known
 from everstep.trainer.launch.reading.source_search import (
     calls_frozen_train,
     runs_megatron_lm_itself,
@@ -133,7 +135,7 @@ def hint_for_file(read: Read, config: RunConfig) -> Flags:
     return guess
 
 
-def job_code(config: RunConfig) -> Code | None:
+def job_code(config: RunConfig, run_dir: Path | None = None) -> Code | None:
     """Return the frozen copy of the user's source files that the job runs. Raises InputRefused.
 
     Finding the imported files requires running the script. That run is skipped if this process or
@@ -143,10 +145,10 @@ def job_code(config: RunConfig) -> Code | None:
     open_script(script)
     if (kept := code_archive.current()) is not None and kept.is_complete:
         return final_code((), ())
-    flags = hint_for_file(megatron_flags.read_flags, config)
+    flags = hint_for_file(partial(read_unless_known, megatron_flags.read_flags, run_dir), config)
     if config.megatron.facts_from == "read":
         check_against_flags(config, script, flags)
-    return final_code(flags.files, flags.search_path, flags.imports, flags.start)
+    return final_code(flags.files, flags.search_path, flags.imports, flags.start, flags.record)
 
 
 def _try_read(read: Read, script: Script) -> tuple[Flags, str]:

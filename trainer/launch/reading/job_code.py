@@ -48,6 +48,7 @@ def final_code(
     search_path: Sequence[str],
     imports: Sequence[code_archive.Import] = (),
     start: code_archive.Start | None = None,
+    read: bytes = b"",
 ) -> Code | None:
     """Add the imported modules to the snapshot of the user's code, and return the job's `Code`.
 
@@ -58,7 +59,7 @@ def final_code(
         return None
     if not kept.is_complete:
         kept = user_files.completed(kept, files, search_path, imports)
-        kept = replace(kept, start=start or kept.start)
+        kept = replace(kept, start=start or kept.start, read=read)
     kept = kept.with_values_of(imports)
     path = code_archive.hold(kept)
     stored = kept.storable()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -42,8 +42,10 @@ from everstep.trainer.launch.reading.flags import (
     why_unread,
     without_hooks,
 )
+from everstep.trainer.launch.reading.hidden_runs import named_save
 from everstep.trainer.launch.reading.hints import hint_for_command
 from everstep.trainer.launch.reading.job_code import final_code, open_script
+from everstep.trainer.launch.reading.last_read import read_unless_known
 from everstep.trainer.launch.reading.run_dirs import default_run_dir, has_steps
 from everstep.trainer.model.reader import discard_early
 
@@ -105,7 +107,8 @@ class Launch:
         discard_early()
         if not (self.is_dry_run or job.config.megatron.why_no_hooks):
             # With the complete snapshot, preparing the run does not read the script again.
-            final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
+            flags = job.flags
+            final_code(flags.files, flags.search_path, flags.imports, flags.start, flags.record)
         return job
 
     def job_despite_outage(self) -> ScriptJob:
@@ -143,10 +146,13 @@ class Launch:
     def _flags(self, script: Script) -> Flags:
         if why := why_unread(script, self._given("megatron").get("protection", "auto")):
             return without_hooks(script, why)
-        # This costs nothing while the reader imports torch.
-        load_ahead(has_etcd=self.is_allocated)
+        if not self.is_dry_run:
+            # This costs nothing while the fork server imports torch.
+            load_ahead(has_etcd=self.is_allocated)
+        save = named_save(script)
+        likely_run_dir = self.run_dir or (run_dir_for(save) if save else None)
         flags = hint_for_command(
-            read_flags,
+            partial(read_unless_known, read_flags, likely_run_dir),
             script,
             self.run_dir,
             # Hooks would refuse this setting.

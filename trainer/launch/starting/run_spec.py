@@ -21,9 +21,10 @@ from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading import flags
 from everstep.trainer.launch.reading.hints import job_code
 from everstep.trainer.launch.reading.job_code import final_code, unread_code
-from everstep.trainer.launch.starting import head_start
+from everstep.trainer.launch.starting import first_server, head_start
 from everstep.trainer.launch.starting.command_digest import command_digest
 from everstep.trainer.megatron_loop import entry
+from everstep.trainer.megatron_loop.worker.early_test import Order
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.obstacles import obstacles_of
 from everstep.trainer.process.accelerators import absent_gpus, accelerator_of
@@ -32,7 +33,7 @@ from everstep.trainer.script import code_archive
 
 def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> RunSpec:
     """Return the job as if it were new. Raises ValueError or OSError if its code is unusable."""
-    code = _code(config, role)
+    code = _code(config, run_dir, role)
     # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
     if config.cluster.devices_per_node > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -47,7 +48,7 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: 
         faults=faults,
         run_dir=run_dir,
         worker_main=partial(code_archive.run_installed, code.archive, main) if code else main,
-        preload=head_start.PRELOAD,
+        preload=first_server.PRELOAD,
         payload=payload.model_dump_json(),
         checkpoint=checkpoint,
         rerun=config.rerun,
@@ -86,7 +87,7 @@ def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec | No
     )
 
 
-def _code(config: RunConfig, role: Role) -> Code | None:
+def _code(config: RunConfig, run_dir: Path, role: Role) -> Code | None:
     if config.megatron.why_no_hooks:
         # The command reads its files itself.
         code_archive.release()
@@ -98,7 +99,7 @@ def _code(config: RunConfig, role: Role) -> Code | None:
             final_code((), (), flags.read_flags(config.script.called).imports)
     # Importing the script may need a GPU's driver, which a controller's own host may lack.
     may_read = role.nodes or role.is_launched
-    return job_code(config) if may_read else unread_code(config)
+    return job_code(config, run_dir) if may_read else unread_code(config)
 
 
 def _early_server(config: RunConfig, role: Role) -> EarlyServer | None:
@@ -110,14 +111,14 @@ def _early_server(config: RunConfig, role: Role) -> EarlyServer | None:
         begun.end()
         return None
     present = count_accelerators() or 0
-    gpus = {}
-    # Only its worker can find the CPUs that a rank is bound to before it imports anything.
-    for device in () if config.script.numa_binding else cluster_devices(config):
+    gpus = []
+    for device in cluster_devices(config):
         if device.node in role.nodes:
             with suppress(ValueError):
                 if (gpu := accelerator_of(device, config.cluster, present)) is not None:
-                    gpus[device] = gpu
-    begun.confirm(code_archive.current(), gpus)
+                    gpus.append((device, gpu))
+    tests = Order(gpus, config.train.dtype, config.health.burn_in, config.script.numa_binding)
+    begun.confirm(code_archive.current(), tests)
     return begun.take
 
 

@@ -9,21 +9,17 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
 from functools import wraps
-from multiprocessing.connection import Connection
 from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
 
-from everstep.health.formatting import gist
-from everstep.trainer.megatron_loop.adapter import imports, preloading
+from everstep.trainer.megatron_loop.adapter import imports
+from everstep.trainer.megatron_loop.adapter.first_gpu import FirstGpu
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.megatron_loop.base.children import Child
 from everstep.trainer.script.entry_point import own_package
 
-_DRIVER_SECONDS: Final = 60.0
 _ASSUMED_GPU: Final = SimpleNamespace(
     name="NVIDIA B200",
     major=10,
@@ -37,28 +33,9 @@ _ASSUMED_GPU: Final = SimpleNamespace(
 
 def find_gpu(visible: str | None, notes: list[str]) -> SimpleNamespace:
     """Return the properties and the `count` of the GPUs with this CUDA_VISIBLE_DEVICES."""
-
-    def ask(parent: Connection) -> None:
-        preloading.set_variables({"CUDA_VISIBLE_DEVICES": visible})
-        try:
-            gpu = torch.cuda.get_device_properties(0)
-            found = {name: getattr(gpu, name) for name in dir(gpu) if not name.startswith("_")}
-            plain = {name: it if isinstance(it, int) else str(it) for name, it in found.items()}
-            parent.send(plain | {"count": torch.cuda.device_count()})
-        except Exception as error:
-            parent.send(gist(str(error)) if torch.cuda.device_count() else "")
-
-    # The script's own process must not start the driver, and a broken GPU may hang it.
-    child = Child(ask, ())
-    answer: dict[str, Any] | str = "its driver gave no answer"
-    try:
-        with suppress(EOFError):
-            if child.connection.poll(_DRIVER_SECONDS):
-                answer = child.connection.recv()
-    finally:
-        child.kill()
-    if isinstance(answer, dict):
-        return SimpleNamespace(**answer)
+    answer = FirstGpu({"CUDA_VISIBLE_DEVICES": visible}).answer
+    if not isinstance(answer, str):
+        return answer
     if answer:
         notes.append(
             f"WARNING: The script was read as if on an {_ASSUMED_GPU.name}, because the first GPU "

@@ -32,6 +32,7 @@ from everstep.trainer.megatron_loop.worker.burn_in import (
     run_burn_in,
     time_limit,
 )
+from everstep.trainer.megatron_loop.worker.early_test import EarlyTest
 from everstep.trainer.megatron_loop.worker.numa import cpus_near
 from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.process.errors import recording_errors
@@ -54,9 +55,25 @@ class CheckedGpu(NamedTuple):
     dying: tuple[Child, ...] = ()
 
 
-def check_gpu(spec: WorkerSpec, config: RunConfig, others: Collection[Connection]) -> CheckedGpu:
+def check_gpu(
+    spec: WorkerSpec, config: RunConfig, others: Collection[Connection], early: EarlyTest | None
+) -> CheckedGpu:
     """Return the worker's GPU, or exit if it is unusable. The children close `others`."""
+    gpu = (early and _tested_early(spec, config, early)) or _tested(spec, config, others)
+    asker = Child(lambda worker: worker.send(nvlink.domain_of(gpu.uuid)), others)
+    seconds = min(spec.health.probe_timeout_seconds, time_limit(spec, config) / 2)
+    return gpu._replace(fabric=_domain_from(asker, seconds), dying=(*gpu.dying, asker))
 
+
+def _tested_early(spec: WorkerSpec, config: RunConfig, early: EarlyTest) -> CheckedGpu | None:
+    found = early.result(time_limit(spec, config) / 2)
+    is_special = spec.thorough or spec.skips_burn_in or any(it.fails_burn_in for it in spec.faults)
+    if found is None or is_special:
+        return None
+    return CheckedGpu(early.gpu, BurnInResult(found.defect, FaultKind.SDC), found.cpus, found.uuid)
+
+
+def _tested(spec: WorkerSpec, config: RunConfig, others: Collection[Connection]) -> CheckedGpu:
     def main(worker: Connection) -> None:
         with recording_errors(spec):
             index, device = _start_cuda(spec, config)
@@ -74,12 +91,7 @@ def check_gpu(spec: WorkerSpec, config: RunConfig, others: Collection[Connection
     with suppress(EOFError):
         uuid, cpus = child.connection.recv()
     burn_in = await_burn_in(child, spec, config)
-    asker = Child(lambda worker: worker.send(nvlink.domain_of(uuid)), others)
-    fabric = _domain_from(
-        asker, min(spec.health.probe_timeout_seconds, time_limit(spec, config) / 2)
-    )
-    dying = tuple(it for it in (child, asker) if it.is_killed)
-    return CheckedGpu(index, burn_in, cpus, uuid, fabric, dying)
+    return CheckedGpu(index, burn_in, cpus, uuid, dying=(child,) if child.is_killed else ())
 
 
 def _start_cuda(spec: WorkerSpec, config: RunConfig) -> tuple[int, torch.device]:
@@ -103,7 +115,7 @@ def _after_failed_start(spec: WorkerSpec, config: RunConfig, code: int) -> Check
         spec.error_file.unlink()
     defect = f"CUDA starts in a new interpreter, but not for the burn-in: {describe_exit(code)}"
     burn_in = BurnInResult(defect, FaultKind.PROCESS_EXIT)
-    return CheckedGpu(index, burn_in, os.sched_getaffinity(0), fabric=nvlink.domain_of(""))
+    return CheckedGpu(index, burn_in, os.sched_getaffinity(0))
 
 
 def _run_control(spec: WorkerSpec, config: RunConfig) -> int | None:

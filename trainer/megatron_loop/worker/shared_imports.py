@@ -1,38 +1,40 @@
 """The imports of a script that the fork server makes once, for all ranks of a node.
 
-A fork cannot use CUDA if its parent has started it, as importing Transformer Engine or Megatron
-0.21 does. Most jobs therefore share only torch, and each standby imports the rest. Importing this
-module does not load torch.
+A fork cannot use CUDA if its parent has started it. Megatron and Transformer Engine would, to ask
+for the GPU's properties, so these come from a child (`first_gpu`). No list could say what else the
+installed libraries do. The server therefore tries each batch of imports in a fork, which takes its
+place if they were harmless. Otherwise each standby makes them. Importing this module does not load
+torch.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
+from unittest.mock import patch
 
+from everstep.elastic.linux.shared_memory import reap
+from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE
+from everstep.trainer.megatron_loop.base.children import exit_like_child
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.code_archive import CodeSnapshot, Import
 
+if TYPE_CHECKING:
+    from everstep.trainer.megatron_loop.adapter.first_gpu import FirstGpu
+
 TORCH: Final = (Import("torch._dynamo"), Import("torch.distributed.checkpoint"))
-"""The parts of torch that Megatron needs. They take half of its time, and start no CUDA."""
-_SETBACKS: Final = "EVERSTEP_FORK_SERVER_RESTARTS"
-_setbacks: Final = int(os.environ.pop(_SETBACKS, 0))
-"""1 in a server that has started again to import only `TORCH`, and 2 if it is to import nothing."""
+"""The parts of torch that Megatron needs. They take half of its time."""
+_tried: list[Import] = []
+_first_gpu: list[FirstGpu] = []
 _overwritten: dict[str, str | None] = {}
 """The earlier values of the variables that the imports have set."""
-
-
-def may_share_megatron() -> bool:
-    """Return whether the libraries that a read has loaded are expected to start no CUDA."""
-    info = sys.modules.get("megatron.core.package_info")
-    version = getattr(info, "MAJOR", 1), getattr(info, "MINOR", 0)
-    return version < (0, 21) and "transformer_engine" not in sys.modules
 
 
 def shared_by(code: CodeSnapshot | None) -> tuple[Import, ...]:
@@ -41,19 +43,23 @@ def shared_by(code: CodeSnapshot | None) -> tuple[Import, ...]:
         return ()
 
     def is_shared(each: Import) -> bool:
-        # Bridge's many dependencies may start threads, which a fork would lose.
-        is_safe = code.start.shares_megatron or _is_of_torch(each)
-        return is_safe and not (each.variables or each.module.startswith(BRIDGE))
+        # Bridge's many dependencies may start threads in native code, which a fork would lose.
+        return not (each.variables or each.module.startswith(BRIDGE))
 
     shared = tuple(takewhile(is_shared, code.imports))
-    return (*shared, *TORCH) if preloading.is_plain(code.imports) else shared
+    return (*TORCH, *shared) if preloading.is_plain(code.imports) else shared
+
+
+def torch_part(imports: Sequence[Import]) -> tuple[Import, ...]:
+    """Return those of the first imports that load nothing but torch."""
+    return tuple(takewhile(lambda it: it.module.partition(".")[0] == "torch", imports))
 
 
 def are_harmless(
     made: Sequence[Import], code: CodeSnapshot | None, variables: Mapping[str, str]
 ) -> bool:
     """Return whether a server with these `variables` suits a job despite imports for other code."""
-    if not all(map(_is_of_torch, made)):
+    if len(torch_part(made)) < len(made):
         return False
     if code is None or not code.imports:
         # Such ranks start in a new interpreter, as do those that set a variable before torch.
@@ -71,9 +77,6 @@ def import_for_job() -> None:
     else:
         code_archive.release()
     import_for(code_archive.current())
-    if _setbacks:
-        # An early server has lost its code, and forks its first workers before it gets that back.
-        make(TORCH)
 
 
 def import_for(code: CodeSnapshot | None) -> None:
@@ -81,6 +84,7 @@ def import_for(code: CodeSnapshot | None) -> None:
     if code is not None:
         code_archive.switch_to(code)
     if imports := shared_by(code):
+        make(torch_part(imports))
         make(imports)
     else:
         # torch sets TORCHINDUCTOR_CACHE_DIR, for example, which a script may want to choose.
@@ -88,26 +92,65 @@ def import_for(code: CodeSnapshot | None) -> None:
 
 
 def make(imports: Sequence[Import]) -> None:
-    """Make the imports. If they fail or start CUDA after all, start again and share less."""
+    """Return in a fork that has made the imports, or else in this process, without them."""
+    from everstep.trainer.megatron_loop.adapter.first_gpu import FirstGpu
+
+    if all(each in _tried for each in imports):
+        return
+    _tried.extend(imports)
+    if not _first_gpu:
+        _first_gpu.append(FirstGpu({}))
+    sys.stdout.flush()
+    server = os.getpid()
+    verdict, tell = os.pipe()
+    if (fork := os.fork()) == 0:
+        if not end_with(server):
+            os._exit(1)
+        if problem := _problem_of(imports):
+            say(f"The ranks cannot share their imports, which {problem}.")
+            os._exit(1)
+        os.write(tell, b"+")
+        os.close(verdict)
+        os.close(tell)
+        return
+    os.close(tell)
+    with os.fdopen(verdict, "rb", buffering=0) as pipe:
+        has_taken_over = pipe.read(1)
+    # The agent knows only this process, whose other children are the tests of the GPUs.
+    while (ended := reap(-1, 0))[0] != fork:
+        pass
+    if has_taken_over:
+        exit_like_child(os.waitstatus_to_exitcode(ended[1]))
+
+
+def start_cuda_as_imports_would() -> None:
+    """Under torchrun, CUDA would have read its variables by now, whatever the script sets later."""
+    if any(gpu.was_asked for gpu in _first_gpu):
+        sys.modules["torch"].cuda.init()
+
+
+def _problem_of(imports: Sequence[Import]) -> str:
+    """Make the imports, and return why ranks cannot be forked from this process now, or ""."""
     from everstep.trainer.model.megatron_import import has_started_cuda
 
-    if _setbacks > 1:
-        return
     before = dict(os.environ)
+    asked = set[str]()
+    plain = type(os.environ).__getitem__
+
+    def look_up(variables: Any, name: str) -> Any:
+        asked.add(name)
+        return plain(variables, name)
+
     try:
-        preloading.preload(each for each in imports if each in TORCH or not _setbacks)
-        problem = "have started CUDA" if has_started_cuda() else ""
+        with _first_gpu[0].answering(), patch.object(type(os.environ), "__getitem__", look_up):
+            preloading.preload(imports)
     except Exception as error:
-        problem = f"have raised {error!r}"
+        return f"have raised {error!r}"
     for name in preloading.changes_since(before):
         _overwritten.setdefault(name, before.get(name))
-    if problem:
-        say(f"The ranks cannot share their imports, which {problem}.")
-        setbacks = _setbacks + 1 if TORCH[0] in imports else 2
-        preloading.set_variables(_overwritten | {_SETBACKS: str(setbacks)})
-        # The process keeps its id and its socket, so the agent notices nothing.
-        os.execv(sys.executable, sys.orig_argv)
-
-
-def _is_of_torch(each: Import) -> bool:
-    return each.module.partition(".")[0] == "torch"
+    if has_started_cuda():
+        return "have started CUDA"
+    if threading.active_count() > 1:
+        return "have started a thread"
+    # A copy of the whole environment reads it too, but only if it is set.
+    return "read LOCAL_RANK" if "LOCAL_RANK" in asked - before.keys() else ""

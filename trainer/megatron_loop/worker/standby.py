@@ -11,10 +11,8 @@ Importing this module does not load torch.
 
 from __future__ import annotations
 
-import faulthandler
 import os
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -25,17 +23,16 @@ from typing import NoReturn
 from setproctitle import setproctitle
 
 import everstep
-from everstep.elastic.agent.fork_server import Changes, move_output, receive_output
 from everstep.elastic.agent.processes import WorkerSpec
-from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.linux.system_calls import end_with, memfd_create
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.elastic.run_files.output import STDOUT, copies_of, say, survive_lost_output
+from everstep.elastic.run_files.output import say, survive_lost_output
 from everstep.trainer.megatron_loop.adapter import cuda_variables, own_gpu, preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
 from everstep.trainer.megatron_loop.base.children import receive, run_and_exit
 from everstep.trainer.megatron_loop.rank.rank import Rank
+from everstep.trainer.megatron_loop.worker import shared_imports
 from everstep.trainer.megatron_loop.worker.launch_script import run_until_exec
 from everstep.trainer.megatron_loop.worker.standby_context import Orders, Start
 from everstep.trainer.process.errors import recording_errors
@@ -48,8 +45,7 @@ class Standby:
     """The arguments of a process that makes a script's imports, and later becomes a rank."""
 
     job: str
-    spec: WorkerSpec | None
-    """None in a process that starts before its job is known (`worker.early`)."""
+    spec: WorkerSpec
     first_code: code_archive.CodeSnapshot
     """The copy of the user's code that the job started with."""
     files: bytes
@@ -63,8 +59,6 @@ class Standby:
 
     def run(self, worker: Connection, *, is_forked: bool = True) -> NoReturn:
         """Wait to be assigned a rank, and run it."""
-        if self.spec is None:
-            self._run_early(worker, is_forked=is_forked)
         with recording_errors(self.spec):
             setproctitle(f"everstep {self.job} {self.spec.member} standby")
             if is_forked and self.wrapper:
@@ -79,27 +73,6 @@ class Standby:
         spec = coming[1].spec
         with recording_errors(spec):
             replace(self, spec=spec)._become_rank(worker, coming, is_fit=is_fit)
-
-    def _run_early(self, worker: Connection, *, is_forked: bool) -> NoReturn:
-        setproctitle("everstep early standby")
-        if is_forked:
-            self._use_code(worker)
-        reader = ThreadPoolExecutor(1)
-        introduction = reader.submit(_receive_job, worker)
-        coming = reader.submit(receive, worker)
-        reader.shutdown(wait=False)
-        early_log = os.dup(STDOUT)
-        writers = copies_of(early_log)
-        # An import that keeps or redirects the output must do so with the real log.
-        is_fit = self._preload() and copies_of(early_log) == writers
-        output, job, spec, changes = introduction.result()
-        os.dup2(early_log, STDOUT)
-        os.close(early_log)
-        move_output(output)
-        changes.apply()
-        with recording_errors(spec):
-            setproctitle(f"everstep {job} {spec.member} standby")
-            replace(self, job=job, spec=spec)._become_rank(worker, coming.result(), is_fit=is_fit)
 
     def _become_rank(self, worker: Connection, start: Start, *, is_fit: bool) -> NoReturn:
         if not is_fit:
@@ -151,6 +124,7 @@ class Standby:
         for name, value in self.code.start.variables.items():
             os.environ[name] = os.environ.get(name) or value
         try:
+            shared_imports.start_cuda_as_imports_would()
             preloading.preload(self._imports)
         except Exception as error:
             say(f"Megatron is not preloaded, because that raised {error!r}.")
@@ -222,15 +196,6 @@ def resume(kept: int, worker: int) -> NoReturn:
     code_archive.switch_to(standby.code)
     # As in a forked rank, an error must not wait for the script's threads and exit handlers.
     run_and_exit(lambda: standby.run(Connection(worker), is_forked=False))
-
-
-def _receive_job(worker: Connection) -> tuple[int, str, WorkerSpec, Changes]:
-    output = receive_output(worker)
-    # The log must show where an import crashes or hangs.
-    faulthandler.enable(output)
-    allow_stack_dumps(output)
-    job, spec, changes = receive(worker)
-    return output, job, spec, changes
 
 
 def _imported_files() -> set[str]:

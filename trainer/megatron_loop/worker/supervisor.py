@@ -67,6 +67,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
+from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE
 from everstep.elastic.protocol.updates import CheckUpdate
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker import restarts
@@ -89,7 +90,7 @@ from everstep.trainer.megatron_loop.checkpoints.read_ahead import read_ahead, re
 from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
 from everstep.trainer.megatron_loop.warm_up import payoff
-from everstep.trainer.megatron_loop.worker import early
+from everstep.trainer.megatron_loop.worker import early_test
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.worker.command_exits import (
     fatal_network_error,
@@ -174,22 +175,24 @@ class Supervisor:
         spec = self._spec
         adopt_orphans()
         debug_log.join(spec.debug_log, f"{spec.member} worker")
-        first = early.standbys.pop() if early.standbys else None
-        if first is not None:
-            first.introduce(self._config.job, spec)
-            self._standby.child = first.child
+        is_first = spec.member.incarnation % INCARNATIONS_PER_LIFE == 1
+        early = early_test.take(spec.member.device if is_first else None)
+        if early is not None and not self._config.script.numa_binding:
+            # The imports that the fork server could not make need not wait for the test.
+            _set_gpu_variables(early.gpu)
+            self._standby.ensure()
         tested = None
         if (legacy := self._legacy) is not None:
             tested = legacy.introduce(spec, self._config)
             self._standby.inherit(legacy.standby, has_tested_gpu=tested is not None)
-        gpu = tested or check_gpu(spec, self._config, self._connections)
+        gpu = tested or check_gpu(spec, self._config, self._connections, early)
         self._dying += gpu.dying
         self._gpu = gpu.index_on_host
-        if first is not None and first.gpu != self._gpu:
+        if early is not None and early.gpu != self._gpu:
             self._standby.end()
         if self._config.script.numa_binding:
             os.sched_setaffinity(0, gpu.cpus)
-        early.set_gpu_variables(self._gpu)
+        _set_gpu_variables(self._gpu)
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
         is_recovering = spec.member.incarnation > 1 and self._config.megatron.may_stay
         standby_at = time.monotonic()
@@ -318,12 +321,9 @@ class Supervisor:
                 self._stand_in.heard(last.heartbeat, time.monotonic())
             if isinstance(last, PhaseDone) and last.phase is not RecoveryPhase.REBUILD:
                 self._end_reader()
-            if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
-                # Forking sooner would make the standby's imports compete with the recovery.
-                self._standby.ensure()
             if steps := [message.step for message in messages if isinstance(message, StepDone)]:
                 self._step = steps[-1] + 1
-                # One that has given way is replaced, unless the node is too short of memory.
+                # Sooner, its imports would compete with the start. The node may lack the memory.
                 with suppress(OSError):
                     self._standby.ensure()
                 self._kernels.step_done(self._assignment)
@@ -615,6 +615,14 @@ class Supervisor:
             # A rank that died meanwhile is noticed by its sentinel.
             with suppress(OSError):
                 self._rank.connection.send_bytes(data)
+
+
+def _set_gpu_variables(gpu: int) -> None:
+    """Set the variables that all children of a GPU's worker inherit."""
+    # A library may read this while a standby preloads it.
+    os.environ["LOCAL_RANK"] = str(gpu)
+    # Otherwise the title erases /proc/PID/environ, which identifies the job of this process.
+    os.environ.setdefault("SPT_NOENV", "1")
 
 
 def _take_error(record: Path) -> str:

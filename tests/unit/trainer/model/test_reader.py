@@ -57,7 +57,7 @@ def test_early_process_is_replaced_after_a_change(processes, monkeypatch, tmp_pa
     assert len(processes) == 2
 
 
-def test_command_starts_its_reader_before_the_slow_imports():
+def test_a_dry_run_starts_its_reader_before_the_slow_imports():
     code = """
 import sys
 from everstep.trainer.cli import main
@@ -65,4 +65,5 @@ slow = {"torch", "numpy", "grpc", "everstep.elastic.config.cluster"}
 main.start_early = lambda: sys.exit(print(slow & sys.modules.keys()))
 main.main()
 """
-    assert subprocess.check_output([sys.executable, "-c", code, "megatron", "gpt.py"]) == b"set()\n"
+    command = sys.executable, "-c", code, "megatron", "--dry-run", "gpt.py"
+    assert subprocess.check_output(command) == b"set()\n"
