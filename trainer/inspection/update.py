@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from contextlib import suppress
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -35,6 +36,10 @@ from everstep.trainer.config.updated import (
 from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
 from everstep.trainer.launch.reading.flags import Flags, config_of_flags, keeping_save, read_flags
 from everstep.trainer.launch.reading.job_code import open_script
+from everstep.trainer.megatron_loop.adapter import preloading
+from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
+from everstep.trainer.megatron_loop.base.children import Child
+from everstep.trainer.model import reader
 from everstep.trainer.model.updates import update_to
 from everstep.trainer.script import code_archive, code_changes, user_files
 from everstep.trainer.script.code_archive import CodeSnapshot
@@ -72,7 +77,9 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     config = updated(started_with, order.current)
     code = code_changes.with_changes(first_code, order.current.files if order.current else b"")
     asked = _as_asked(config, request)
-    new_config, new_code = _read(asked, code, _misread(config, code), keeps_code=request.keeps_code)
+    new_config, new_code = _read(
+        asked, first_code, code, _misread(config, code), keeps_code=request.keeps_code
+    )
 
     files = code_changes.encoded_changes(first_code, new_code)
     if len(files) > MAX_CODE_BYTES:
@@ -144,6 +151,22 @@ def _misread(running: RunConfig, code: CodeSnapshot) -> dict[str, Any]:
     return {name: value_of(read, name) for name in (*FROM_FLAGS, *BY_FLAGS)}
 
 
+def _flags_of_same_code(script: Script, config: RunConfig) -> Flags | None:
+    """Read the job's first code in a fork, which has its imports. Any doubt gives None."""
+
+    def ask_fork(function: str, question: bytes) -> bytes:
+        asking = function, question, dict(os.environ)
+        child = Child(lambda parent: reader.answer_in_fork(parent, *asking), ())
+        return child.connection.recv_bytes()
+
+    with suppress(ValueError, EOFError), patch.object(reader, "ask_fork", ask_fork):
+        flags = _flags(script, config)
+        # The new flags may make the script choose another Megatron, or set its variables.
+        if preloading.is_plain(flags.imports) and not preloading.has_foreign_imports(flags.imports):
+            return flags
+    return None
+
+
 def _flags(script: Script, config: RunConfig) -> Flags:
     # A running job cannot be launched again, so an update has no other source of facts.
     with patch.dict(os.environ, {MAY_CREATE_FILES: "1"}):
@@ -151,7 +174,12 @@ def _flags(script: Script, config: RunConfig) -> Flags:
 
 
 def _read(
-    asked: RunConfig, code: CodeSnapshot, misread: dict[str, Any], *, keeps_code: bool
+    asked: RunConfig,
+    first_code: CodeSnapshot,
+    code: CodeSnapshot,
+    misread: dict[str, Any],
+    *,
+    keeps_code: bool,
 ) -> tuple[RunConfig, CodeSnapshot]:
     """Run the script up to its call of `pretrain`, and return the new configuration and code.
 
@@ -168,7 +196,13 @@ def _read(
     new_code = code_archive.current()
     assert new_code is not None
     _check_syntax(code, new_code)
-    flags = _flags(script, asked)
+    is_imported = MEGATRON_LOOP in sys.modules and all(
+        new_code.files.get(path) == first_code.files[path] for path in first_code.imported.values()
+    )
+    flags = _flags_of_same_code(script, asked) if is_imported else None
+    # A fork does not see the script import what it has already.
+    files = first_code.imported.values() if flags else ()
+    flags = flags or _flags(script, asked)
     meant = config_of_flags(script, flags)
     unchanged = [name for name, value in misread.items() if value_of(meant, name) == value]
     if unchanged and not meant.megatron.why_no_hooks:
@@ -176,7 +210,9 @@ def _read(
     _check_state_fits(asked, meant)
     config = with_settings(asked, {name: value_of(meant, name) for name in BY_FLAGS})
     if not keeps_code:
-        new_code = user_files.completed(new_code, flags.files, flags.search_path, flags.imports)
+        new_code = user_files.completed(
+            new_code, [*files, *flags.files], flags.search_path, flags.imports
+        )
     return config, replace(new_code, start=flags.start)
 
 
