@@ -151,7 +151,7 @@ def _misread(running: RunConfig, code: CodeSnapshot) -> dict[str, Any]:
     return {name: value_of(read, name) for name in (*FROM_FLAGS, *BY_FLAGS)}
 
 
-def _flags_of_same_code(script: Script, config: RunConfig) -> Flags | None:
+def _flags_of_same_code(script: Script, config: RunConfig, first: CodeSnapshot) -> Flags | None:
     """Read the job's first code in a fork, which has its imports. Any doubt gives None."""
 
     def ask_fork(function: str, question: bytes) -> bytes:
@@ -159,7 +159,10 @@ def _flags_of_same_code(script: Script, config: RunConfig) -> Flags | None:
         child = Child(lambda parent: reader.answer_in_fork(parent, *asking), ())
         return child.connection.recv_bytes()
 
-    with suppress(ValueError, EOFError), patch.object(reader, "ask_fork", ask_fork):
+    with suppress(ValueError, OSError, EOFError), patch.object(reader, "ask_fork", ask_fork):
+        is_same = all(code_archive.source(it) == first.files[it] for it in first.imported.values())
+        if not (is_same and MEGATRON_LOOP in sys.modules):
+            return None
         flags = _flags(script, config)
         # The new flags may make the script choose another Megatron, or set its variables.
         if preloading.is_plain(flags.imports) and not preloading.has_foreign_imports(flags.imports):
@@ -196,10 +199,7 @@ def _read(
     new_code = code_archive.current()
     assert new_code is not None
     _check_syntax(code, new_code)
-    is_imported = MEGATRON_LOOP in sys.modules and all(
-        new_code.files.get(path) == first_code.files[path] for path in first_code.imported.values()
-    )
-    flags = _flags_of_same_code(script, asked) if is_imported else None
+    flags = _flags_of_same_code(script, asked, first_code)
     # A fork does not see the script import what it has already.
     files = first_code.imported.values() if flags else ()
     flags = flags or _flags(script, asked)
