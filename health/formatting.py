@@ -8,6 +8,9 @@ _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1))
 GIST_CHARACTERS = 300
 _SOURCE = re.compile(r"\[\S+\.\w+:\d+\]\s*")
 """The source location with which gloo and torch begin their error messages."""
+_TERMINAL_CODE = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(\x07|\x1b\\))|\r(?=\n)")
+"""A color, a move of the cursor, a window's title or a link, or the first half of a line's end."""
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 
 def duration(seconds: float) -> str:
@@ -40,7 +43,7 @@ def with_period(text: str) -> str:
 
 def gist(error: str) -> str:
     """Return the first line of an error without its source location, shortened if it is long."""
-    line = next(iter(_SOURCE.sub("", error).strip().splitlines()), "")
+    line = next(iter(_SOURCE.sub("", plain_text(error)).strip().splitlines()), "")
     if len(line) <= GIST_CHARACTERS:
         return line
     beginning = line[:GIST_CHARACTERS]
@@ -48,6 +51,11 @@ def gist(error: str) -> str:
         # Cut between words, because half an address would be worse than none.
         beginning = re.sub(r"\s\S*$", "", beginning)
     return f"{beginning} ..."
+
+
+def plain_text(text: str) -> str:
+    """Return another program's text without what steers a terminal. Line breaks and tabs stay."""
+    return text if text.isprintable() else _CONTROL.sub(" ", _TERMINAL_CODE.sub("", text))
 
 
 def printable(line: str) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.run_dir import JOURNAL
+from everstep.health.formatting import plain_text
 
 NOTE = "logs/not_started.txt"
 
@@ -31,5 +32,5 @@ def why_not_started(run_dir: Path) -> str:
         at = path.stat().st_mtime
         if not journal.exists() or journal.stat().st_mtime < at:
             when = datetime.fromtimestamp(at, UTC)
-            return f"{when:%Y-%m-%d %H:%M:%S} UTC: {path.read_text(errors='replace')}"
+            return f"{when:%Y-%m-%d %H:%M:%S} UTC: {plain_text(path.read_text(errors='replace'))}"
     return ""

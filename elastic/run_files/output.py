@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, TextIO
 from everstep.elastic.linux.log_copier import open_to_append
 from everstep.elastic.linux.spool import PipedSpool, open_spool
 from everstep.elastic.run_files.redaction import redacted
+from everstep.health.formatting import plain_text
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -36,8 +37,8 @@ PREFIX = "everstep: "
 
 
 def prefixed(text: str) -> str:
-    """Return the text with `PREFIX` before each of its lines."""
-    return "\n".join(PREFIX + line for line in text.removesuffix("\n").split("\n"))
+    """Return the text with `PREFIX` before each of its lines, and without control characters."""
+    return "\n".join(PREFIX + line for line in plain_text(text).removesuffix("\n").split("\n"))
 
 
 def say(text: str, *, err: bool = False) -> None:

@@ -4,6 +4,8 @@ An error is redacted where it leaves its process, since only that process knows 
 the script has loaded. The agent does so for what it reads from a worker's log or a command's
 output. The journal, metrics and alerts thus never see the secret. Reports also hide the secrets in
 the settings, which a run has to store.
+
+Control characters go with the secrets, because the same texts reach terminals, mails and pagers.
 """
 
 from __future__ import annotations
@@ -11,13 +13,14 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, TypeVar, cast
 
 from msgspec import Struct, structs
 
 from everstep.health.error_causes import signs_in
+from everstep.health.formatting import plain_text
 
 Data = TypeVar("Data")
 Message = TypeVar("Message", bound=Struct)
@@ -72,7 +75,7 @@ REDACTED = "[redacted]"
 def is_harmless(name: str, value: str) -> bool:
     """Return whether an environment variable is known to hold no secret."""
     is_listed = OF_LIBRARIES.match(name) is not None
-    return is_listed and not names_secret(name) and without_secrets(value, ()) == value
+    return is_listed and not names_secret(name) and not has_secrets(value, ())
 
 
 def secrets_of_variables(variables: Mapping[str, str | None]) -> set[str]:
@@ -174,23 +177,32 @@ def _error_fields(names: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def without_secrets(data: Data, secrets: Collection[str]) -> Data:
-    """Return a copy of `data` whose strings have neither `secrets` nor the credentials of URLs."""
+    """Return a copy of `data` without `secrets`, the credentials of URLs and control characters."""
     # The end of a log may have only some lines of a private key.
-    lines = {line for it in secrets for line in it.splitlines() if len(line) >= SHORTEST_SECRET}
-    return cast(Data, _redacted(data, sorted(lines, key=lambda line: (-len(line), line))))
+    parts = (plain_text(line) for it in secrets for line in it.splitlines())
+    lines = {line for line in parts if len(line) >= SHORTEST_SECRET}
+    longest_first = sorted(lines, key=lambda line: (-len(line), line))
+    return cast(Data, _with_texts(data, lambda text: _redacted_text(text, longest_first)))
 
 
-def _redacted(data: Any, secrets: list[str]) -> Any:
+def has_secrets(data: object, secrets: Collection[str]) -> bool:
+    """Return whether `data` has any of `secrets`, or the credentials of a URL."""
+    return bool(without_secrets(data, secrets) != _with_texts(data, plain_text))
+
+
+def _with_texts(data: Any, change: Callable[[str], str]) -> Any:
     if isinstance(data, Struct):
-        return structs.replace(data, **_redacted(structs.asdict(data), secrets))
+        return structs.replace(data, **_with_texts(structs.asdict(data), change))
     if isinstance(data, dict):
-        return {key: _redacted(value, secrets) for key, value in data.items()}
+        return {key: _with_texts(value, change) for key, value in data.items()}
     if type(data) in (list, tuple):
-        return type(data)(_redacted(item, secrets) for item in data)
-    return _redacted_text(data, secrets) if type(data) is str else data
+        return type(data)(_with_texts(item, change) for item in data)
+    return change(data) if type(data) is str else data
 
 
 def _redacted_text(text: str, secrets: list[str]) -> str:
+    # This comes first, because a color may begin in the middle of a secret.
+    text = plain_text(text)
     for secret in filter(text.__contains__, secrets):
         hidden = text.replace(secret, REDACTED)
         # With KEY_STORE=memory, "out of memory" must still be recognized.

@@ -19,6 +19,7 @@ from everstep.elastic.run_files.lines import read_lines
 from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.rank_log import Phase, RankLog
 from everstep.elastic.run_files.run_dir import JOURNAL
+from everstep.health.formatting import plain_text
 from everstep.health.probes.process import STACKS_BEGIN
 from everstep.trainer.views.log_sources import member_named
 
@@ -46,7 +47,7 @@ def last_error(run_dir: Path) -> Iterator[str]:
         yield prefixed("No failure has interrupted this run's training.")
     else:
         yield prefixed(f"The last failure: {failure.incident}")
-        yield from _error_of(failure, run_dir)
+        yield from map(plain_text, _error_of(failure, run_dir))
     if finish is not None and finish.outcome not in ("completed", "saved", "interrupted"):
         yield prefixed(f"The job has ended ({finish.outcome}): {finish.reason}")
 

@@ -16,7 +16,7 @@ from dataclasses import is_dataclass
 from functools import reduce
 from typing import Any, Final
 
-from everstep.elastic.run_files.redaction import secrets_of_environment, without_secrets
+from everstep.elastic.run_files.redaction import has_secrets, secrets_of_environment
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
 from everstep.trainer.megatron_loop.adapter.inputs.values import Values, is_path, literals
@@ -134,8 +134,8 @@ class SameInputs:
 
 def _storable(values: Values) -> Values:
     """Leave out the flags with a secret, such as a token whose default is a variable's value."""
-    shown = without_secrets(values, secrets_of_environment())
-    return {name: it for name, it in values.items() if shown[name] == it}
+    secrets = secrets_of_environment()
+    return {name: it for name, it in values.items() if not has_secrets(it, secrets)}
 
 
 def _fields(settings: Any, depth: int = 2) -> Iterator[tuple[str, object]]:

@@ -158,7 +158,7 @@ class _Pickler(pickle.Pickler):
         if type(value) is str or isinstance(value, PurePath):
             # A path has lost the second slash of its URL.
             text = value if type(value) is str else str(value).replace(":/", "://")
-            if redaction.without_secrets(text, self._secrets) != text:
+            if redaction.has_secrets(text, self._secrets):
                 return (None,)
         if type(value) is list and not all(map(_is_setting, value)):
             # Megatron would call a None among a model's hooks.
