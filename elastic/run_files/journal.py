@@ -88,6 +88,7 @@ from everstep.elastic.run_files.steps import (
     WrittenStep,
     is_void,
 )
+from everstep.elastic.run_files.steps_file import StepsFile
 from everstep.elastic.run_files.summary import summarize
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile, notice_of
@@ -160,7 +161,7 @@ class Recorder:
         self._outcome: str | None = None
         self._revision: int | None = None
         self._journal_file = LineFile(run_dir / JOURNAL, open_file)
-        self._steps_file = LineFile(run_dir / STEPS, open_file)
+        self._steps_file = StepsFile(run_dir / STEPS, open_file)
         self._lines = LineWriter()
         self._trained: TrainedNotice | None = None
         self._trained_file = TrainedFile(run_dir)

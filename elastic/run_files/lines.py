@@ -261,10 +261,11 @@ class LineFile:
             _write(file, line)
         self._failed_at = None
 
-    def cut_before(self, is_first: Callable[[bytes], bool]) -> None:
+    def cut_before(self, is_first: Callable[[bytes], bool]) -> bytes:
         """Remove the first recent line for which `is_first` is true, and all lines after it.
 
-        Raises OSError, in which case either all of these lines or none are removed.
+        Returns that line, or b"" if there is none. Raises OSError, in which case either all of
+        these lines or none are removed.
         """
         with self._open_file(self._path) as file:
             reader = io.BufferedReader(file)
@@ -275,9 +276,10 @@ class LineFile:
                 end += len(line)
             else:
                 # Another leader may have appended since.
-                return
+                return b""
             reader.detach()
             file.truncate(end)
+        return line
 
 
 def replace_file(path: Path, content: bytes, open_file: OpenFile = open_file) -> None:

@@ -401,6 +401,41 @@ def test_a_job_that_begins_again_takes_all_steps_back(
     assert events[-5:] == ["restart", "plan", "taken_back", "resumed", "fault_injected"]
 
 
+@pytest.mark.parametrize(
+    ("returns", "expected"),
+    [
+        ([2], {2: 2.5}),
+        ([2, 2], {2: 2.5}),
+        ([4, 2], {2: 2.5}),
+        ([4], {2: 2.5, 4: 1.5}),
+        ([2, 1], {}),
+    ],
+)
+def test_a_rollback_keeps_the_validation_of_the_iteration_that_it_returns_to(
+    tmp_path: Path, stage: MegatronStage, returns: list[int], expected: dict[int, float]
+) -> None:
+    plans = {1: stage.plan}
+    recorder = Recorder(tmp_path, "job", plans, Heard())
+    for step in range(6):
+        for member in stage.ranks:
+            done = step_done(1, member, step, 10.0 + step)
+            metrics = msgspec.structs.replace(
+                done.step_metrics, valid_loss={2: 2.5, 4: 1.5}.get(step)
+            )
+            done = msgspec.structs.replace(done, step_metrics=metrics)
+            recorder.record(10.0, NodeProgress(0, (done,)))
+    for generation, step in enumerate(returns, start=2):
+        plans[generation] = replace(stage.plan, generation=generation)
+        fields = {**plan_fields(generation), "action": "RESTORE", "resume_step": step}
+        recorder.add_entry(20.0, entry_of("plan", fields))
+    for step in range(returns[-1], 6):
+        commit(recorder, stage, step, generation=generation)
+    lines = written(recorder, "steps.jsonl")
+    assert [line["step"] for line in lines] == [*range(6)]
+    assert {it["step"]: it["valid_loss"] for it in lines if it["valid_loss"]} == expected
+    assert len({tuple(line) for line in lines}) == 1
+
+
 def test_a_new_start_reports_the_error_of_an_earlier_start_again(recorder: Recorder) -> None:
     fields = {"step": 6, "generation": 1, "member": "", "error": "KeyError", "traceback": ""}
     error = entry_of("script_error", fields)
