@@ -17,6 +17,21 @@ from everstep.elastic.config.log_names import train_alike
 
 _ARGUMENT: Final = re.compile(r"(?<=\s)(--?[a-zA-Z][\w.-]*|\+*[\w.]+=\S+)")
 """A flag, or an override such as Bridge's `train.train_iters=5`."""
+_EXPANSION: Final = r"\$(?:\w+|\{\w*\}?|\(|[@*#?$!])|`"
+_SYNTAX: Final = re.compile(
+    rf"""(?P<comment> (?<!\S) \#[^\n]* )
+    # YAML may have joined the lines, or removed the indentation that separated their words.
+    | (?P<end_of_line> (?<!\S) \\(?=\s|\Z) | \\(?=\s+--|\s*\Z|[ \t]+\n) )
+    | (?P<within_word> \\\n )
+    | (?P<literal> '[^']*' | (?:\\[^\n])+\#? )
+    | (?P<double> "(?:\\.|[^"\\])*" )
+    | (?P<shell> {_EXPANSION} | \$['"] | (?<![^\s=]) ~(?:[\w.-]*/|(?!\S))
+        | (?<!\S) (?:[|&;<]{{1,2}} | [\d&]?>{{1,2}}(?:&\d)?) (?!\S) )""",
+    re.VERBOSE | re.DOTALL,
+)
+_IN_DOUBLE_QUOTES: Final = re.compile(rf"\\.|{_EXPANSION}", re.DOTALL)
+_UNEXPANDED: Final = re.compile(r"(?:--[\w.-]+=)?(~/|\$\(|\$(?:[A-Za-z_]\w*|\{\w+\})(?=/|$)|\\$)")
+"""The beginning of a word that is no regular expression, and no template of the script's own."""
 NumaBinding = Literal["node", "socket", "exclusive", "core-complex"]
 
 
@@ -61,18 +76,54 @@ def job_name(script: Script) -> str:
 
 
 def split_arguments(line: str) -> list[str]:
-    """Split a command line as a shell would, but expand nothing. Raises ValueError."""
-    # shlex keeps escaped line breaks, and would see a comment in the middle of a word.
-    kept_or_dropped = r"""('[^']*'|"(?:\\.|[^"\\])*"|\\[^\n]#?)|\\\n|(?<!\S)#[^\n]*"""
-    for found in re.finditer(kept_or_dropped, line, flags=re.DOTALL):
-        if found[0].startswith("#") and "\n" not in line.rstrip():
-            _check_comment(found[0])
+    """Split a command line as a shell would, but refuse what it would expand. Raises ValueError."""
+
+    def for_shlex(found: re.Match[str]) -> str:
+        # shlex keeps some backslashes, and would see a comment in the middle of a word.
+        match found.lastgroup:
+            case "comment" if "\n" not in line.rstrip():
+                _check_comment(found[0])
+            case "shell":
+                raise _needs_shell("arguments", found[0])
+            case "double":
+                return _IN_DOUBLE_QUOTES.sub(in_double_quotes, found[0])
+            case "literal":
+                return found[0]
+            case "end_of_line":
+                return " "
+        return ""
+
+    def in_double_quotes(found: re.Match[str]) -> str:
+        if not found[0].startswith("\\"):
+            raise _needs_shell("arguments", found[0])
+        return {"$": "$", "`": "`", "\n": ""}.get(found[0][1], found[0])
+
+    text = _SYNTAX.sub(for_shlex, line)
     try:
-        return shlex.split(re.sub(kept_or_dropped, r"\1", line, flags=re.DOTALL))
+        return shlex.split(text)
     except ValueError as error:
         raise ValueError(
             f"script.arguments: {error}. Check the quotes and backslashes, or write a list."
         ) from None
+
+
+def check_paths(section: Mapping[str, Any]) -> None:
+    """Raise ValueError if a word of a handwritten `script` section counts on a shell."""
+    for name in "path", "wrapper", "arguments":
+        value = section.get(name)
+        # Arguments in one text have quotes to say what is meant.
+        for word in [value] if name == "path" else value if isinstance(value, list) else ():
+            if isinstance(word, str) and (found := _UNEXPANDED.match(word)):
+                raise _needs_shell(name, found[1])
+
+
+def _needs_shell(setting: str, text: str) -> ValueError:
+    literal = " To give the script these very characters, put them in single quotes within a text."
+    return ValueError(
+        f"script.{setting}: {text} means something to a shell, but none reads a job file. Write "
+        "what it stands for, or let your shell write the file with `everstep megatron --dry-run "
+        f"... > FILE`.{literal if setting == 'arguments' else ''}"
+    )
 
 
 def _check_comment(comment: str) -> None:
@@ -93,7 +144,8 @@ class ScriptConfig(Settings):
     on every node."""
     arguments: tuple[str, ...] = ()
     """Command-line arguments of the script. You can also write them as one string, which is split
-    as in a shell, without expanding variables."""
+    as in a shell. Nothing is expanded, so `$NAME`, `$(...)`, `~/` and redirections are refused
+    unless they are in single quotes."""
     module: Text | None = None
     """Name of the module to run, as with `torchrun -m`. script.path is then its file."""
     wrapper: tuple[str, ...] = ()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from pydantic import ConfigDict, Field
+from pydantic import ConfigDict, Field, field_validator
 
 from everstep.elastic.config.base import Settings
 from everstep.elastic.config.cluster import ClusterConfig
@@ -24,7 +24,7 @@ from everstep.trainer.config.file import (
     with_overrides,
 )
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.script import Script, ScriptConfig, job_name
+from everstep.trainer.config.script import Script, ScriptConfig, check_paths, job_name
 from everstep.trainer.config.train import TrainConfig
 
 OF_THIS_HOST: Final = ("store", "notify", "metrics", "kubernetes")
@@ -41,6 +41,14 @@ class _Known(Settings):
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     store: StoreConfig = Field(default_factory=StoreConfig)
     metrics: MetricsConfig = Field(default_factory=MetricsConfig)
+
+    @field_validator("script", mode="before")
+    @classmethod
+    def _check_paths(cls, section: Any) -> Any:
+        """Unlike a complete file, this one has no words that a shell has already expanded."""
+        if isinstance(section, dict):
+            check_paths(section)
+        return section
 
 
 @dataclass(frozen=True, slots=True)
