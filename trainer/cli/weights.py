@@ -21,7 +21,7 @@ Where = Annotated[
     str,
     typer.Argument(
         metavar="RUN_OR_CHECKPOINT",
-        help="Megatron's --save directory, one iteration in it, or a run directory.",
+        help="Megatron's --save directory, one iteration in it, a run directory, or an export.",
     ),
 ]
 Step = Annotated[

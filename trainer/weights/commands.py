@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from textwrap import shorten
@@ -18,16 +19,17 @@ from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer, open_toke
 from everstep.trainer.weights.adapters import Adapters
 from everstep.trainer.weights.bridge import write_bridges_checkpoint
 from everstep.trainer.weights.families.table import FAMILIES
-from everstep.trainer.weights.find_checkpoint import find_checkpoint, hf_model
+from everstep.trainer.weights.find_checkpoint import find_checkpoint, hf_folder, hf_model
 from everstep.trainer.weights.hf_export import write_hf
+from everstep.trainer.weights.hf_reader import read_config
 from everstep.trainer.weights.hf_tensors import bytes_of
 from everstep.trainer.weights.hf_tokenizer import GENERIC_CLASS, HfTokenizer
 from everstep.trainer.weights.megatron_model import saved_by_bridge
 from everstep.trainer.weights.new_folder import check_new, whole_or_absent
 from everstep.trainer.weights.pretrained import export_pretrained
-from everstep.trainer.weights.sample import continued, in_transformers
+from everstep.trainer.weights.sample import continued, export_in_transformers, in_transformers
 from everstep.trainer.weights.trained import Trained, open_trained
-from everstep.trainer.weights.trained_tokens import tokens_of
+from everstep.trainer.weights.trained_tokens import tokens_of, tokens_of_pretrained
 from everstep.trainer.weights.unknown_flags import unknown_flags
 
 
@@ -99,14 +101,23 @@ def sample(
     """Print each prompt with the text that a checkpoint generates. `name` selects the tokenizer."""
     if not prompts:
         raise ValueError("There is no prompt. Give one as an argument, or use --prompts FILE.")
-    trained = open_trained(checkpoint := _whole_model(where, step))
-    if unknown := unknown_flags(checkpoint).chosen:
-        print(f"WARNING: The model runs without {', '.join(unknown)}.", file=sys.stderr)
-    size = trained.config["vocab_size"]
     # Only the ids of the prompts have to fit the model.
-    found = tokens_of(trained.arguments, sys.maxsize, trained.length, name)
+    if folder := hf_folder(where):
+        if step is not None:
+            raise ValueError(f"{where} is a Hugging Face model, which has no steps. Remove --step.")
+        config = read_config(str(folder))
+        size = (config.get("text_config") or config).get("vocab_size", sys.maxsize)
+        found = tokens_of_pretrained(str(folder), config, sys.maxsize, 0, name)
+        load = partial(export_in_transformers, folder)
+    else:
+        trained = open_trained(checkpoint := _whole_model(where, step))
+        if unknown := unknown_flags(checkpoint).chosen:
+            print(f"WARNING: The model runs without {', '.join(unknown)}.", file=sys.stderr)
+        size = trained.config["vocab_size"]
+        found = tokens_of(trained.arguments, sys.maxsize, trained.length, name)
+        load = partial(in_transformers, trained)
     if found.tokenizer is None:
-        raise ValueError("The run's data does not name its tokenizer. Give it with --tokenizer.")
+        raise ValueError(f"{where} does not name its tokenizer. Give it with --tokenizer.")
     tokenizer = _opened(found.tokenizer)
     if not all(encoded := tokenizer.encode(prompts)):
         raise ValueError("A prompt has no tokens. Give a prompt that is not empty.")
@@ -115,7 +126,7 @@ def sample(
             f"The tokenizer needs {ids} ids, but the model has {size}. Give the tokenizer of the "
             "training data with --tokenizer."
         )
-    model = in_transformers(trained)
+    model = load()
     for prompt in encoded:
         new = continued(model, prompt, found.ends, tokens, temperature, seed)
         print(tokenizer.decode([*prompt, *new]))

@@ -23,6 +23,13 @@ def hf_model(where: str | Path) -> str | None:
     return found[1] if found else None
 
 
+def hf_folder(where: str | Path) -> Path | None:
+    """Return the local folder that `where` names, if it has a Hugging Face model and no run."""
+    path = Path(hf_model(where) or where).expanduser().resolve()
+    is_model = (path / "config.json").exists() and not (is_checkpoint(path) or save_directory(path))
+    return path if is_model else None
+
+
 def find_checkpoint(where: str | Path, step: int | None = None) -> Path:
     """Return the directory of iteration `step`, or of the latest. Raises ValueError or OSError.
 

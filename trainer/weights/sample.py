@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import takewhile
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,23 +18,39 @@ from everstep.trainer.weights.trained_tokens import BOS, EOS, PAD
 
 def in_transformers(trained: Trained) -> Any:
     """Load a model into transformers, in float32. Raises ImportError."""
+    transformers, options = _transformers()
+    # The default ids of some families lie outside a small vocabulary.
+    ids = dict.fromkeys((BOS, EOS, PAD))
+    config = transformers.AutoConfig.for_model(**trained.config | ids)
+    tensors = trained.hf_tensors(trained.weights, torch.float32)
+    return getattr(transformers, config.architectures[0]).from_pretrained(
+        None, config=config, state_dict=tensors, **options
+    )
+
+
+def export_in_transformers(folder: Path) -> Any:
+    """Load an exported model as `in_transformers` does. No code or pickle of the folder runs."""
+    transformers, options = _transformers()
+    safe = {"local_files_only": True, "use_safetensors": True, "trust_remote_code": False}
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, **safe, **options)
+    # The folder's own settings, such as top_p, would change what the temperature means.
+    model.generation_config = transformers.GenerationConfig()
+    return model
+
+
+def _transformers() -> tuple[Any, dict[str, Any]]:
+    """Return the library, and the options with which to load a model."""
     try:
         import transformers
     except ImportError:
         raise ImportError(
             "everstep sample needs transformers. Run python -m pip install 'everstep[chat]'."
         ) from None
-    # The default ids of some families lie outside a small vocabulary.
-    ids = dict.fromkeys((BOS, EOS, PAD))
-    config = transformers.AutoConfig.for_model(**trained.config | ids)
     # The other implementations lack soft caps and sinks, or need experts of certain widths.
-    eager = {"attn_implementation": "eager"}
+    options = {"dtype": torch.float32, "attn_implementation": "eager"}
     if not transformers.__version__.startswith("4."):
-        eager["experts_implementation"] = "eager"
-    tensors = trained.hf_tensors(trained.weights, torch.float32)
-    return getattr(transformers, config.architectures[0]).from_pretrained(
-        None, config=config, state_dict=tensors, dtype=torch.float32, **eager
-    )
+        options["experts_implementation"] = "eager"
+    return transformers, options
 
 
 def continued(

@@ -139,6 +139,27 @@ def test_a_greedy_sample_has_the_most_likely_tokens_until_an_end(start, tmp_path
     assert sampled(capsys, cut, 0, tokenizer="byte") == f"{decode(ids[: ids.index(ids[9], 4)])}\n"
 
 
+@pytest.mark.parametrize("temperature", [0, 1.0])
+def test_an_export_samples_as_its_checkpoint_does(start, tmp_path, capsys, temperature):
+    commands.export(start, out := tmp_path / "out", "hf", None, None)
+    (out / "generation_config.json").write_text(
+        json.dumps(json.loads((out / "generation_config.json").read_text()) | {"top_p": 0.01})
+    )
+    capsys.readouterr()
+    assert sampled(capsys, out, temperature) == sampled(capsys, start, temperature) != "def \n"
+    with pytest.raises(ValueError, match="Remove --step"):
+        commands.sample(out, ["def "], 1, 0, 0, None, step=1)
+
+
+def test_an_export_without_a_tokenizer_samples_with_a_given_one(start, tmp_path, capsys):
+    save = saved(start, tmp_path / "save")
+    commands.export(save, out := tmp_path / "out", "hf", "float32", None)
+    with pytest.raises(ValueError, match="Give it with --tokenizer"):
+        sampled(capsys, out, 0)
+    capsys.readouterr()
+    assert sampled(capsys, out, 0, tokenizer="byte") == sampled(capsys, save, 0, tokenizer="byte")
+
+
 def test_sampling_names_what_it_lacks(start, tmp_path, capsys, monkeypatch):
     with pytest.raises(ValueError, match="Give it with --tokenizer"):
         sampled(capsys, saved(start, tmp_path / "save"), 0)
