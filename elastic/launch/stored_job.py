@@ -301,7 +301,7 @@ async def nodes_on_host(store: Store, job: str, host: str) -> list[int]:
     if not similar:
         hosts = ", ".join(few(sorted(nodes))) or "none"
         raise ValueError(
-            f"Job {job} has no agent on a host named {host} (its hosts: {hosts}). Give one of its "
+            f"The job has no agent on a host named {host} (its hosts: {hosts}). Give one of its "
             "hosts, or the node's number, such as 3 for node3."
         )
     return sorted(nodes[similar[0]])
@@ -334,13 +334,15 @@ async def end_job(
     save: bool | None = False,
     save_seconds: float = 0.0,
     has_hooks: bool = True,
+    name: str = "",
 ) -> None:
     """End a job and delete it from the store, so that it can be started again on any host.
 
     The leader ends the job. If no controller is left, this process ends it instead. Without `wait`,
     this function returns as soon as a running job was asked to end. `save` is as in
     `StopRequested.by_command`, and saving may take `save_seconds`. A user who has permission only
-    to request a stop also ends the job, but leaves its keys in the store.
+    to request a stop also ends the job, but leaves its keys in the store. `name` is what the user
+    calls the job, if that is not its name in the store.
 
     Raises NoJob if the job does not exist, and Unanswered if its processes do not exit.
     """
@@ -352,7 +354,7 @@ async def end_job(
             if save is not False and not has_hooks:
                 notify(CANNOT_SAVE)
             await request_stop(store, job, StopRequested.by_command(save=save, user=user_name()))
-        notify(f"Asked job {job} to end ({stored}).")
+        notify(f"Asked job {name or job} to end ({stored}).")
         if not wait:
             return
         saves = save is not False
@@ -361,7 +363,7 @@ async def end_job(
             store, job, stored, revision, lease_seconds, patience, notify, is_allocated, saves
         )
     if stored.stop is not None:
-        notify(over_message(job, stored.stop))
+        notify(over_message(name or job, stored.stop))
         if has_hooks and save is not False and stored.stop.saves_snapshots:
             notify("The agents were told to write any snapshots that they hold.")
         if has_hooks and save and stored.stop.outcome not in {"saved", "completed"}:
@@ -393,7 +395,7 @@ async def _until_ended(
     """
     loop = asyncio.get_running_loop()
     changes = store.watch(job_prefix(job), after=revision)
-    progress = asyncio.create_task(_show_progress(job, stored, notify))
+    progress = asyncio.create_task(_show_progress(stored, notify))
     try:
         async with asyncio.timeout(patience) as deadline:
             while stored.is_held and not (is_allocated and stored.stop):
@@ -403,17 +405,17 @@ async def _until_ended(
                     deadline.reschedule(loop.time() + patience)
     except TimeoutError:
         raise Unanswered(
-            f"Job {job} was asked to end, but nothing happened for {duration(patience)} "
+            f"The job was asked to end, but nothing happened for {duration(patience)} "
             f"({stored}). The job will end when these processes respond."
         ) from None
     finally:
         progress.cancel()
 
 
-async def _show_progress(job: str, stored: StoredJob, notify: Notify) -> None:
+async def _show_progress(stored: StoredJob, notify: Notify) -> None:
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
-        notify(f"Still waiting for job {job} to end ({stored}).")
+        notify(f"Still waiting for the job to end ({stored}).")
 
 
 async def _end_in_place_of_leader(

@@ -132,9 +132,7 @@ def inject(
     entry = {"kind": kind, "target": target, "phase": phase, "heal_at_step": heal_at_step}
     with refusing(ValueError, OSError):
         job = _job_that_allows_faults(run_dir, yes=yes)
-        typer.echo(
-            f"Sending the fault to job {job.config.job}, which is in {job.step_name}.", err=True
-        )
+        typer.echo(f"Sending the fault to job {job.name}, which is in {job.step_name}.", err=True)
         number = job.inject(entry | when | {"args": args})
     typer.echo(f"The job accepted fault {number}. Follow it with `everstep status {run_dir}`.")
 
@@ -247,8 +245,7 @@ def _job_that_allows_faults(run_dir: Path, *, yes: bool) -> RunningJob:
     job = RunningJob(run_dir)
     if not (yes or job.config.faults.allowed):
         refuse(
-            f"Job {job.config.job} was started without faults.allowed. Add --yes to inject faults "
-            "anyway."
+            f"Job {job.name} was started without faults.allowed. Add --yes to inject faults anyway."
         )
     return job
 

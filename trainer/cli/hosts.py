@@ -256,11 +256,12 @@ def stop(
     from everstep.elastic.launch.stored_job import Unanswered
     from everstep.trainer.launch.starting.roles import stop_job
     from everstep.trainer.operations.stop import has_etcd_access, stop_through_directory
+    from everstep.trainer.views.run_name import name_of
 
     loaded = load_running_job(run, overrides or [])
     try:
         if has_etcd_access(run, loaded.store, typer.echo):
-            stop_job(loaded, typer.echo, wait=wait, save=save)
+            stop_job(loaded, typer.echo, wait=wait, save=save, name=name_of(loaded, run))
         else:
             stop_through_directory(run, typer.echo, wait=wait, save=save)
     except Unanswered as error:
@@ -295,13 +296,14 @@ def drain(
     The exit code is 0 if the request was sent, and 2 if it was refused.
     """
     from everstep.trainer.launch.starting.roles import drain_node
+    from everstep.trainer.views.run_name import name_of
 
     loaded = load_running_job(run, overrides or [])
     with refusing(ValueError, RuntimeError, OSError):
         nodes = drain_node(loaded, node, "" if undo else reason)
     names = ", ".join(f"node{number}" for number in nodes)
     asked = f"return {names} to service" if undo else f"drain {names}"
-    typer.echo(f"Asked job {loaded.job} to {asked}. Follow it with `everstep status`.")
+    typer.echo(f"Asked job {name_of(loaded, run)} to {asked}. Follow it with `everstep status`.")
 
 
 class WithSbatchOptions(TyperCommand):

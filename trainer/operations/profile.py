@@ -75,7 +75,7 @@ class ProfileProgress:
         self._job.listener = self._listen
         steps = counted(request.steps, "iteration")
         what = f"{steps} of {counted(len(request.ranks), 'rank')}"
-        typer.echo(f"Asking job {self._job.config.job} for a trace of {what}.", err=True)
+        typer.echo(f"Asking job {self._job.name} for a trace of {what}.", err=True)
         self._job.request(request)
         for rank in request.ranks:
             waiting = ProfileEntry(

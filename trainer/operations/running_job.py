@@ -26,6 +26,7 @@ from everstep.elastic.run_files.run_dir import LOCK
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop, needs_migration, upgraded
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.reading.faults import check_injectable
+from everstep.trainer.views.run_name import name_of
 from everstep.trainer.views.status import open_run
 
 LOOK_SECONDS = 0.1
@@ -70,6 +71,11 @@ class RunningJob:
         self.wait(lambda: True, 0.0)
         if self.is_over:
             raise JobOver(run_dir, self.stats.condition)
+
+    @property
+    def name(self) -> str:
+        """The name under which `everstep status` shows the run."""
+        return name_of(self.config, self.run_dir)
 
     @property
     def is_over(self) -> bool:

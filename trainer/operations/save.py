@@ -52,7 +52,7 @@ def save_on_demand(run_dir: Path) -> ExitCode:
             answers.append(entry)
 
     job.listener = listen
-    _say(f"Asking job {job.config.job} for a checkpoint. {_activity(job)}")
+    _say(f"Asking job {job.name} for a checkpoint. {_activity(job)}")
     job.request(request)
     began = time.monotonic()
     hint = " A script that writes files of its own after its saves answers with its next one."
@@ -105,9 +105,7 @@ def _job_that_can_save(run_dir: Path) -> RunningJob:
 
 def _require_saves(config: RunConfig) -> None:
     if not config.checkpoint.is_on:
-        raise ValueError(
-            f"Job {config.job} saves no checkpoints. Start it with --save and --save-interval."
-        )
+        raise ValueError("The job saves no checkpoints. Start it with --save and --save-interval.")
 
 
 def _is_launcher_gone(job: RunningJob) -> bool:

@@ -178,8 +178,7 @@ def scale_through_store(config: RunConfig, progress: ScaleProgress) -> None:
     """Send a scale request through a job's etcd, and follow its progress."""
     if not config.store.endpoints:
         raise ValueError(
-            f"Job {config.job} has no store.endpoints. Give its run directory instead of the job "
-            "file."
+            "The job has no store.endpoints. Give its run directory instead of the job file."
         )
     progress.config = config
 

@@ -82,11 +82,11 @@ def stop_through_directory(
         if not job.is_over:
             raise _unanswered(launcher) from None
     action = "save and end" if has_hooks and save is not False else "end"
-    notify(f"Asked job {job.config.job} to {action}.")
+    notify(f"Asked job {job.name} to {action}.")
     if not wait:
         return
     _await_end(job, launcher, notify)
-    notify(over_message(job.config.job, Stop(job.stats.reason, job.stats.condition)))
+    notify(over_message(job.name, Stop(job.stats.reason, job.stats.condition)))
     # Without hooks, nobody has seen whether the command saved.
     if has_hooks and save and job.stats.condition not in (Condition.SAVED, Condition.COMPLETED):
         notify("The job saved no checkpoint.")

@@ -19,15 +19,14 @@ from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, write_lines
 from everstep.health.formatting import step_name
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.views.run_name import name_of
 
 PATIENCE_SECONDS = 10.0
 """The time for which a node waits for a blocked terminal or log after its job has ended."""
 
 
 @contextmanager
-def shown_job(
-    config: RunConfig, title: str, logs: Path, nodes: Collection[int]
-) -> Iterator[Listener]:
+def shown_job(config: RunConfig, logs: Path, nodes: Collection[int]) -> Iterator[Listener]:
     """Show the job's progress, and yield the listener that must be given the journal entries.
 
     The output of the ranks on `nodes` is shown too. On a terminal it appears above the live panel.
@@ -38,6 +37,7 @@ def shown_job(
     from everstep.trainer.views.live import view
 
     output = console()
+    title = name_of(config, logs.parent)
     sees_steps = not config.megatron.why_no_hooks
 
     def write(text: str) -> None:

@@ -6,9 +6,13 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.trainer.config.script import Script, job_name
+
+if TYPE_CHECKING:
+    from everstep.trainer.config.run import RunConfig
 
 _ANY_RUNS_FOLDER = re.compile(r"(checkpoint|ckpt|output|result|save)s?|saved|out", re.IGNORECASE)
 
@@ -21,6 +25,13 @@ def run_name(job: str, run_dir: Path, config: Mapping[str, Any]) -> str:
     script = config.get("script") or {}
     default = job_name(Script(script.get("path") or "", (), 1, script.get("module")))
     return folder_name(run_dir) if job in ("", "everstep", default) else job
+
+
+def name_of(config: RunConfig, run: Path) -> str:
+    """Return the name of the run that a command was given as its directory or as a file."""
+    if run.is_dir():
+        return run_name(config.job, run, {"script": config.script.model_dump()})
+    return name_of(config, run.parent) if run.with_name(JOURNAL).exists() else config.job
 
 
 def folder_name(run_dir: Path) -> str:

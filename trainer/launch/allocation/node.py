@@ -598,7 +598,7 @@ def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
     config = job.config
     run_dir = job.run.run_dir
     over = threading.Event()
-    with shown_job(config, config.job, job.run.logs, (0,)) as listener:
+    with shown_job(config, job.run.logs, (0,)) as listener:
         tail = RunTail(run_dir, listener)
 
         def follow() -> None:

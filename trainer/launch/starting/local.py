@@ -185,7 +185,7 @@ def _run(run: RunSpec, config: RunConfig, found: StartingPoint, *, had_logs: boo
     """Run a job after its run directory has been prepared. Raises RunRefused if it cannot start."""
     run_dir = run.run_dir
     with (
-        shown_job(config, config.job, run.logs, run.all_nodes) as listener,
+        shown_job(config, run.logs, run.all_nodes) as listener,
         _in_srun_step(config, run, listener),
     ):
         if sentence := found.describe(run_dir):

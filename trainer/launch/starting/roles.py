@@ -236,7 +236,12 @@ def node_number(node: str, environment: Mapping[str, str], host_name: str) -> in
 
 
 def stop_job(
-    config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool | None
+    config: RunConfig,
+    notify: Callable[[str], None],
+    *,
+    wait: bool,
+    save: bool | None,
+    name: str = "",
 ) -> None:
     """Stop a job through its key-value store. See `end_job`."""
     from everstep.elastic.store.open import open_store
@@ -254,6 +259,7 @@ def stop_job(
                 wait=wait,
                 save=save,
                 save_seconds=grace,
+                name=name,
                 has_hooks=not config.megatron.why_no_hooks,
             )
 

@@ -5,13 +5,17 @@ import shutil
 
 import msgspec
 import pytest
+import yaml
 from journals import complete
 
 from everstep.elastic.launch.stored_job import CANNOT_SAVE
 from everstep.elastic.protocol.messages.requests import ASKED, StopRequested
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, held
+from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.operations.stop import stop_through_directory
+from everstep.trainer.views.run_name import name_of
+from everstep.trainer.views.status import StatusReader
 from tests.unit.trainer.operations.released_config import RELEASED_CONFIG
 
 
@@ -67,3 +71,20 @@ def test_stop_warns_first_that_a_job_without_hooks_cannot_save(tmp_path, monkeyp
         stop_through_directory(tmp_path, said.append, wait=True, save=save)
     asked, over = said[warns:]
     assert "save" not in asked and "is over (interrupted" in over
+
+
+def test_stop_calls_a_run_as_the_status_does(tmp_path, monkeypatch):
+    (run_dir := tmp_path / "llama" / "run").mkdir(parents=True)
+    settings = yaml.safe_load(RELEASED_CONFIG.read_text())
+    settings["job"] = job_name(Script(settings["script"]["path"], (), 1))
+    (run_dir / "config.yaml").write_text(yaml.safe_dump(settings))
+    start = {"at": 1.0, "event": "start", "job": settings["job"]}
+    (run_dir / JOURNAL).write_text(json.dumps(complete(start)) + "\n")
+    monkeypatch.setattr(RunningJob, "request", lambda *_: None)
+    said = []
+    with held(run_dir):
+        stop_through_directory(run_dir, said.append, wait=False, save=False)
+    assert said == ["Asked job llama to end."] and StatusReader(run_dir).read().name == "llama"
+    config = RunningJob(run_dir).config
+    assert name_of(config, run_dir / "config.yaml") == "llama"
+    assert name_of(config, tmp_path / "job.yaml") == settings["job"]
