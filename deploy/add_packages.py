@@ -15,7 +15,7 @@ from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 
-EXTRAS = ("etcd", "kubernetes", "metrics", "nvidia")
+EXTRAS = ("etcd", "kubernetes", "metrics", "notify", "nvidia")
 
 
 def installed() -> dict[str, str]:

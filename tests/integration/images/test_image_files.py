@@ -39,7 +39,7 @@ def test_packages_of_the_base_image_are_never_replaced(
     wheel(tmp_path, "client", "2", needs="vendors>=2")
     (tmp_path / "pyproject.toml").write_text(
         "[project]\ndependencies = ['torch>=99']\n[project.optional-dependencies]\n"
-        f"etcd = []\nmetrics = []\nnvidia = []\nkubernetes = ['{wanted}']\n"
+        f"etcd = []\nmetrics = []\nnotify = []\nnvidia = []\nkubernetes = ['{wanted}']\n"
     )
     offline = "--dry-run", "--no-index", "--find-links=.", "--no-build-isolation"
     result = subprocess.run(
