@@ -90,15 +90,18 @@ async def stored_status(
     record = snapshot.record
     why_no_guests = _why_no_guests(record, megatron_part.why_no_guests if megatron_part else "")
     verdicts = megatron_part.verdicts if megatron_part else ()
+    has_lost_level = False
     if obstacles is not None:
-        reduced_tp = why_no_guests or obstacles.reduced_tp
-        obstacles = replace(obstacles, reduced_tp=reduced_tp).after(record.bans)
+        unbanned = replace(obstacles, reduced_tp=why_no_guests or obstacles.reduced_tp)
+        obstacles = unbanned.after(record.bans)
+        has_lost_level = obstacles.protection.level is not unbanned.protection.level
     hosts = {f"node{node.node}": node.host for node in snapshot.nodes if node.host}
     return JobStatus(
         job=job,
         name=job,
         condition=condition,
         since=None,
+        has_lost_level=has_lost_level,
         reason=reason,
         is_ended_by_user=bool(snapshot.stop and snapshot.stop.stopped_by),
         step=max(snapshot.committed.values(), default=-1),

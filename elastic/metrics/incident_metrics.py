@@ -25,8 +25,8 @@ def incident_families(stats: JobStats, now: float) -> Iterator[Metric]:
     incidents = stats.history.incidents
     text = (
         "Unix time of each of the job's last eight incidents: failures, hangs, errors of the "
-        "script, failed saves and kills of the whole job. The label `line` tells it as "
-        "`everstep status` does."
+        "script, corrected NaNs, failed saves and kills of the whole job. The label `line` tells "
+        "it as `everstep status` does."
     )
     yield _described("incident_timestamp_seconds", text, incidents[-NAMED:])
     text = "Unix time of the job's latest incident, with the same labels."

@@ -25,6 +25,11 @@ class Level(StrEnum):
     FEWER_REPLICAS = "fewer_replicas"
     REDUCED_TP = "reduced_tp"
 
+    @property
+    def height(self) -> int:
+        """The number of levels below this one."""
+        return tuple(Level).index(self)
+
 
 _DESCRIPTIONS: Final = {
     Level.RESTARTS: "restarts (a failure costs every iteration that no checkpoint has)",

@@ -95,6 +95,9 @@ def _while_training(status: JobStatus) -> tuple[Urgency, str]:
             f"The job runs without {', '.join(lost)}, probably because of a bug of everstep's. "
             "Please report that, with the journal and the logs."
         )
+    elif status.has_lost_level and (now := status.protection):
+        level = now.level.replace("_", " ")
+        chores.append(f"The level of protection has fallen to {level}. To raise it, {now.remedy}.")
     if status.notify_problem:
         chores.append("Repair what notify.command needs, because its messages do not arrive.")
     if status.spike_since is not None:
@@ -260,5 +263,7 @@ def _suspects(status: JobStatus) -> Iterator[str]:
         yield f"Check the GPUs and mounts of {names}, where the job has banned GPUs."
     if names := _with_hosts(status, status.degraded_gpus):
         yield f"Have GPU {names} inspected, because of hardware warnings."
+    if names := _with_hosts(status, status.erring_gpus):
+        yield f"Have {names} inspected, because it keeps computing wrong results."
     if status.stragglers:
         yield "Have the straggler inspected, because it slows all ranks."

@@ -15,6 +15,8 @@ SAVE: Final = "save"
 """The kind of an incident in which a checkpoint could not be saved."""
 KILLED: Final = "killed"
 """The kind of an incident in which all of the job's processes ended at once."""
+CORRECTED: Final = "corrected"
+"""The kind of an incident in which a GPU's wrong result, such as a NaN, was computed again."""
 NAMED_OTHERS: Final = 3
 
 
@@ -27,7 +29,7 @@ class Incident(msgspec.Struct, kw_only=True):
     at: float
     """The Unix time of its detection, of an injected fault, or of a killed job's last record."""
     kind: str
-    """The `kind` of a `failure` or an `attempt_failed` event, or `save` or `killed`."""
+    """The `kind` of a `failure` or an `attempt_failed` event, `save`, `killed` or `corrected`."""
     cause: str
     step: int | None = None
     """The step in progress, counted from 0. Of a killed job, it is the last finished one."""

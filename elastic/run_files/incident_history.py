@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import re
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
 from everstep.elastic.controller.base.errors import without_numbers
 from everstep.elastic.planning.protection import has_hooks
+from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
@@ -46,9 +48,9 @@ from everstep.elastic.protocol.journal.recovery import (
     TakenBackEntry,
     WaitingForDevicesEntry,
 )
-from everstep.elastic.protocol.journal.training import ScriptErrorEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry, ScriptErrorEntry
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.incident import KILLED, SAVE, Incident
+from everstep.elastic.run_files.incident import CORRECTED, KILLED, SAVE, Incident
 from everstep.elastic.run_files.kills import Launch
 from everstep.health.error_causes import OF_PEER_MEMORY
 from everstep.health.events import FaultKind, Severity
@@ -72,6 +74,7 @@ RETURN_SECONDS: Final = 60.0
 """The time for which an idle worker must last before its GPU counts as returned."""
 OF_PROCESSES: Final = (FaultKind.PROCESS_EXIT, FaultKind.HEARTBEAT_LOST, FaultKind.HANG)
 """The kinds of failure that do not prove a fault of the hardware."""
+WAITED: Final = "had to wait for GPUs"
 _RESPONSES: Final[dict[str, str]] = {
     Action.CONTINUE: "restarted on the same GPUs",
     Action.REDUCE_TP: "continued at reduced TP",
@@ -113,6 +116,8 @@ class _Case:
     is_of_this_start: bool = True
     gpus: set[str] = field(default_factory=set)
     """The GPUs whose workers it has ended."""
+    has_waited: bool = False
+    """Whether the job has had too few GPUs for any plan."""
 
 
 @dataclass(slots=True)
@@ -173,7 +178,9 @@ class IncidentHistory:
             case PlanEntry():
                 self._add_plan(entry)
             case WaitingForDevicesEntry():
-                self._respond("had to wait for GPUs")
+                for case in self._awaiting_response():
+                    case.has_waited = True
+                self._respond(WAITED)
             case RetryEntry():
                 self._respond("kept trying")
             case PhaseDoneEntry(phase="resume"):
@@ -202,6 +209,32 @@ class IncidentHistory:
         if not self.sees_steps:
             found.step = None
         return found
+
+    def add_corrected(self, error: AnomalyEntry, injected: Mapping[str, int]) -> None:
+        """Add a wrong result that was computed again. `injected` has the GPUs' injected faults."""
+        # A NaN spreads through its TP group, so often only the node is known.
+        device = error.device or (f"node{error.node}" if isinstance(error.node, int) else None)
+        what = "a NaN" if error.kind == AnomalyKind.NAN else "a wrong result"
+        cause = f"{device} computed {what}"
+        if error.device is None:
+            cause = (
+                f"a GPU{f' of {device}' if device else ''} computed {what}: {gist(error.reason)}"
+            )
+        host = self._host_of(device or "")
+        suspects = (gpu for gpu in injected if device in (None, gpu, gpu.partition("/")[0]))
+        found = Incident(
+            at=error.diagnosed_at,
+            kind=CORRECTED,
+            cause=cause,
+            step=error.step,
+            device=device,
+            host=host,
+            uuid=self._uuids.get(host or "", {}).get(device or ""),
+            stopped_training=False,
+            response="computed the iteration again",
+            fault=injected.get(next(suspects, "")),
+        )
+        self._append(_Case(found, error.generation, _Weight.PROCESS, cause))
 
     def _add_workers(self, entry: WorkersReadyEntry) -> None:
         if entry.host:
@@ -357,14 +390,19 @@ class IncidentHistory:
 
     # What the job did about it.
 
-    def _awaiting_response(self) -> list[Incident]:
-        cases = (case for case in self._cases if case.is_of_this_start)
-        return [case.incident for case in cases if _has_stopped(case, self._generation)]
+    def _awaiting_response(self) -> list[_Case]:
+        """Return the cases since which the job has not trained. A failed plan was no response."""
+        cases = (it for it in self._cases if it.is_of_this_start and it.incident.stopped_training)
+        return [
+            it for it in cases if it.incident.seconds is None or it.generation == self._generation
+        ]
 
     def _respond(self, response: str) -> list[Incident]:
-        for incident in (incidents := self._awaiting_response()):
-            incident.response = response
-        return incidents
+        cases = self._awaiting_response()
+        for case in cases:
+            is_later = case.has_waited and response != WAITED
+            case.incident.response = f"{WAITED}, and then {response}" if is_later else response
+        return [case.incident for case in cases]
 
     def _add_plan(self, plan: PlanEntry) -> None:
         if plan.saves_first:
@@ -373,10 +411,12 @@ class IncidentHistory:
                 if _has_stopped(case, self._generation):
                     case.generation = plan.generation
         else:
-            for incident in self._respond(_RESPONSES.get(plan.action, "halted")):
-                if incident.times > 1 and plan.action == Action.CONTINUE:
+            self._respond(_RESPONSES.get(plan.action, "halted"))
+            for case in self._awaiting_response():
+                incident = case.incident
+                if incident.times > 1 and plan.action == Action.CONTINUE and not case.has_waited:
                     incident.response = "kept trying"
-                if self.sees_steps:
+                if self.sees_steps and case.generation == self._generation:
                     incident.repeated_steps += _repeated_steps(incident, plan)
         self._generation = plan.generation
 

@@ -11,11 +11,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from msgspec.structs import replace
 
-from everstep.elastic.planning.protection import Obstacles, Protection
+from everstep.elastic.planning.protection import Level, Obstacles, Protection
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.bans import Ban, bans_for_mismatches
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
@@ -74,6 +76,7 @@ from everstep.elastic.protocol.journal.requests import (
     UpdateSkippedEntry,
 )
 from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
     NonFiniteEntry,
     RollbackEntry,
     ScriptErrorEntry,
@@ -253,6 +256,8 @@ class JobStats:
     clock_skew: float = 0.0
     """The largest backward jump in journal times, or change of a wall clock, in seconds."""
     _checkpoints: deque[CheckpointEntry] = field(default_factory=lambda: deque(maxlen=KEPT))
+    _best_level: Level = Level.RESTARTS
+    """The highest level at which the job has begun to train since its last start or update."""
     _trained: TrainedNotice | None = None
     _first_replicas: int | None = None
     _journal_at: float = 0.0
@@ -305,20 +310,31 @@ class JobStats:
     @property
     def protection(self) -> Protection | None:
         """The level of protection, given all that the job has found out since its start."""
+        if (found := self._obstacles_now()) is None:
+            return None
+        # Journals from before the `bans` event have only the checks.
+        failed = {
+            k: it.reason for k, it in self.checks.items() if it.outcome == CheckOutcome.MISMATCH
+        }
+        return found.after([*bans_for_mismatches(failed), *self.bans]).protection
+
+    @property
+    def has_lost_level(self) -> bool:
+        """Whether bans lower the level of protection, or the job has trained at a higher one."""
+        if (found := self._obstacles_now()) is None or (protection := self.protection) is None:
+            return False
+        return protection.level.height < max(self._best_level.height, found.protection.level.height)
+
+    def _obstacles_now(self) -> Obstacles | None:
         if (first := self.obstacles) is None:
             return None
-        now = replace(
+        return replace(
             first,
             snapshots=self.why_no_snapshots or first.snapshots,
             fewer_replicas=self.updated.get("megatron.why_not_fewer", first.fewer_replicas) or "",
             reduced_tp=self.why_no_guests
             or ("" if "megatron.guests" in self.updated else first.reduced_tp),
         )
-        # Journals from before the `bans` event have only the checks.
-        failed = {
-            k: it.reason for k, it in self.checks.items() if it.outcome == CheckOutcome.MISMATCH
-        }
-        return now.after([*bans_for_mismatches(failed), *self.bans]).protection
 
     def add(self, entry: JournalEntry | StepLine) -> None:
         """Update the statistics with a journal entry or a step line. Raises NewerJournal."""
@@ -343,6 +359,8 @@ class JobStats:
             self._journal_at = at
         if isinstance(entry, Told):
             self.told.append(entry)
+        if isinstance(entry, ResumedEntry) and (protection := self.protection):
+            self._best_level = max(self._best_level, protection.level, key=attrgetter("height"))
         match entry:
             case StartEntry() | RestartEntry():
                 self._start(entry)
@@ -404,6 +422,8 @@ class JobStats:
                 self.slow_user_code = None
             case DeviceSpeedsEntry():
                 self.slowest = dict(entry.slowest)
+            case AnomalyEntry(diagnosis=Diagnosis.TRANSIENT, action=Remedy.REDO):
+                self.history.add_corrected(entry, self.injected)
             case HangEntry():
                 self.hang = entry
             case UserCodeSlowEntry():
@@ -428,6 +448,7 @@ class JobStats:
                 self.script_error = entry
             case UpdateAppliedEntry():
                 self.update_problem = None
+                self._best_level = Level.RESTARTS
             case UpdateSkippedEntry():
                 self.update_problem = None
             case UpdateRefusedEntry():
@@ -528,6 +549,7 @@ class JobStats:
         self.update_problem = None
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
         self.obstacles = Obstacles.at(entry)
+        self._best_level = Level.RESTARTS
         self.checks = {}
         self.bans = ()
         self.retry = None

@@ -6,6 +6,7 @@ therefore counts as silent once its last step is much older than a step takes.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -28,7 +29,7 @@ from everstep.elastic.protocol.journal.training import (
 )
 from everstep.elastic.run_files.first_layout import FirstLayout
 from everstep.elastic.run_files.flag_record import FlagChange
-from everstep.elastic.run_files.incident import Incident
+from everstep.elastic.run_files.incident import CORRECTED, Incident
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.speed_record import Slowdown
@@ -42,6 +43,8 @@ SILENT_STEPS = 10
 
 LONGEST_RECOVERY = 900.0
 """The seconds without a journal entry after which a starting or recovering job counts as silent."""
+ERRING_SECONDS = 86_400.0
+"""The time within which a second corrected result makes its GPU worth an inspection."""
 SHOWN_FAILURES = 5
 RUNNING = "running"
 
@@ -204,6 +207,10 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The changes of the script's flags, and of its code by updates, oldest first."""
     first_layout: FirstLayout | None = None
     """Up to where the run can be expected to equal torchrun's bit for bit."""
+    erring_gpus: tuple[str, ...] = ()
+    """The GPUs or nodes that have had several results corrected in this launch's last day."""
+    has_lost_level: bool = False
+    """Whether `protection` has fallen during this launch."""
 
     @property
     def state(self) -> str:
@@ -316,6 +323,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         waits_until=stats.waits_until or None if condition not in ENDED else None,
         snapshot_on_disk=stats.written.step if stats.written else None,
         injected_suspects=_injected_suspects(stats),
+        erring_gpus=_erring_gpus(stats, now),
+        has_lost_level=stats.has_lost_level,
         degraded_gpus=tuple(
             gpu
             for node in stats.ready
@@ -336,6 +345,19 @@ def _repeated_failure(stats: JobStats) -> str | None:
 def _injected_suspects(stats: JobStats) -> tuple[str, ...]:
     suspects = {*stats.slow, *stats.quarantined}.union(*stats.degraded.values())
     return tuple(gpu for gpu in stats.injected if gpu in suspects)
+
+
+def _erring_gpus(stats: JobStats, now: float) -> tuple[str, ...]:
+    # Another launch may give a node's number to another host.
+    since = max(stats.started_at, now - ERRING_SECONDS)
+    hosts = stats.history.hosts
+    counts = Counter(
+        it.device
+        for it in stats.history.incidents
+        if it.kind == CORRECTED and it.at >= since and it.fault is None
+        if it.device and it.host == hosts.get(it.device.partition("/")[0])
+    )
+    return tuple(device for device, count in counts.items() if count > 1)
 
 
 def latest_incidents(incidents: Sequence[Incident], count: int) -> tuple[Incident, ...]:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.elastic.run_files.attention import Attention, attention_for
-from everstep.elastic.run_files.incident import Incident
+from everstep.elastic.run_files.incident import CORRECTED, Incident
 from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.lost_time import IncidentCost, lost_time
 from everstep.elastic.run_files.not_started import why_not_started
@@ -196,6 +196,8 @@ def _charges(cost: IncidentCost) -> Iterator[Charge]:
 
 def _points_to_host(incident: Incident) -> bool:
     """Return whether a GPU or a node has failed, unlike a rank that only saw an error first."""
+    if incident.kind == CORRECTED:
+        return incident.host is not None
     has_culprit = incident.failed_at is not None or incident.uuid is not None
     return incident.host is not None and incident.kind in _OF_HOSTS and has_culprit
 

@@ -244,7 +244,7 @@ def _cannot_shrink(status: JobStatus) -> bool:
 def _lost_protection_rows(status: JobStatus) -> Rows:
     if _is_hooked(status) and status.why_no_snapshots:
         yield "snapshots", snapshots_of(0, None, status.why_no_snapshots, None)
-    if _is_on_its_last_gpus(status):
+    if status.has_lost_level or _is_on_its_last_gpus(status):
         yield "protection", protection_of(status)
     if status.reset_state:
         yield "own files", status.reset_state
@@ -273,7 +273,7 @@ def _snapshot_rows(status: JobStatus) -> Rows:
 
 
 def _protection_rows(status: JobStatus) -> Rows:
-    if status.protection is not None and not _is_on_its_last_gpus(status):
+    if status.protection and not (status.has_lost_level or _is_on_its_last_gpus(status)):
         yield "protection", protection_of(status)
     if _is_hooked(status) and status.why_no_guests:
         yield "no guests", no_guests(status.why_no_guests)

@@ -6,6 +6,8 @@ process is killed, which is then handled as an ordinary failure.
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
@@ -74,6 +76,7 @@ def describe(anomaly: Anomaly) -> str:
 def anomaly_entry(anomaly: Anomaly) -> AnomalyEntry:
     """Return the journal entry for a numerical fault, such as a NaN or a loss spike."""
     suspects = anomaly.suspects
+    nodes = {member.device.node for member in suspects}
     return AnomalyEntry(
         id=anomaly.id,
         step=anomaly.step,
@@ -85,4 +88,5 @@ def anomaly_entry(anomaly: Anomaly) -> AnomalyEntry:
         began_at=anomaly.began_at,
         diagnosed_at=anomaly.at,
         reason=anomaly.reason,
+        node=min(nodes) if len(suspects) > len(nodes) == 1 else UNSET,
     )

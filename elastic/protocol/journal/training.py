@@ -2,6 +2,8 @@
 
 from typing import Literal
 
+from msgspec import UNSET, UnsetType
+
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.proofs import ProofKind
 from everstep.ntp.layout.ranges import Range
@@ -35,6 +37,8 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     """The time of the diagnosis."""
     reason: str
     """A description of the anomaly and its diagnosis."""
+    node: int | UnsetType = UNSET
+    """The node of the suspected GPUs, if there are several and it has them all."""
 
 
 class GpusBlamedEntry(JournalEntry, frozen=True, kw_only=True, tag="gpus_blamed"):

@@ -8,6 +8,7 @@ from journals import typed
 from msgspec.structs import replace
 from typer.testing import CliRunner
 
+from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.run_files.status import job_status
@@ -439,3 +440,90 @@ def test_a_gpu_that_has_returned_and_fails_again_is_another_incident(at, placed,
     back = [replace(READY[1], at=200.0, ready=["node1/0#2"]), *recovered(201, 3) * placed]
     again = replacement(at, "node1/0", 2, placed=placed, generation=2 + placed, at_step=50)
     assert len(incidents_of(*DROPPED, *back, again)) == count
+
+
+def waited(at):
+    return event("waiting_for_devices", at, seconds=600.0, reason="a replica lacks a GPU")
+
+
+BAN = {"subject": "fewer_replicas", "source": "check", "reason": "it differs", "remedy": "fix it"}
+
+
+def test_a_plan_that_never_trained_is_not_the_response():
+    failed_check = [*BEGUN, XID, *plan(102, 2, "DROP_REPLICA", 1), event("quiesce", 115)]
+    waiting = [*failed_check, waited(116)]
+    assert shown(*waiting)["incident"].endswith("XID 79. The job had to wait for GPUs.")
+    assert shown(*waiting, *recovered(200, 3))["incident"].endswith(
+        "The job had to wait for GPUs, and then restarted on the same GPUs. "
+        "Training resumed after 109 s, and repeated 2 iterations."
+    )
+    gave_up = shown(*waiting, event("finish", 716, outcome="halted"))
+    assert gave_up["incident"].endswith("The job had to wait for GPUs, and then halted.")
+
+
+def test_a_level_that_has_fallen_needs_action_until_it_is_back():
+    banned = [*BEGUN, event("bans", 50, bans=[BAN])]
+    rows = shown(*banned)
+    assert rows["action"] == (
+        "Needed soon. The level of protection has fallen to snapshots. To raise it, fix it. "
+        "Leave the job running."
+    )
+    assert "not higher because it differs" in rows["protection"]
+    assert shown(*banned, event("bans", 60, bans=[]))["action"] == "None needed."
+
+
+def test_only_a_job_that_has_trained_with_snapshots_has_lost_them():
+    none = event("no_snapshots", 30, generation=1, reason="memory is short; free some")
+    trained = event("resumed", 20, generation=1)
+    assert "fallen to restarts. To raise it, free some." in shown(*BEGUN, trained, none)["action"]
+    assert shown(*BEGUN, none, replace(trained, at=40.0))["action"] == "None needed."
+
+
+def nan(at, step, device="node1/0", **fields):
+    found = {"kind": "nan", "diagnosis": "transient", "action": "redo", "reason": "a NaN is gone"}
+    when = {"step": step, "generation": 1, "diagnosed_at": float(at)}
+    return event("anomaly", at, id=str(at), device=device, **found | when | fields)
+
+
+def test_a_corrected_nan_is_an_incident_and_a_second_one_needs_action():
+    rows = shown(*BEGUN, nan(100, 9))
+    assert rows["action"] == "None needed." and rows["training"].startswith("Yes")
+    assert rows["incident"] == (
+        f"{WHERE} node1/0 computed a NaN. The job computed the iteration again."
+    )
+    assert shown(*BEGUN, nan(100, 9), nan(101, 12))["action"] == (
+        "Needed soon. Have node1/0 on host dgx1 inspected, because it keeps computing wrong "
+        "results. Leave the job running."
+    )
+
+
+@pytest.mark.parametrize(
+    "between",
+    [
+        [event("fault_injected", 100.5, fault=1, member="node1/0#1", step=12)],
+        [event("workers_ready", 100.5, node=1, ready=["node1/0#2"], host="dgx7")],
+        [event("still_running", 100_000, generation=1)],
+    ],
+)
+def test_nans_that_are_injected_or_far_apart_need_no_action(between):
+    assert shown(*BEGUN, nan(100, 9), *between, nan(between[0].at + 1, 12))["action"] == (
+        "None needed."
+    )
+
+
+def test_nans_of_a_tp_group_name_its_host_and_those_of_the_data_nobody():
+    rows = shown(*BEGUN, nan(100, 9, None, node=1), nan(101, 12, None, node=1))
+    assert "Have node1 on host dgx1 inspected" in rows["action"]
+    assert "a GPU of node1 computed a NaN: a NaN is gone." in rows["incident"]
+    assert "incident" not in shown(*BEGUN, nan(100, 9, diagnosis="correct", action="skip"))
+
+
+def test_an_errors_control_characters_reach_no_terminal(tmp_path):
+    error = "ValueError: \x1b[31mbad\x1b[0m \x1b]0;title\x07shard\x9b2J\x08"
+    entries = [*BEGUN, *raised(100, 1, "exception", error)]
+    entries += [event("finish", 102, outcome="halted", reason=error)]
+    (tmp_path / "journal.jsonl").write_bytes(b"".join(map(encode_entry, entries)))
+    for words in ["status", "-v"], ["logs"], ["logs", "--error"]:
+        said = CliRunner().invoke(app, [*words, str(tmp_path)], color=True).output
+        assert said.replace("\n", "").isprintable(), words
+        assert "bad shard" in " ".join(said.split())

@@ -87,6 +87,17 @@ def test_injected_faults_and_errors_of_the_script_blame_no_host(tmp_path):
     assert "pw" not in error["cause"]
 
 
+def test_corrected_nans_count_for_their_gpu_and_host(tmp_path):
+    run = begun(tmp_path / "llama")
+    run.add("workers_ready", node=1, ready=["node1/0#1"], host="b", gpus={"node1/0": "GPU-7"})
+    for _ in range(3):
+        found = {"kind": "nan", "diagnosis": "transient", "action": "redo", "device": "node1/0"}
+        run.add("anomaly", step=run.step, diagnosed_at=run.at, **found).train(1)
+    completed(run)
+    text = call("status", run.dir, "--since", "7d").output
+    assert "b: 3 incidents, 0 GPU-hours, in llama\n  GPU-7: 3 incidents" in text
+
+
 def test_hosts_that_fail_together_share_the_cost_but_a_bystander_does_not(tmp_path):
     run = begun(tmp_path).fail(1, "node_lost").fail_too(2, "node_lost")
     run.fail_too(0, "process_exit").ready(0).ready(1).ready(2).recover()
