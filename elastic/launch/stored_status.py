@@ -21,7 +21,7 @@ from everstep.elastic.launch.stored_job import NoJob
 from everstep.elastic.leader.last_resort import messages_in
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.attempts import FailureRecord, Response
-from everstep.elastic.protocol.bans import Subject
+from everstep.elastic.protocol.bans import Source, Subject
 from everstep.elastic.protocol.keys import (
     controller_key,
     job_prefix,
@@ -94,7 +94,9 @@ async def stored_status(
     if obstacles is not None:
         unbanned = replace(obstacles, reduced_tp=why_no_guests or obstacles.reduced_tp)
         obstacles = unbanned.after(record.bans)
-        has_lost_level = obstacles.protection.level is not unbanned.protection.level
+        # The store does not say whether the ranks have reported an obstacle from the start.
+        first = unbanned.after(ban for ban in record.bans if ban.source is Source.RANK)
+        has_lost_level = obstacles.protection.level is not first.protection.level
     hosts = {f"node{node.node}": node.host for node in snapshot.nodes if node.host}
     return JobStatus(
         job=job,

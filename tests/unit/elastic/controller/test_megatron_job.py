@@ -7,9 +7,11 @@ from functools import partial
 import pytest
 from builders import failed, stall
 from megatron_stage import LIMITS, SAVES, MegatronStage, shape_of
+from msgspec import UNSET
 
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.controller.base.phases import Phase
+from everstep.elastic.controller.state.anomalies import anomaly_entry
 from everstep.elastic.controller.state.saves import NO_SAVES
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import FailureRecord
@@ -30,6 +32,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Action, StateSource
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hangs import StackSnapshot
 
@@ -649,3 +652,14 @@ def test_sigterm_reaches_the_script_of_a_job_that_saves_nothing():
     assert stage.finish is None
     stage.answer()
     assert stage.finish.outcome == "interrupted"
+
+
+@pytest.mark.parametrize(
+    ("gpus", "device", "node"),
+    [([(1, 0)], "node1/0", UNSET), ([(1, 0), (1, 1)], None, 1), ([(0, 0), (1, 0)], None, UNSET)],
+)
+def test_an_anomaly_names_its_only_suspect_or_their_common_node(gpus, device, node):
+    suspects = tuple(Member(DeviceId(*gpu), 1) for gpu in gpus)
+    found = AnomalyKind.NAN, Diagnosis.TRANSIENT, Remedy.REDO, suspects, "a NaN", 0.0, 0.0
+    entry = anomaly_entry(Anomaly(1, suspects[0], 3, 0, *found))
+    assert (entry.device, entry.node) == (device, node)
