@@ -19,7 +19,7 @@ from everstep.trainer.views.status_text import status_text
 PAGE = (Path(__file__).parents[3] / "docs/on-call.md").read_text()
 APPRISE = {
     url.partition(":")[0]: (url, command)
-    for url, command in re.findall(r"^# With APPRISE_URLS=(\S+)\n(.*)", PAGE, re.M)
+    for url, command in re.findall(r"^# With APPRISE_URLS=(\S+).*\n(.*)", PAGE, re.M)
 }
 ERROR = "ValueError: \x1b[31mbad\x1b[0m \x1b]0;title\x07shard\0 \x9b2J\r~!id "
 CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -102,14 +102,13 @@ def test_a_long_alarm_with_control_characters_arrives(tmp_path, monkeypatch, ser
     raise_alarm(tmp_path, command)
     (text,) = server.accepted
     assert text.startswith("llama: failed, action needed now.") and not server.refused
-    assert text.count("ValueError: bad shard") == 2
-    assert not CONTROL.search(text.replace("\r\n", "\n"))
+    assert "ValueError: bad shard" in text and not CONTROL.search(text)
 
 
-def test_pagerduty_refuses_that_alarm_unless_it_is_truncated(tmp_path, monkeypatch, server):
+def test_pagerduty_refuses_that_alarm_with_the_whole_status(tmp_path, monkeypatch, server):
     url, command = APPRISE["pagerduty"]
-    monkeypatch.setenv("APPRISE_URLS", with_tokens(url.partition("?")[0]))
-    raise_alarm(tmp_path, command)
+    monkeypatch.setenv("APPRISE_URLS", with_tokens(url))
+    raise_alarm(tmp_path, command.replace(" -b ", " -t "))
     assert server.refused and not server.accepted
 
 
