@@ -150,7 +150,7 @@ def _while_not_training(status: JobStatus) -> tuple[Urgency, str]:
 
 def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
     if status.condition is Condition.COMPLETED:
-        repairs = " ".join(_lost_hardware(status))
+        repairs = " ".join((*_lost_hardware(status), *_erring_hardware(status)))
         return Urgency.SOON if repairs else Urgency.NONE, repairs
     if status.condition not in (Condition.SAVED, Condition.INTERRUPTED):
         remedy = _AFTER_ENDING.get(status.condition) or _remedy(status)
@@ -247,6 +247,11 @@ def _broken_hardware(status: JobStatus) -> Iterator[str]:
         yield f"Reset or replace GPU {', '.join(few(broken))}."
 
 
+def _erring_hardware(status: JobStatus) -> Iterator[str]:
+    if names := _with_hosts(status, status.erring_gpus):
+        yield f"Have {names} inspected, because it keeps computing wrong results."
+
+
 def _suspects(status: JobStatus) -> Iterator[str]:
     """Advise on the GPUs that still exist, but that the job distrusts."""
     if names := _with_hosts(status, status.injected_suspects):
@@ -263,7 +268,6 @@ def _suspects(status: JobStatus) -> Iterator[str]:
         yield f"Check the GPUs and mounts of {names}, where the job has banned GPUs."
     if names := _with_hosts(status, status.degraded_gpus):
         yield f"Have GPU {names} inspected, because of hardware warnings."
-    if names := _with_hosts(status, status.erring_gpus):
-        yield f"Have {names} inspected, because it keeps computing wrong results."
+    yield from _erring_hardware(status)
     if status.stragglers:
         yield "Have the straggler inspected, because it slows all ranks."

@@ -416,6 +416,9 @@ class IncidentHistory:
                 incident = case.incident
                 if incident.times > 1 and plan.action == Action.CONTINUE and not case.has_waited:
                     incident.response = "kept trying"
+                if case.has_waited and plan.action == Action.GROW_TP:
+                    # It has more GPUs only than a plan that never trained.
+                    incident.response = f"{WAITED}, and then continued"
                 if self.sees_steps and case.generation == self._generation:
                     incident.repeated_steps += _repeated_steps(incident, plan)
         self._generation = plan.generation

@@ -146,7 +146,8 @@ def test_an_export_samples_as_its_checkpoint_does(start, tmp_path, capsys, tempe
         json.dumps(json.loads((out / "generation_config.json").read_text()) | {"top_p": 0.01})
     )
     capsys.readouterr()
-    assert sampled(capsys, out, temperature) == sampled(capsys, start, temperature) != "def \n"
+    texts = [sampled(capsys, where, temperature, seed=1) for where in (out, start)]
+    assert texts[0] == texts[1] != "def \n"
     with pytest.raises(ValueError, match="Remove --step"):
         commands.sample(out, ["def "], 1, 0, 0, None, step=1)
 

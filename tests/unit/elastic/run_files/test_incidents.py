@@ -453,8 +453,8 @@ def test_a_plan_that_never_trained_is_not_the_response():
     failed_check = [*BEGUN, XID, *plan(102, 2, "DROP_REPLICA", 1), event("quiesce", 115)]
     waiting = [*failed_check, waited(116)]
     assert shown(*waiting)["incident"].endswith("XID 79. The job had to wait for GPUs.")
-    assert shown(*waiting, *recovered(200, 3))["incident"].endswith(
-        "The job had to wait for GPUs, and then restarted on the same GPUs. "
+    assert shown(*waiting, *recovered(200, 3, "GROW_TP"))["incident"].endswith(
+        "The job had to wait for GPUs, and then continued. "
         "Training resumed after 109 s, and repeated 2 iterations."
     )
     gave_up = shown(*waiting, event("finish", 716, outcome="halted"))
@@ -495,6 +495,8 @@ def test_a_corrected_nan_is_an_incident_and_a_second_one_needs_action():
         "Needed soon. Have node1/0 on host dgx1 inspected, because it keeps computing wrong "
         "results. Leave the job running."
     )
+    ended = shown(*BEGUN, nan(100, 9), nan(101, 12), event("finish", 102, outcome="completed"))
+    assert ended["action"].startswith("Needed soon. Have node1/0")
 
 
 @pytest.mark.parametrize(
