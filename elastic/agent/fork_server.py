@@ -186,7 +186,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
         os.setsid()
         if end_with(agent):
             connection.send(os.getpid())
-            status = serve(connection)
+            status = _serve(connection)
     except (EOFError, ConnectionError):
         # The agent closed the connection because it does not need this worker any more.
         pass
@@ -196,7 +196,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
         os._exit(status)
 
 
-def serve(connection: Connection) -> int:
+def _serve(connection: Connection) -> int:
     """Take a log and a function from the agent, and return its exit code. Raises EOFError."""
     output = receive_output(connection)
     print_to(output)

@@ -47,7 +47,8 @@ class InputWatch:
         listed: dict[str | bytes, str | bytes] = {}
 
         def look_up(variables: Any, name: str | bytes) -> Any:
-            if listed.get(name) is not name:
+            # Python has only one string for each letter.
+            if listed.get(name) is not name or (len(name) == 1 and name.isalpha()):
                 self._inputs.variables.add(os.fsdecode(name))
             return get(variables, name)
 
@@ -79,6 +80,9 @@ class InputWatch:
             self._is_checkable &= not is_own
         elif (event == LOOKS_AT or event in _LISTING) and _is_scripts_doing():
             self._note(details[0], "/" if event in _LISTING else "")
+        elif event == "exec" and (file := getattr(details[0], "co_filename", "")).endswith(".py"):
+            # A script may run a file of settings without importing it.
+            self._note(file, "")
 
     def _note(self, path: Any, end: str) -> None:
         if isinstance(path, int):

@@ -1,6 +1,6 @@
 """The subprocess in which the launcher reads a script.
 
-`trainer.model.reader` starts it.
+`trainer.model.reader` starts it, or calls `reply` in a fork that has torch already.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ import atexit
 import gc
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -77,7 +78,11 @@ def ask(
 def answer_in_fork(
     launcher: Connection, function: str, question: bytes, environment: Mapping[str, str]
 ) -> None:
-    """Take on the environment of a subprocess, and send its answer."""
+    """Take on the environment and the signal handlers of a subprocess, and send its answer."""
+    # A script's pool, for example, would wait forever for workers that ignore SIGTERM.
+    for number in signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2:
+        signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.clear()
     os.environ.update({**environment, **_CPU_ONLY})
     gc.set_threshold(1_000_000)

@@ -27,12 +27,17 @@ def describe(agent: Connection) -> None:
     shared_imports.start_cuda_as_imports_would()
     found.has_started_cuda = torch.cuda.is_initialized()
     torch.cuda.set_device(1)
-    found.gpu = getattr(library, "current_device", torch.cuda.current_device)()
+    # torch.compile knows this function by its identity.
+    assert (
+        getattr(library, "current_device", torch.cuda.current_device) is torch.cuda.current_device
+    )
+    found.gpu = torch.cuda.current_device()
     agent.send(found)
 
 
 def where(_question: bytes) -> list[object]:
     """Answer as a read would."""
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     return [os.environ["CUDA_VISIBLE_DEVICES"], "torch" in sys.modules, "library" in sys.modules]
 
 

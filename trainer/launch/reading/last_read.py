@@ -20,8 +20,14 @@ import msgspec
 from msgspec.structs import replace
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.run_files.earlier_run import read_earlier
 from everstep.elastic.run_files.output import say
-from everstep.elastic.run_files.redaction import names_secret
+from everstep.elastic.run_files.redaction import (
+    has_secrets,
+    names_secret,
+    secrets_of_command,
+    secrets_of_environment,
+)
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.gpu_count import count_accelerators
@@ -69,6 +75,10 @@ def read_unless_known(
     flags = read(script)
     if (inputs := flags.inputs) is None or flags.missing:
         return flags
+    # A script may test whether a secret is the name of a file.
+    secrets = secrets_of_environment() | secrets_of_command(script.arguments)
+    if has_secrets([*inputs.stamps], secrets):
+        return flags
     # The code has the files and the imports, without the values of secrets.
     kept = replace(flags, files=(), imports=(), inputs=None)
     record = _LastRead(_digest(script, inputs), sorted(inputs.variables), [*inputs.stamps], kept)
@@ -76,9 +86,12 @@ def read_unless_known(
 
 
 def _known(script: Script, run_dir: Path | None) -> Flags | None:
-    if (code := last_code(lambda: run_dir)) is None:
+    if run_dir is None or (code := last_code(lambda: run_dir)) is None:
         return None
-    with suppress(msgspec.DecodeError):
+    with suppress(OSError, ValueError, msgspec.DecodeError):
+        # A completed run may start no ranks, which would notice what the inputs have missed.
+        if (earlier := read_earlier(run_dir)) is not None and earlier.completed:
+            return None
         last = msgspec.json.decode(code.read, type=_LastRead)
         inputs = Inputs({*last.variables}, {path: stamp_of(path) for path in last.paths})
         if last.digest == _digest(script, inputs):
@@ -99,7 +112,11 @@ def stamp_of(path: str) -> str:
         found = posix.stat(path)
     except (OSError, ValueError) as error:
         return type(error).__name__
-    return "folder" if stat.S_ISDIR(found.st_mode) else f"{found.st_size} {found.st_mtime_ns}"
+    if not stat.S_ISDIR(found.st_mode):
+        return f"{found.st_size} {found.st_mtime_ns}"
+    with suppress(OSError):
+        return f"link to {posix.readlink(path)}"
+    return "folder"
 
 
 def _digest(script: Script, inputs: Inputs) -> str:

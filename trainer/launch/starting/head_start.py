@@ -103,7 +103,7 @@ class HeadStart:
             self._expect(code)
 
     def take(self, output: int) -> ForkServer | None:
-        """Hand the server with its workers to an agent, once, or return None if they are unfit."""
+        """Hand the server to an agent, once, or return None if it is unfit."""
         with self._lock:
             server = self._server
             changes = Changes.of(self._first.changes())

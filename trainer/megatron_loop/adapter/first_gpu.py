@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import sys
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cached_property, wraps
+from functools import cached_property
 from multiprocessing.connection import Connection
 from types import SimpleNamespace
 from typing import Any, Final
+from unittest.mock import patch
 
 import torch
 
@@ -50,30 +52,26 @@ class FirstGpu:
     def answering(self) -> Iterator[None]:
         """Answer the questions that libraries ask on import, as torch would in a new process.
 
-        There the current GPU is the first. Libraries may keep these functions, so they pass all
-        calls on once the `with` block has ended.
+        There the current GPU is the first. Only functions below the public ones are replaced,
+        because libraries keep those, and torch.compile knows them by their identity.
         """
-        is_on = True
+        start_cuda = torch.cuda._lazy_init
+        questions = torch.cuda.current_device.__code__, torch.cuda.get_device_properties.__code__
 
-        def standing_in(plain: Callable[..., Any], answer: Callable[[], Any]) -> Callable[..., Any]:
-            @wraps(plain)
-            def call(*args: Any, **kwargs: Any) -> Any:
-                is_of_first = is_on and all(it in (None, 0) for it in (*args, *kwargs.values()))
-                if not is_of_first or isinstance(self.answer, str):
-                    return plain(*args, **kwargs)
+        def start_unless_asking() -> None:
+            if sys._getframe(1).f_code in questions and not isinstance(self.answer, str):
                 self.was_asked = True
-                return answer()
+            else:
+                start_cuda()
 
-            return call
+        def properties(device: int) -> Any:
+            if device:
+                start_cuda()
+            return self.answer
 
-        answers = {"current_device": lambda: 0, "get_device_properties": lambda: self.answer}
-        originals = {name: getattr(torch.cuda, name) for name in answers}
-        vars(torch.cuda).update({it: standing_in(originals[it], answers[it]) for it in answers})
-        try:
+        with (
+            patch.object(torch.cuda, "_lazy_init", start_unless_asking),
+            patch.object(torch.cuda, "_get_device_properties", properties, create=True),
+            patch.object(torch._C, "_cuda_getDevice", lambda: 0, create=True),
+        ):
             yield
-        finally:
-            is_on = False
-            for name, plain in originals.items():
-                # A library's own patch stays.
-                if getattr(getattr(torch.cuda, name), "__wrapped__", None) is plain:
-                    setattr(torch.cuda, name, plain)

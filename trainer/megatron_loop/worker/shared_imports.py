@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
@@ -114,11 +115,13 @@ def make(imports: Sequence[Import]) -> None:
         os.close(tell)
         return
     os.close(tell)
-    with os.fdopen(verdict, "rb", buffering=0) as pipe:
-        has_taken_over = pipe.read(1)
     # The agent knows only this process, whose other children are the tests of the GPUs.
     while (ended := reap(-1, 0))[0] != fork:
         pass
+    # A process that an import has forked may keep the pipe open.
+    os.set_blocking(verdict, False)
+    with os.fdopen(verdict, "rb", buffering=0) as pipe:
+        has_taken_over = pipe.read(1)
     if has_taken_over:
         exit_like_child(os.waitstatus_to_exitcode(ended[1]))
 
@@ -141,8 +144,10 @@ def _problem_of(imports: Sequence[Import]) -> str:
         asked.add(name)
         return plain(variables, name)
 
+    # torch asks nothing, but its compiler would note the stand-ins in its tables.
+    answering = nullcontext() if torch_part(imports) == (*imports,) else _first_gpu[0].answering()
     try:
-        with _first_gpu[0].answering(), patch.object(type(os.environ), "__getitem__", look_up):
+        with answering, patch.object(type(os.environ), "__getitem__", look_up):
             preloading.preload(imports)
     except Exception as error:
         return f"have raised {error!r}"

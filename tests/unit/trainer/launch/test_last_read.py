@@ -3,6 +3,7 @@
 import os
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,9 +16,10 @@ from everstep.trainer.launch.reading.job_code import final_code, open_script
 from everstep.trainer.script import code_archive
 
 SOURCE = """
-import glob, os, pathlib
+import glob, os, pathlib, runpy
 import helper
-os.environ.get("ITERATIONS"), os.environ.get("HF_TOKEN")
+os.environ.get("ITERATIONS"), os.environ.get("HF_TOKEN"), os.environ.get("N")
+runpy.run_path("settings/sizes.py"), os.path.realpath("latest")
 pathlib.Path("model.yaml").read_text()
 os.path.exists("saved/tracker"), os.path.isdir("data"), glob.glob("data/*.bin")
 print("started", file=open("log", "a"))
@@ -54,11 +56,13 @@ class Run:
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("HF_TOKEN", "first")
-    for folder in "run", "data", "saved":
+    monkeypatch.setenv("HF_TOKEN", "the-first-secret")
+    monkeypatch.setenv("N", "1")
+    for folder in "run", "data", "saved", "settings":
         Path(folder).mkdir()
-    for name in "helper.py", "model.yaml", "library.so", "log":
+    for name in "helper.py", "model.yaml", "library.so", "log", "settings/sizes.py":
         Path(name).touch()
+    Path("latest").symlink_to("data")
     Path("train.py").write_text(SOURCE)
     yield Run()
     code_archive.release()
@@ -75,7 +79,16 @@ def test_what_the_script_does_not_look_at_may_change(run, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "path", ["train.py", "helper.py", "model.yaml", "library.so", "saved/tracker", "data/new.bin"]
+    "path",
+    [
+        "train.py",
+        "helper.py",
+        "model.yaml",
+        "library.so",
+        "saved/tracker",
+        "data/new.bin",
+        "settings/sizes.py",
+    ],
 )
 def test_a_changed_file_is_read(run, path):
     run.launch()
@@ -84,12 +97,22 @@ def test_a_changed_file_is_read(run, path):
     assert [run.launch(), run.launch()] == [2, 2]
 
 
-@pytest.mark.parametrize("what", ["variable", "secret", "flag", "size", "gpus", "user", "record"])
+@pytest.mark.parametrize(
+    "what",
+    ["variable", "letter", "link", "completed", "secret", "flag", "size", "gpus", "user", "record"],
+)
 def test_another_command_or_environment_is_read(run, monkeypatch, what):
     run.launch()
     match what:
         case "variable":
             monkeypatch.setenv("ITERATIONS", "200")
+        case "letter":
+            monkeypatch.setenv("N", "2")
+        case "link":
+            Path("latest").unlink()
+            Path("latest").symlink_to("saved")
+        case "completed":
+            monkeypatch.setattr(last_read, "read_earlier", lambda _: Mock(completed=True))
         case "secret":
             monkeypatch.delenv("HF_TOKEN")
         case "flag":
@@ -122,3 +145,9 @@ def test_a_script_that_lists_its_variables_depends_on_all(run, monkeypatch):
 def test_a_script_that_asks_a_program_or_a_server_is_read_every_time(run, line):
     Path("helper.py").write_text(line)
     assert [run.launch(), run.launch()] == [1, 2]
+
+
+def test_a_secret_that_the_script_tries_as_a_path_is_not_stored(run):
+    Path("helper.py").write_text("import os; os.path.isfile(os.environ['HF_TOKEN'])")
+    run.launch()
+    assert code_archive.read_archive("run/code.zip").read == b""
