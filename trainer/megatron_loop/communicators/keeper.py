@@ -10,6 +10,17 @@ Outside of `begin` and `settle`, torch behaves as if this package did not exist.
 NCCL's logs show a kept communicator's old ranks. Gloo groups and links to guests are always
 rebuilt, and so are all groups after a hang or an unexplained error of NCCL.
 
+New communicators connect one after the other, and only while the job pauses:
+
+- NCCL makes an algorithm's connections in its first collective. It does that for one communicator
+  at a time, even within a group call (src/group.cc, "clique by clique"), and forbids collectives
+  from several threads on one GPU (its user guide, "Thread Safety"). So only the initializations
+  could overlap, in threads whose races NCCL fixed as late as 2.32 (commits d58a165 and 35512d6).
+- Beside running collectives, an initialization can deadlock, because its CUDA calls may wait for
+  their kernels (NVIDIA/nccl, issues 195 and 1082). No abort ends it, so a deadline would cost
+  healthy ranks their processes. TrainMover patches NCCL to connect ahead.
+- The groups within an idle replica have neither problem, but wait for the plan that names them.
+
 While nothing fails, all this costs about 2 microseconds for each collective.
 
 Only real GPUs can confirm that many communicators are still in step when hosts run far ahead of
