@@ -17,6 +17,9 @@ The job then has four replicas instead of two, and a microbatch takes a second, 
 that a missing replica costs throughput. At TP2 it connects five communicators, where the published
 job has seven, and at TP1 three.
 
+The script reads tokens through Megatron's data sets, whose files a warm-up can open. With
+--own-dataset it computes them in a class of its own, and all wait for a newcomer's data loader.
+
 A process that stays pays for its data loader only once, which favors everstep. So do fewer cores
 than ranks, since the peers' ranks all import at once. `--tp 1` halves their number.
 """
@@ -35,6 +38,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 from statistics import median
 
+import numpy as np
 from rich.console import Console
 from rich.table import Table
 
@@ -44,6 +48,7 @@ from benchmarks.lib.launching import FT_LAUNCHER, NVRX, TORCHRUN
 from benchmarks.lib.lost_training import LostTraining, lost_training
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.data.token_file import write_index
 from everstep.trainer.emulator import start_costs
 from everstep.trainer.launch import gpu_count
 from everstep.trainer.selftest.commands import RunError, log_tail, progress, scratch_folder
@@ -70,6 +75,7 @@ class Job:
     replicas: int
     save_interval: int
     costs: float
+    has_own_dataset: bool
 
     @property
     def ranks(self) -> int:
@@ -97,6 +103,7 @@ def main() -> None:
     parser.add_argument(
         "--tp", type=int, choices=(1, 2), help="TP degree (default: 2 with start costs, else 1)."
     )
+    parser.add_argument("--own-dataset", action="store_true", help="Read no files of tokens.")
     parser.add_argument("--folder", type=Path, help="New directory in which to keep the logs.")
     options = parser.parse_args()
     if options.runs < 1 or options.save_interval < 2:
@@ -106,7 +113,13 @@ def main() -> None:
     if options.folder and options.folder.exists():
         parser.error(f"--folder {options.folder} exists. Name a new one.")
     tensor, replicas = (2, 4) if options.start_costs else (1, 2)
-    job = Job(options.tp or tensor, replicas, options.save_interval, options.start_costs)
+    job = Job(
+        options.tp or tensor,
+        replicas,
+        options.save_interval,
+        options.start_costs,
+        options.own_dataset,
+    )
     with scratch_folder() as scratch:
         found = _compare(job, options.runs, options.systems, (options.folder or scratch).absolute())
     console = Console() if sys.stdout.isatty() else Console(width=PLAIN_WIDTH)
@@ -164,6 +177,8 @@ def _measure(launcher: Launcher, job: Job, folder: Path) -> LostTraining:
         f"--tensor-model-parallel-size {job.tensor}",
         f"--microbatch-seconds {job.costs * MICROBATCH_SECONDS}",
     ]
+    if not job.has_own_dataset:
+        flags.append(f"--data-path {_write_tokens(Path(f'{folder}-data'))} --split 1,0,0")
     if launcher.spares:
         flags.append(f"--await-spare {folder}/run/journal.jsonl")
     variables = {**launcher.environment, start_costs.VARIABLE: str(job.costs)}
@@ -178,6 +193,16 @@ def _measure(launcher: Launcher, job: Job, folder: Path) -> LostTraining:
         f"The job under {launcher.name} has ended, or has run for {LIMIT_SECONDS:g} s, without "
         f"being whole again after a kill:\n{log_tail(folder / launchers.LOG)}"
     )
+
+
+def _write_tokens(folder: Path) -> Path:
+    """Write a data set of random tokens into a new `folder`, and return its prefix."""
+    folder.mkdir(parents=True)
+    tokens = np.random.default_rng(0).integers(100, size=(1000, 1000), dtype=np.uint16)
+    tokens.tofile(folder / "tokens.bin")
+    with (folder / "tokens.idx").open("wb") as file:
+        write_index(file, tokens.dtype, [np.full(len(tokens), tokens.shape[1], np.int32)])
+    return folder / "tokens"
 
 
 def _lost_so_far(records: Path) -> LostTraining | None:

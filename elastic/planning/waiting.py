@@ -27,7 +27,7 @@ class Timings:
     warm_up: float = 0.0
     """From such a plan until the successor is warm."""
     rejoin: float = 0.0
-    """The pause for taking it back, which has more to connect, and a data loader to start."""
+    """The pause for taking it back, which has more to connect."""
 
     @property
     def expected_pause(self) -> float:

@@ -7,12 +7,17 @@ takes 44 of 150 s (4.1). A process that only tests a GPU pays only for a bare co
 
 Whatever a process does without NCCL as its default group is a warm-up. It pays for a set-up and a
 first step there too. In the job it pays for each again, in full, unless the warm-up had all the
-same parameters, or made all the same calls of modules. Only the job pays for the data loader.
+same parameters, or made all the same calls of modules.
+
+The same goes for the data loader, whose time is that of opening and mapping files (Megatron's
+megatron/core/datasets/readme.md). The job pays for it unless a warm-up has opened files of
+Megatron's data sets, and the job opens none. So it always pays for a script's own data sets.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import sys
 import threading
 import time
@@ -42,6 +47,7 @@ DATA_LOADER_SECONDS = (CONTEXT_SECONDS - BARE_CONTEXT_SECONDS) / 4
 timer of the data iterators shows at most 13 s, and at most a sixth of any set-up over 30 s."""
 SET_UP_SECONDS = CONTEXT_SECONDS - BARE_CONTEXT_SECONDS - DATA_LOADER_SECONDS
 
+_DATA_FILE = re.compile(r"\.idx$|_index\.npy")
 _connecting = threading.Lock()
 
 
@@ -76,6 +82,13 @@ def _add_hooks() -> None:
     module.register_module_parameter_registration_hook(_charge_set_up)
     module.register_module_forward_pre_hook(_charge_first_step)
     register_optimizer_step_post_hook(_end_first_step)
+    sys.addaudithook(_charge_data_file)
+
+
+def _charge_data_file(event: str, arguments: tuple[object, ...]) -> None:
+    is_data = event == "open" and _DATA_FILE.search(str(arguments[0]))
+    if is_data and "context" in _process(os.getpid()).paid:
+        _charge_once("data-loader" if _is_in_job() else "warm-data-loader", DATA_LOADER_SECONDS)
 
 
 def _charge_set_up(module: object, name: str, parameter: Tensor) -> None:
@@ -88,7 +101,8 @@ def _charge_set_up(module: object, name: str, parameter: Tensor) -> None:
         _charge_once("warm-set-up", SET_UP_SECONDS)
         process.parameters[kind] += 1
         return
-    _charge_once("data-loader", DATA_LOADER_SECONDS)
+    if "warm-data-loader" not in process.paid:
+        _charge_once("data-loader", DATA_LOADER_SECONDS)
     if process.parameters[kind]:
         process.parameters[kind] -= 1
     else:
@@ -154,7 +168,8 @@ def charge_communicator(name: str, size: int, aborted: threading.Event) -> None:
     if size > 1:
         record(name, COMMUNICATOR_SECONDS)
     if size > 1 and _scale():
-        # Nothing published says that a process gains by connecting several at once.
+        # NCCL connects them in turn (src/group.cc, "clique by clique"). Their initializations may
+        # overlap, but no measurement of that was found.
         with _connecting:
             aborted.wait(COMMUNICATOR_SECONDS * _scale())
 

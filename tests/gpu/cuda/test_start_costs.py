@@ -14,9 +14,11 @@ from tests.emulator.forking import call
 COLD = ["data-loader", "set-up", "tp1"]
 
 
-def train(width=8, layers=2, length=4, dtype=torch.float32, activation=nn.GELU):
+def train(width=8, layers=2, length=4, dtype=torch.float32, activation=nn.GELU, reads=None):
     blocks = (nn.Linear(width, width, device="cuda", dtype=dtype) for _ in range(layers))
     model = nn.Sequential(*blocks, activation())
+    if reads:
+        reads.read_bytes()
     model(torch.ones(length, 2, width, device="cuda", dtype=dtype)).sum().backward()
     torch.optim.SGD(model.parameters()).step()
 
@@ -53,6 +55,23 @@ def test_warm_up_with_the_jobs_shapes_leaves_only_the_data_loader(tmp_path):
     charged = charges(tmp_path, warm_up={}, later={"width": 16})
     assert in_the_job(charged) == ["data-loader"]
     assert sum(charged.values()) == pytest.approx(108)
+
+
+@pytest.mark.parametrize(
+    ("ahead", "later", "paid"),
+    [
+        pytest.param("a.idx", "a.txt", [], id="all ahead"),
+        pytest.param("a.txt", "a.txt", ["data-loader"], id="own data set"),
+        pytest.param("a.idx", "a.idx", ["data-loader"], id="tokens again"),
+        pytest.param("a.idx", "a-sample_index.npy", ["data-loader"], id="index left"),
+    ],
+)
+def test_warm_up_saves_the_loader_only_if_it_leaves_no_file_to_open(tmp_path, ahead, later, paid):
+    for name in ahead, later:
+        (tmp_path / name).touch()
+    charged = charges(tmp_path, {"reads": tmp_path / ahead}, {"reads": tmp_path / later})
+    assert in_the_job(charged) == paid
+    assert sum(charged.values()) > 107.9
 
 
 @pytest.mark.parametrize(

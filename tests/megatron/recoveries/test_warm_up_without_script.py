@@ -8,7 +8,9 @@ import pytest
 from everstep.trainer.emulator import start_costs
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.megatron.support import PROGRAMS
+from tests.megatron.support.bad_data import write_text
 from tests.megatron.support.bridge_jobs import STOCK, run_recipe, write_base
+from tests.megatron.support.installation import PLAIN
 from tests.megatron.support.jobs import check_same_bits, run_job
 from tests.megatron.support.layouts import EXPERTS
 from tests.megatron.support.spares import (
@@ -19,6 +21,16 @@ from tests.megatron.support.spares import (
 
 OPTIONS = {"script": PROGRAMS / "pretrain_with_effects.py", "transformer_engine": True}
 FLAGS = f"{SMALL} {TUNED} --global-batch-size 4 --position-embedding-type rope"
+
+OWN_READER = """
+from megatron.core.datasets import indexed_dataset
+
+class Backwards(indexed_dataset._MMapBinReader):
+    def read(self, **where):
+        return super().read(**where)[::-1]
+
+indexed_dataset._MMapBinReader = Backwards
+"""
 
 
 @pytest.fixture
@@ -34,12 +46,12 @@ def by_default(ranks, *patches, **target):
     return options | {"patches": [*options["patches"], *patches, start_costs.install]}
 
 
-def check_spare_paid_in_advance(job, ledger, degree=1):
+def check_spare_paid_in_advance(job, ledger, degree=1, loader="data-loader"):
     check_warm_spare_joined(job)
     (spare,) = {*job.processes[-1].values()} - {*job.processes[0].values()}
     names = [line.split()[1] for line in ledger.read_text().splitlines()]
     paid = {name.removesuffix(f"-of-{spare}") for name in names if name.endswith(f"-of-{spare}")}
-    assert paid == {"context", "warm-set-up", f"warm-tp{degree}", "data-loader"}
+    assert paid == {"context", "warm-set-up", f"warm-tp{degree}", loader}
 
 
 @pytest.mark.parametrize(
@@ -77,6 +89,31 @@ def test_a_spare_warms_up_from_the_config_of_bridge(stock, tmp_path, ledger, has
     job = run_recipe(tmp_path, given, **by_default(2, replica=1))
     check_spare_paid_in_advance(job, ledger)
     check_same_bits(job, stock(given, ranks=2, **STOCK))
+
+
+@pytest.mark.parametrize(
+    ("script", "replica", "loader"),
+    [
+        chaos("rank 0", PLAIN, 0, "warm-data-loader"),
+        chaos("rank 1", PLAIN, 1, "warm-data-loader"),
+        chaos("patched reader", "own_reader", 1, "data-loader"),
+    ],
+)
+def test_a_spare_opens_the_files_that_megatron_itself_reads(
+    stock, tmp_path, ledger, script, replica, loader
+):
+    if script == "own_reader":
+        text = PLAIN.read_text().replace("def main(", f"{OWN_READER}def main(")
+        (script := tmp_path / "own_reader.py").write_text(text)
+    for number in 0, 1:
+        (folder := tmp_path / str(number)).mkdir()
+        write_text(folder, range(10 * number))
+    flags = f"""{FLAGS} --tokenizer-type NullTokenizer --vocab-size 256 --split 1,0,0 --eval-iters 0
+    --data-path 1 {tmp_path}/0/text 2 {tmp_path}/1/text --data-cache-path indexes"""
+    options = OPTIONS | {"script": script}
+    job = run_job(tmp_path / "job", flags, **by_default(2, replica=replica), **options)
+    check_spare_paid_in_advance(job, ledger, loader=loader)
+    check_same_bits(job, stock(flags, ranks=2, **options))
 
 
 def die_in_warm_up():

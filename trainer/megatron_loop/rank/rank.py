@@ -151,7 +151,7 @@ class Rank:
             why_not = "Megatron cannot be imported before the script; try megatron.warm_up=script"
         else:
             run_model = partial(self._run_alone, partial(self._run_without_script, order))
-            why_not = warm_up_model(order, gpu, run_model)
+            why_not = warm_up_model(order, gpu, run_model, self._data)
         self._runs.accept_patches()
         self._follow_plans(why_not)
 
@@ -428,7 +428,7 @@ class Rank:
         if assignment.rank == 0 and assignment.config.megatron.warm_up == "model":
             # On fewer replicas, everstep may have changed the flags, as to recompute more.
             keep = partial(Record.of(assignment).write_soon, replaces=assignment.has_all_replicas)
-            hooks.attach(Recorder(keep, self._runs))
+            hooks.attach(Recorder(keep, self._runs, self._data))
 
     def _look_for_handler(self, order: RankContext | WarmUp) -> None:
         """Ask for time to handle SIGTERM, in the ranks that torchrun would have too."""

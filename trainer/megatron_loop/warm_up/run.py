@@ -1,10 +1,10 @@
 """Runs a job's start-up and first step alone, once for each kind of pipeline stage.
 
-That leaves the process with its CUDA context, its libraries' kernels and its compiled functions, so
-the other ranks need not wait for those when it takes a rank. By default, Megatron runs with the
-settings that rank 0 has recorded. With megatron.warm_up=script, the script itself runs, also in a
-job's first ranks (`payoff`). This module does not import torch, because the script may have to
-import it first.
+That leaves the process with its CUDA context, its libraries' kernels, its compiled functions and
+its data sets' open files, so the other ranks need not wait for those when it takes a rank. By
+default, Megatron runs with the settings that rank 0 has recorded. With megatron.warm_up=script, the
+script itself runs, also in a job's first ranks (`payoff`). This module does not import torch,
+because the script may have to import it first.
 
 Kernels that only an evaluation, another TP rank or an unusual middle stage needs are still compiled
 after the process has joined.
@@ -30,6 +30,7 @@ from typing import Any, Final
 from everstep.health.formatting import gist
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
+from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
 from everstep.trainer.megatron_loop.base import variables
 from everstep.trainer.megatron_loop.base.assignment import WarmUp
 from everstep.trainer.megatron_loop.base.moved import MOVED
@@ -62,7 +63,7 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript, stage: int | Non
     return _play_all(ranks_to_play(config, stage), config, gpu, "the script", play)
 
 
-def warm_up_model(order: WarmUp, gpu: int, run_alone: RunAlone) -> str:
+def warm_up_model(order: WarmUp, gpu: int, run_alone: RunAlone, data: KeptData) -> str:
     """Do as `warm_up`, but without the script. Megatron must be imported."""
     from everstep.trainer.megatron_loop.adapter.warm_up import made_up, recipe
 
@@ -71,12 +72,12 @@ def warm_up_model(order: WarmUp, gpu: int, run_alone: RunAlone) -> str:
         return f"{record.path} lacks this start's flags; keep the run directory on shared storage"
     if isinstance(found := recipe.unpickled(content), str):
         return found
-    world_size, settings = found
+    world_size, settings, files = found
 
     def pretrain(isolation: Isolation) -> None:
         _attach_hooks(isolation, [], is_spare=True)
         # Megatron changes its settings, so each stage needs its own. They may import modules.
-        made_up.pretrain(recipe.unpickled(settings))
+        made_up.pretrain(recipe.unpickled(settings), partial(data.open_ahead, files))
 
     # A job may have had fewer replicas since its start.
     parallel = order.config.parallel

@@ -120,7 +120,7 @@ def test_a_warm_up_unpickles_no_altered_unsigned_or_other_jobs_file(tmp_path, mo
 
     def warm_up_with(file):
         path.write_bytes(file)
-        return run.warm_up_model(order_in(tmp_path), gpu=0, run_alone=Mock())
+        return run.warm_up_model(order_in(tmp_path), gpu=0, run_alone=Mock(), data=Mock())
 
     for file in (
         file_of().replace(b"reason", b"poison"),

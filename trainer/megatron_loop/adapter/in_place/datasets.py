@@ -2,30 +2,86 @@
 
 The builder itself runs again. Kept and new processes therefore pass the same barriers, and the
 script gets new data set objects, with its own classes and tokenizer.
+
+A process that warms up opens the files that rank 0 has, and so joins as if it had trained. With a
+large blend, that is most of a loader's start ("Fast DataLoader initialization" in Megatron's
+megatron/core/datasets/readme.md). The loader itself cannot start ahead, because it runs the
+script's code from a sample that only the plan names. Nor can data sets of the script's own.
+
+Importing this module does not load torch.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import ast
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.trainer.megatron_loop.adapter.in_place.records import Names
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+
+READERS: Final = "megatron.core.datasets.indexed_dataset"
+"""The module whose objects hold the opened files."""
+
+
+class DataFiles(NamedTuple):
+    """The files that a process has opened for its data sets."""
+
+    tokens: list[str]
+    """The `repr` of the arguments of each IndexedDataset, which holds no object of the script."""
+    indexes: dict[tuple[str, str], list[Path]]
 
 
 class KeptData:
     """The hooks that remember what a process has read. Attach the same object for each plan."""
 
     def __init__(self) -> None:
-        self._files: dict[str, dict[str, Any]] = {}
-        self._indexes: dict[tuple[object, ...], Any] = {}
+        self._files: dict[tuple[Path, str], dict[str, Any]] = {}
+        self._indexes: dict[tuple[str, str], Any] = {}
         self._help: dict[tuple[str, str], dict[str, str]] = {}
+
+    def files(self) -> DataFiles:
+        """Return what another process can open in the same way."""
+        from everstep.trainer.megatron_loop.adapter.steps import data_indexes
+
+        known = data_indexes.files_of(it for each in self._indexes.values() for it in each)
+        return DataFiles(
+            [given for _, given in self._files if "://" not in given],
+            {
+                key: [known[id(it)] for it in indexes]
+                for key, indexes in self._indexes.items()
+                if all(id(it) in known for it in indexes)
+            },
+        )
+
+    def open_ahead(self, files: DataFiles) -> None:
+        """Open another process's `files`, while this object is attached. This writes nothing."""
+        from megatron.core.datasets.indexed_dataset import IndexedDataset
+
+        from everstep.trainer.megatron_loop.adapter.steps import data_indexes
+
+        try:
+            for given in files.tokens:
+                IndexedDataset(**ast.literal_eval(given))
+            for key, paths in files.indexes.items():
+                if key not in self._indexes:
+                    self._indexes[key] = tuple(map(data_indexes.load, paths))
+        # If the error lasts, the script will meet it. The files may have used up all descriptors.
+        except Exception as error:
+            self._files.clear()
+            self._indexes.clear()
+            debug_log.debug("the data files are left to the script: %r", error)
 
     def open_files(self, call: Call) -> None:
         given = dict(call.arguments)
         attributes = vars(dataset := given.pop("self"))
         if not (given["mmap"] and _is_megatrons(dataset)):
             call()
-        elif (key := repr(given)) in self._files:
+            return
+        # A warm-up does not follow the script to another working directory.
+        key = Path(given["path_prefix"]).absolute(), repr(given)
+        if key in self._files:
             attributes.update(self._files[key])
         else:
             call()
@@ -36,7 +92,7 @@ class KeptData:
         if not _is_megatrons(dataset):  # A subclass might change the indexes in place.
             return call()
         # Megatron's cache on disk has the same key.
-        key = dataset.config.path_to_cache, dataset.unique_description_hash
+        key = str(dataset.config.path_to_cache), dataset.unique_description_hash
         if key in self._indexes:
             return self._indexes[key]
         attributes = Names("", vars(dataset))

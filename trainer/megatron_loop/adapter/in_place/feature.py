@@ -16,7 +16,9 @@ KEPT_DATA: Final = Feature(
     inner_hooks={
         KeptData: {
             f"{_FLAGS}._get_field_docstrings(src_cfg_class) from 0.16": KeptData.read_help,
-            f"{_DATASETS}.indexed_dataset:IndexedDataset.initialize(mmap)": KeptData.open_files,
+            f"{_DATASETS}.indexed_dataset:IndexedDataset.initialize(path_prefix, mmap)": (
+                KeptData.open_files
+            ),
             f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices": KeptData.build_indexes,
             f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices": (
                 KeptData.build_indexes

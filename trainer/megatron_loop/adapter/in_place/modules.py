@@ -122,6 +122,11 @@ class Modules:
                     return f"{names.path}.{name}"
         return self._patched_by_import
 
+    def is_patched(self, module: str) -> bool:
+        """Return whether this run has replaced a function or class in a module that is reset."""
+        own = (names for names in self._reset if f"{names.path}.".startswith(f"{module}."))
+        return any(callable(it) for names in own for it in names.changes().values())
+
     def undo(self) -> None:
         """Reset the globals, remove the script's patches, and forget the script's modules."""
         assigned = self._owners.assigned_names()

@@ -106,6 +106,10 @@ class ScriptRuns:
             return f"only the script sets {dependency}; try megatron.warm_up=script"
         return self._modules.obstacle
 
+    def has_patched(self, module: str) -> bool:
+        """Return whether the script has replaced a function or class in a module of Megatron."""
+        return self._modules.is_patched(module)
+
     def accept_patches(self) -> None:
         """Take note of the functions that everstep has patched or restored since the last run."""
         self._modules.accept_patches()

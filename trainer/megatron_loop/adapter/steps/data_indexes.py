@@ -11,13 +11,16 @@ unnoticed, as under torchrun.
 
 from __future__ import annotations
 
+import mmap
 import re
 import secrets
 from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy
 import torch.distributed as dist
@@ -27,6 +30,9 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
 """The name of an index file, which begins with the MD5 digest of its data set's description."""
+
+_held = WeakValueDictionary[Path, Any]()
+"""The indexes that this process has saved or loaded here, and still uses."""
 
 
 def save(call: Call) -> None:
@@ -43,9 +49,25 @@ def save(call: Call) -> None:
             # Another job with the same cache may have removed the file as a leftover.
             with suppress(FileNotFoundError):
                 partial.replace(given)
-                return
+                break
     finally:
         partial.unlink(missing_ok=True)
+    if isinstance(index := call.arguments.get("arr"), numpy.ndarray):
+        _held[Path(given).absolute()] = index
+
+
+def load(path: Path) -> Any:
+    """Map an index into memory, as Megatron does. Raises an error unless the file is complete."""
+    index = _held[path] = numpy.load(path, mmap_mode="r")
+    return index
+
+
+def files_of(indexes: Iterable[Any]) -> dict[int, Path]:
+    """Return the files that some of `indexes` were saved to or mapped from, by the index's `id`."""
+    # A slice has a file's name too, but another base.
+    mapped = (it for it in indexes if isinstance(getattr(it, "base", None), mmap.mmap))
+    files = {id(it): Path(name) for it in mapped if (name := getattr(it, "filename", None))}
+    return files | {id(it): path for path, it in _held.items()}
 
 
 def build(call: Call) -> Any:
@@ -94,6 +116,8 @@ def _files_in(folder: Path | None) -> dict[str, list[Path]]:
 
 def _is_truncated(path: Path) -> bool:
     """Return whether an index file is truncated. This reads only the header, which has its size."""
+    if path.absolute() in _held:
+        return False
     try:
         numpy.load(path, mmap_mode="r")
     except (ValueError, EOFError) as error:

@@ -1,7 +1,7 @@
 """Stands in for the script in a warm-up: calls Megatron's `pretrain` with a `Recipe`.
 
 Megatron builds the model, its buffers and its optimizer as for the job. The tokens are made up, so
-there is no tokenizer and no data set.
+there is no tokenizer and no data set. Only the data's files are opened, for the job to use.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import random
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
@@ -34,8 +34,9 @@ from everstep.trainer.megatron_loop.base.errors import CannotStay
 class MadeUp:
     """The hooks that answer for the command line, the tokenizer and the data loaders."""
 
-    def __init__(self, recipe: Recipe) -> None:
+    def __init__(self, recipe: Recipe, open_data: Callable[[], None]) -> None:
         self._recipe = recipe
+        self._open_data = open_data
 
     def parse(self, _: Call) -> Any:
         return self._recipe.args
@@ -51,6 +52,7 @@ class MadeUp:
         return model.vocab_size, model.should_pad_vocab
 
     def build_iterators(self, _: Call) -> tuple[None, None, None]:
+        self._open_data()
         loop = library.current()
         for holder in loop.parsed_arguments(), loop.counters():
             vars(holder).update(do_train=True, do_valid=False, do_test=False)
@@ -88,13 +90,13 @@ BRIDGE_MADE_UP: Final = Feature(
 )
 
 
-def pretrain(recipe: Recipe) -> None:
+def pretrain(recipe: Recipe, open_data: Callable[[], None]) -> None:
     """Train as the rank that the variables name, until a hook ends that. Raises CannotStay."""
     feature = BRIDGE_MADE_UP if recipe.args is None else MADE_UP
     if why := feature.why_off():
         raise CannotStay(why)
     hooks.install([feature])
-    hooks.attach(MadeUp(recipe))
+    hooks.attach(MadeUp(recipe, open_data))
     os.environ.update(recipe.variables)
     with _restoring_torch():
         torch.use_deterministic_algorithms(recipe.is_deterministic)

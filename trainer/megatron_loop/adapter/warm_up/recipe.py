@@ -27,6 +27,7 @@ from everstep.elastic.run_files import redaction
 from everstep.trainer.megatron_loop.adapter import library, preloading
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
+from everstep.trainer.megatron_loop.adapter.in_place.datasets import READERS, DataFiles, KeptData
 from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
 from everstep.trainer.megatron_loop.adapter.layer_patterns import model_classes
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -55,18 +56,20 @@ class Recipe:
 
 
 class Recorder:
-    """The hooks with which rank 0 passes its world size and a pickled `Recipe` to `keep`.
+    """The hooks with which rank 0 gives `keep` its world size, `Recipe` and `DataFiles`.
 
     That happens after the first iteration, when `runs` knows whether Megatron may run ahead of the
     script. If not, `keep` gets the reason.
     """
 
-    def __init__(self, keep: Callable[[bytes], object], runs: ScriptRuns) -> None:
+    def __init__(self, keep: Callable[[bytes], object], runs: ScriptRuns, data: KeptData) -> None:
         self._keep = keep
         self._runs = runs
+        self._data = data
         self._variables = dict(os.environ)
         self._given: Mapping[str, Any] = {}
-        self._pickled = b""
+        self._settings: tuple[int, bytes] = 0, b""
+        self._why_not = "the script builds its model without Megatron's set-up"
         self._is_kept = False
 
     def pretrain(self, call: Call) -> Any:
@@ -85,10 +88,14 @@ class Recorder:
         result = call()
         if not self._is_kept:
             self._is_kept = True
-            why_not = self._unknown_part(call.arguments["model"])
+            why_not = self._why_not or self._unknown_part(call.arguments["model"])
             why_not = why_not or self._runs.why_not_ahead(passed_on=_OF_KERNELS)
-            self._keep(pickle.dumps(why_not) if why_not else self._pickled)
+            self._keep(pickle.dumps(why_not or (*self._settings, self._data_files())))
         return result
+
+    def _data_files(self) -> DataFiles:
+        # A warm-up would open them with Megatron's readers, and hand those to the script.
+        return DataFiles([], {}) if self._runs.has_patched(READERS) else self._data.files()
 
     def _pickle(self, args: Namespace | None, container: object) -> None:
         changes = preloading.changes_since(self._variables)
@@ -104,18 +111,15 @@ class Recorder:
             is_deterministic=torch.are_deterministic_algorithms_enabled(),
         )
         try:
-            self._pickled = pickle.dumps((torch.distributed.get_world_size(), pickled(recipe)))
+            self._settings = torch.distributed.get_world_size(), pickled(recipe)
+            self._why_not = ""
         # The job does not depend on this, whatever a fork keeps in its settings.
         except Exception as error:
-            self._pickled = pickle.dumps(
-                f"copying Megatron's settings raised {type(error).__name__}"
-            )
+            self._why_not = f"copying Megatron's settings raised {type(error).__name__}"
 
     def _unknown_part(self, model: list[Any]) -> str:
         from megatron.core.utils import unwrap_model
 
-        if not self._pickled:
-            return "the script builds its model without Megatron's set-up"
         # Only a GPTModel can be built from the flags alone.
         known = model_classes()[:1] if self._given.get("model_provider") else model_classes()
         for chunk in unwrap_model(list(model)):

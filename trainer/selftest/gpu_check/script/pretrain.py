@@ -25,9 +25,11 @@ import psutil
 import torch
 from megatron.core import parallel_state, safe_globals
 from megatron.core.datasets import utils as dataset_utils
+from megatron.core.datasets.blended_megatron_dataset_builder import BlendedMegatronDatasetBuilder
+from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 from megatron.core.enums import ModelType
 from megatron.core.num_microbatches_calculator import get_num_microbatches
-from megatron.training import get_args, global_vars, pretrain, training
+from megatron.training import get_args, get_tokenizer, global_vars, pretrain, training
 from megatron.training.argument_utils import gpt_config_from_args, pretrain_cfg_container_from_args
 from megatron.training.arguments import parse_and_validate_args
 from torch import Tensor
@@ -202,15 +204,36 @@ def _wrap(name: str, wrapper: Callable[..., Any]) -> None:
 
 
 def _work_around_megatron() -> None:
-    # The wheel has no Makefile for the helpers of Megatron's data sets, which are not used here.
+    # The wheel has no Makefile for the helpers of Megatron's data sets, but has them compiled.
     dataset_utils.compile_helpers = lambda: None
     # On Python 3.13, version 0.21 refuses the paths in its own checkpoints.
     if reader := getattr(safe_globals, "SafeDCPUnpickler", None):
         reader._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
 
 
-def _datasets(sizes: list[int], vp_stage: int | None = None) -> tuple[Strides, None, None]:
-    return Strides(sizes[0]), None, None
+def _datasets(sizes: list[int], vp_stage: int | None = None) -> tuple[Any, None, None]:
+    args = get_args()
+    if not args.data_path:
+        return Strides(sizes[0]), None, None
+    config = GPTDatasetConfig(
+        random_seed=args.seed,
+        sequence_length=args.seq_length,
+        blend=(args.data_path, None),
+        split="1,0,0",
+        tokenizer=get_tokenizer(),
+        reset_position_ids=False,
+        reset_attention_mask=False,
+        eod_mask_loss=False,
+    )
+    train, *_ = BlendedMegatronDatasetBuilder(GPTDataset, sizes, lambda: True, config).build()
+    return train, None, None
+
+
+def _tokens_and_labels(batch: Tensor | dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+    if isinstance(batch, dict):
+        return batch["tokens"].cuda(non_blocking=True), batch["labels"].cuda(non_blocking=True)
+    text = batch.cuda(non_blocking=True)
+    return text[:, :-1].contiguous(), text[:, 1:].contiguous()
 
 
 def _on_this_cp_rank(sequences: Tensor) -> Tensor:
@@ -243,12 +266,10 @@ def main() -> None:
     """Train."""
     progress = Progress()
 
-    def forward_step(iterator: Iterator[Tensor], model: Any) -> tuple[Tensor, Callable[..., Any]]:
+    def forward_step(iterator: Iterator[Any], model: Any) -> tuple[Tensor, Callable[..., Any]]:
         progress.microbatch_begins()
-        text = next(iterator).cuda(non_blocking=True)
-        tokens = text[:, :-1].contiguous()
-        labels = text[:, 1:].contiguous()
-        positions = torch.arange(tokens.shape[1], device=text.device).expand_as(tokens)
+        tokens, labels = _tokens_and_labels(next(iterator))
+        positions = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
         tokens, positions, labels = map(_on_this_cp_rank, (tokens, positions, labels))
         return model(tokens, positions, None, labels=labels), _loss
 
