@@ -13,14 +13,16 @@ again:
 
     A replica is dropped                                        10
     A replica continues at reduced TP                           51
-    A repaired node or a successor joins after its warm-up      35
-    A warm spare joins a job that has never shrunk              44
+    A repaired node or a successor joins after its warm-up      19
+    A warm spare joins a job that has never shrunk              28
     A spare joins cold                                         136
     A rank is killed, and the job waits for its successor      126
     All ranks are killed                                       168
 
 The last two take 11 s more if the GPUs are too full for a standby's CUDA context. A warm-up takes
-80 s. A start takes 4.4 s more for the launcher, and 12.2 s for the test of a node's eight GPUs. At
+97 s. Data sets of the script's own move 16 of these into the pause that follows it.
+
+A start takes 4.4 s more for the launcher, and 12.2 s for the test of a node's eight GPUs. At
 that test's upper bound of 76 s, everstep would be behind NVRx under Slurm below 2,048 GPUs.
 """
 
@@ -70,7 +72,7 @@ COMPILING = 44 / 150
 CONTEXT = _GPUS_PER_NODE * CONTEXT_SECONDS / _SET_UP
 """That of the bare CUDA context."""
 DATA_LOADER = (1 - COMPILING - CONTEXT) / 4
-"""That of the data loader, which no warm-up saves. It is assumed, as no figure is published."""
+"""That of the data loader. It is assumed, as no figure is published."""
 
 
 class Costs(NamedTuple):
@@ -112,6 +114,7 @@ class Costs(NamedTuple):
     later_stages: float = 0.0
     read_ahead: float = 0.0
     job_wide: float = 0.0
+    own_dataset: float = 0.0
 
     def detection(self, timeout: float) -> float:
         """Return the mean time to detect a failure, if a hang takes this timeout."""
@@ -133,8 +136,9 @@ SOURCES = {
     "rank_restart": "the same from a snapshot, without the imports",
     "in_place": "a recovery at full size among ranks that have trained; script_rerun, job_wide, "
     "and a communicator for each group of a rank",
-    "cold_rank": "what a cold process adds to that; TrainMover, 2.3 and 4.1. After a warm-up, "
-    f"the data loader is left, which is assumed to take {DATA_LOADER:.0%}",
+    "cold_rank": "what a cold process adds to that; TrainMover, 2.3 and 4.1",
+    "own_dataset": "what is left of that after a warm-up; nothing with Megatron's data sets. A "
+    f"script's own are assumed to take {DATA_LOADER:.0%} of cold_rank",
     "fallback": "the share of those attempts that end in a restart of all ranks; assumed",
     "failed_attempt": "the time that such an attempt wastes; assumed to equal a restart, between "
     "the deadlines for an abort and for a start",

@@ -1,11 +1,10 @@
 """How long everstep pauses a job to get from one layout to the next. Pure.
 
 All ranks wait for the slowest. One that joins a replica connects all its groups in turn, so the
-communicators that the others keep save time only if the job just shrinks. It also builds its data
-loader, and if it is cold, the pause is nearly as long as a restart of all ranks. New GPUs are
-assumed to join one pipeline stage, whereas the stages of a restarted job, or of a guest at a new TP
-degree, compile in turn. A guest that only has fewer stages compiles nothing, but its link spans all
-ranks.
+communicators that the others keep save time only if the job just shrinks. If it is cold, the pause
+is nearly as long as a restart of all ranks. New GPUs are assumed to join one pipeline stage,
+whereas the stages of a restarted job, or of a guest at a new TP degree, compile in turn. A guest
+that only has fewer stages compiles nothing, but its link spans all ranks.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from everstep.trainer.simulation import groups
 from everstep.trainer.simulation.costs import (
     COMPILING,
     CONTEXT,
-    DATA_LOADER,
     HANGS,
     RESTART_GROUPS,
     slower_among,
@@ -52,7 +50,7 @@ class Pauses:
         """What a standby adds to a pause."""
         self._gpu_test = max(0.0, costs.burn_in - context)
         """After a kill, the standby tests the GPU with the context in which it will train."""
-        self._warmed = DATA_LOADER * costs.cold_rank
+        self._warmed = costs.own_dataset
         self._spare = self._warmed if scenario.warms_up else costs.cold_rank
         self._known_pause = cache(self._mean_pause)
         self._trained = 0

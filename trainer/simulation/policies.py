@@ -17,7 +17,7 @@ from everstep.elastic.planning.planner import is_better
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.planning.waiting import time_lost
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.simulation.costs import CONTEXT, DATA_LOADER, FREE
+from everstep.trainer.simulation.costs import CONTEXT, FREE
 from everstep.trainer.simulation.damage import changes
 from everstep.trainer.simulation.estimates import EstimatedLayouts
 from everstep.trainer.simulation.failures import Failure
@@ -129,7 +129,7 @@ class Everstep(Strategy):
         self.interval = scenario.job_interval
         self._pauses = Pauses(scenario)
         if scenario.warms_up:
-            cold = (1 - CONTEXT - DATA_LOADER) * costs.cold_rank
+            cold = (1 - CONTEXT) * costs.cold_rank - costs.own_dataset
             self.warm_up = costs.launch + costs.imports + costs.burn_in + cold + costs.step
         self._may_train_on = shape.megatron.may_train_on and scenario.warms_up
         self._left_out = 0

@@ -79,7 +79,8 @@ def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause,
 
 
 PAUSES = FREE | {"in_place": 70, "communicator": 10, "cold_rank": 150, "rank_restart": 300}
-LOADER = 150 * DATA_LOADER
+LOADER = 20
+OWN_DATASET = PAUSES | {"own_dataset": LOADER}
 COLD = {"warm_up": "imports"}
 
 
@@ -91,7 +92,10 @@ def pauses(*failures, costs=PAUSES, **fields):
 @pytest.mark.parametrize(
     ("failure", "fields", "seconds"),
     [
-        pytest.param(NODE_OUT, {"spares": 8}, 70 + LOADER, id="a warm spare"),
+        pytest.param(NODE_OUT, {"spares": 8}, 70, id="a warm spare"),
+        pytest.param(
+            NODE_OUT, {"spares": 8, "costs": OWN_DATASET}, 70 + LOADER, id="the script's data sets"
+        ),
         pytest.param(
             NODE_OUT, {"spares": 8, **COLD}, 70 + 150, id="a spare that has only imported"
         ),
@@ -131,14 +135,15 @@ TRAINS_ON = job(32).with_megatron(may_train_on=True)
 QUICK = FREE | {"in_place": 30, "cold_rank": 150, "rank_restart": 300}
 
 
-def test_job_trains_without_a_killed_ranks_replica_until_its_successor_is_warm():
-    scenario = replace(JOB, shape=TRAINS_ON, costs=QUICK)
+@pytest.mark.parametrize("loader", [0, LOADER])
+def test_job_trains_without_a_killed_ranks_replica_until_its_successor_is_warm(loader):
+    scenario = replace(JOB, shape=TRAINS_ON, costs=QUICK | {"own_dataset": loader})
     result = simulate(scenario, [ONE_KILLED], [Policy.MEGATRON], timeline=True)[Policy.MEGATRON]
     times, layouts = zip(*result.timeline[1:], strict=True)
-    assert times == pytest.approx((1000, 1000 + 150 - LOADER))
+    assert times == pytest.approx((1000, 1000 + 150 - loader))
     assert [(layout.gpus, layout.guests) for layout in layouts] == [(24, ()), (32, ())]
     assert (result.seconds["recovery"], result.seconds["rejoin"]) == pytest.approx(
-        (30, 30 + LOADER)
+        (30, 30 + loader)
     )
 
 
@@ -148,7 +153,7 @@ def test_job_trains_without_a_killed_ranks_replica_until_its_successor_is_warm()
         pytest.param({"shape": job(32)}, 150, id="deterministic"),
         pytest.param({"shape": TRAINS_ON.with_megatron(fewest_replicas=4)}, 150, id="fixed size"),
         pytest.param({"shape": TRAINS_ON, **COLD}, 150, id="no warm-up"),
-        pytest.param({"shape": TRAINS_ON}, 40, id="too little gain"),
+        pytest.param({"shape": TRAINS_ON}, 35, id="too little gain"),
     ],
 )
 def test_job_waits_for_a_killed_ranks_successor(fields, cold_rank):
@@ -263,7 +268,7 @@ def test_attempts_that_fall_back_lengthen_the_mean_pause():
 
 @pytest.mark.parametrize(
     ("warm_up", "later", "seconds"),
-    [("imports", 0, 210), ("model", 150 * (1 - CONTEXT) - LOADER, 60 + LOADER)],
+    [("imports", 0, 210), ("model", 150 * (1 - CONTEXT), 60)],
 )
 def test_repaired_node_warms_up_before_it_joins(warm_up, later, seconds):
     scenario = replace(JOB, costs=PAUSES, warm_up=warm_up)
@@ -277,8 +282,8 @@ def test_idle_node_of_a_dropped_replica_stays_warm_until_all_ranks_restart():
     first, bug, second = Failure(1000, 0, 8, DAY), Failure(3000, 0, 0, 0), Failure(5000, 16, 8, DAY)
 
     def pause_after(*earlier):
-        both = pauses(*earlier, second, shape=shape)["recovery"]
-        return both - pauses(*earlier, shape=shape)["recovery"]
+        both = pauses(*earlier, second, shape=shape, costs=OWN_DATASET)["recovery"]
+        return both - pauses(*earlier, shape=shape, costs=OWN_DATASET)["recovery"]
 
     assert (pause_after(first), pause_after(first, bug)) == pytest.approx((60, 60 + LOADER))
 
