@@ -212,7 +212,7 @@ etcd:
   # -- Secret whose key `password` holds the password of etcd.user.
   authSecret: ""
   # -- Image of the bundled etcd.
-  image: gcr.io/etcd-development/etcd:v3.6.14
+  image: gcr.io/etcd-development/etcd:v3.6.18
   # -- Storage size of each bundled etcd member. It can never change.
   size: 8Gi
   # -- Storage class of the bundled etcd. Choose a fast disk. If empty, the cluster needs a default

@@ -751,7 +751,7 @@ spec:
                     app.kubernetes.io/component: etcd
       containers:
         - name: etcd
-          image: gcr.io/etcd-development/etcd:v3.6.14
+          image: gcr.io/etcd-development/etcd:v3.6.18
           command: [etcd]
           args:
             - --name=$(POD_NAME)

@@ -743,7 +743,7 @@ spec:
                     app.kubernetes.io/component: etcd
       containers:
         - name: etcd
-          image: gcr.io/etcd-development/etcd:v3.6.14
+          image: gcr.io/etcd-development/etcd:v3.6.18
           command: [etcd]
           args:
             - --name=$(POD_NAME)
