@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Set
+from collections.abc import Sequence, Set
 
 from everstep.elastic.allocation.controller_node import ControllerNode
 from everstep.elastic.allocation.single_nodes import STEADY_SECONDS, SingleNodes
@@ -13,11 +13,16 @@ from everstep.elastic.controller.workers.start import REGISTRATION_SECONDS
 from everstep.elastic.launch.stored_job import latest_stop_request, read_agents
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import PERMITS, PLANS, job_prefix, permits_in, stop_key
+from everstep.elastic.protocol.messages import AgentRecord
 
 LOOK_SECONDS = 1.0
 """The time between two looks at a small job's agents. Slurm is asked only if there is a reason."""
 AGAIN_SECONDS = 5.0
 """The time after a submission at which Slurm is asked about it, or gets the next try."""
+WOULD_REFUSE = (
+    "WARNING: `sbatch --test-only` has refused a job for a single node, and its error is in this "
+    "log. While Slurm refuses such jobs, {}."
+)
 
 
 async def replace_lost_nodes(own: ControllerNode) -> None:
@@ -28,6 +33,8 @@ async def replace_lost_nodes(own: ControllerNode) -> None:
         return
     await _until_started(own)
     nodes = job.single_nodes = SingleNodes(own.run.health.spawn_timeout_seconds)
+    if await own.leads() and await _could_help(own, await read_agents(own.store, own.run.job)):
+        await _warn_of_refusal(own)
     before = None
     due_at = 0.0
     while True:
@@ -48,6 +55,15 @@ async def _until_started(own: ControllerNode) -> None:
         await asyncio.sleep(LOOK_SECONDS)
 
 
+async def _warn_of_refusal(own: ControllerNode) -> None:
+    """Try a job before one is needed. This decides nothing, since a refusal may pass."""
+    job = own.slurm_job
+    if not await in_thread(job.singles.would_be_accepted, job.limit.left - MARGIN_SECONDS):
+        requeues = "the job saves and requeues to replace a lost node, once another is idle"
+        can_requeue = own.run.may_save and await in_thread(lambda: job.can_requeue)
+        own.notify(WOULD_REFUSE.format(requeues if can_requeue else "no lost node is replaced"))
+
+
 async def _missing(own: ControllerNode) -> Set[int]:
     """Return the numbers that have no agent, and that a single node could usefully take."""
     run = own.run
@@ -57,16 +73,20 @@ async def _missing(own: ControllerNode) -> Set[int]:
         # An agent that the leader has not dropped may be taking a new lease.
         permits = await own.store.get_prefix(job_prefix(run.job) + PERMITS)
         missing -= {node for node, _, _ in permits_in(run.job, permits.values)}
-    # Another job may get another rack, and no NVLink to this one's nodes.
-    if not missing or any(agent.fabric for agent in agents):
-        return set()
+    return missing if missing and await _could_help(own, agents) else set()
+
+
+async def _could_help(own: ControllerNode, agents: Sequence[AgentRecord]) -> bool:
+    """Return whether a single node could join these agents before the job ends."""
+    run = own.run
     limit = own.slurm_job.limit
-    is_ending = (
-        limit.left < limit.notice(run.checkpoint.grace_seconds) + STEADY_SECONDS
+    return not (
+        # Another job may get another rack, and no NVLink to this one's nodes.
+        any(agent.fabric for agent in agents)
+        or limit.left < limit.notice(run.checkpoint.grace_seconds) + STEADY_SECONDS
         or await latest_stop_request(own.store, run.job) is not None
         or await own.store.get(stop_key(run.job)) is not None
     )
-    return set() if is_ending else missing
 
 
 async def _look(
@@ -89,9 +109,9 @@ async def _look(
     for node in wanted:
         if not await own.leads():
             break
-        tries_left = nodes.count_try(node)
         seconds = job.limit.left - MARGIN_SECONDS
         number = await in_thread(job.singles.submit, node, seconds, bad_hosts)
+        tries_left = nodes.count_try(node, is_refused=not number)
         says = f"sbatch has refused a job to replace node{node}. Its error is in this log."
         if number:
             output = job.singles.output(node)

@@ -10,7 +10,7 @@ import json
 import math
 import re
 import threading
-from collections.abc import Collection, Mapping, MutableMapping
+from collections.abc import Collection, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -39,18 +39,26 @@ COPIED = {
     "Reservation": "--reservation",
     "Comment": "--comment",
     "WorkDir": "--chdir",
-    "MinMemoryNode": "--mem",
-    "MinMemoryCPU": "--mem-per-cpu",
 }
 """The main job's fields whose options may have been on sbatch's command line."""
+MEMORY = {"MinMemoryNode": "--mem", "MinMemoryCPU": "--mem-per-cpu"}
+EXCLUSIVE = {
+    **dict.fromkeys(("NODE", "TOPO"), "--exclusive"),
+    "USER": "--exclusive=user",
+    "MCS": "--exclusive=mcs",
+}
+GPUS = re.compile(r"gres[:/]gpu(?::([^,]+?))??(?:[:=](\d+))?(?=,|$)")
+"""The type and the count in a field such as TresPerJob. A site's defaults lack `gres`."""
 SUBMIT = (
     "unset SRUN_DEBUG $(printenv | grep -Eo '^SLURMD?_[A-Za-z0-9_]+' | grep -Ev '_(CONF|ARRAY)'); "
-    'cd "$1" && job=$2 && shift 2 && scontrol write batch_script "$job" - | sbatch "$@"'
+    'cd "$1" && job=$2 && shift 2 && scontrol write batch_script "$job" - | '
+    r"sed -E '/^#SBATCH/s/[[:space:]](--hold|-H)([[:space:]]|$)/\2/g' | "
+    'sbatch "$@"'
 )
 """The shell code that submits a job's script, which may have secrets and so gets no file.
 
 The new job's srun would take most of Slurm's variables for its options. Those of an array stay,
-since the script of a sweep chooses its experiment by them."""
+since the script of a sweep chooses its experiment by them. No option undoes --hold."""
 
 
 def join_main_job(environment: MutableMapping[str, str]) -> None:
@@ -59,17 +67,16 @@ def join_main_job(environment: MutableMapping[str, str]) -> None:
 
 
 def sbatch_options(
-    fields: Mapping[str, str], script: str, seconds_left: float, excluded: Collection[str]
+    fields: Mapping[str, str],
+    script: str,
+    nodes: int,
+    seconds_left: float,
+    excluded: Collection[str],
 ) -> list[str]:
-    """Return the options that ask for one node like those of the job with these `fields`."""
+    """Return the options that ask for one of the `nodes` with which a job has started."""
     options = [*OVERRIDES, f"--exclude={','.join(sorted(excluded))}"]
     options += (f"{option}={fields[name]}" for name, option in COPIED.items() if name in fields)
-    if fields.get("OverSubscribe") == "NO":
-        options.append("--exclusive")
-    if fields.get("CPUs/Task", "1") != "1":
-        options.append(f"--cpus-per-task={fields['CPUs/Task']}")
-    if "TresPerNode" in fields and not re.search(r"^#SBATCH.*\s--(gres|gpus)", script, re.M):
-        options.append(f"--gres={re.sub('gres[:/]', '', fields['TresPerNode'])}")
+    options += _resources(fields, script, nodes)
     if math.isfinite(seconds_left):
         # Slurm shortens the limit of a job that starts late, and removes one that is too late. A
         # node that came only for a gap in the schedule would not be worth its two pauses.
@@ -77,6 +84,41 @@ def sbatch_options(
         options += f"--time={minutes}", f"--time-min={minutes // 2}"
         options.append(f"--deadline=now+{seconds_left:.0f}")
     return options
+
+
+def _resources(fields: Mapping[str, str], script: str, nodes: int) -> Iterator[str]:
+    """Yield the options for one node's share of a job's tasks, CPUs, GPUs and memory."""
+
+    def script_has(options: str) -> bool:
+        return re.search(rf"^#SBATCH.*\s--({options})[=\s]", script, re.M) is not None
+
+    def gpus(field: str, among: int = 1) -> str:
+        found = GPUS.findall(fields.get(field, ""))
+        shares = ((kind, math.ceil(int(count or 1) / among)) for kind, count in found)
+        return ",".join(f"{kind}:{share}".removeprefix(":") for kind, share in shares)
+
+    # Before Slurm 26.05, OverSubscribe=NO meant --exclusive. Since then, most jobs have it.
+    sharing = fields.get("Exclusive") or fields.get("OverSubscribe", "").replace("NO", "NODE")
+    if sharing in EXCLUSIVE:
+        yield EXCLUSIVE[sharing]
+    # With a range of nodes, NumTasks is that of the fewest.
+    if per_node := re.match(r"[1-9]\d*", fields.get("NtasksPerN:B:S:C", "")):
+        yield f"--ntasks={per_node[0]}"
+    elif tasks := re.match(r"[1-9]\d*", fields.get("NumTasks", "")):
+        yield f"--ntasks={math.ceil(int(tasks[0]) / nodes)}"
+    shares = {"--gpus": gpus("TresPerJob", nodes), "--cpus-per-gpu": gpus("CpusPerTres")}
+    # sbatch refuses, or adds up, two options that ask for the same thing.
+    if not script_has("tres-per-task"):
+        cpus = fields.get("CPUs/Task", "1")
+        shares["--cpus-per-task"] = "" if cpus in ("1", "N/A") else cpus
+        shares["--gpus-per-task"] = gpus("TresPerTask")
+    if not script_has("gres|gpus-per-node"):
+        shares["--gres"] = re.sub("gres[:/]", "", fields.get("TresPerNode", ""))
+    if memory := gpus("MemPerTres"):
+        shares["--mem-per-gpu"] = memory
+    else:
+        shares |= {option: fields.get(name, "") for name, option in MEMORY.items()}
+    yield from (f"{option}={share}" for option, share in shares.items() if share)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,14 +184,29 @@ class SingleJobs:
 
     def submit(self, node: int, seconds_left: float, bad_hosts: Collection[str]) -> str | None:
         """Submit a job that takes the number `node`. Return its ID, or None if Slurm refuses."""
+        answer = self._sbatch(node, seconds_left, bad_hosts)
+        return answer and answer.strip().partition(";")[0]
+
+    def would_be_accepted(self, seconds_left: float) -> bool:
+        """Return whether Slurm would take such a job now. This submits nothing."""
+        return self._sbatch(0, seconds_left, (), "--test-only") is not None or self._is_closed
+
+    def _sbatch(
+        self, node: int, seconds_left: float, bad_hosts: Collection[str], *more: str
+    ) -> str | None:
         fields = slurm.job_fields(self._environment)
         # sbatch rejects a name that it does not know.
         excluded = {*bad_hosts} & (slurm.node_states() or {}).keys()
         excluded |= {*slurm.hosts_in(fields.get("ExcNodeList", ""))}
-        options = sbatch_options(fields, slurm.batch_script(self._id), seconds_left, excluded)
-        output = str(self.output(node)).replace("%", "%%")
-        options += "--parsable", f"--output={output}", f"--error={output}"
         own = self._environment
+        # NumNodes falls with each lost node, unlike the job's counts of tasks and GPUs.
+        nodes = max(
+            int(own["SLURM_STEP_NUM_NODES"]), int(fields.get("NumNodes", "1").split("-")[0])
+        )
+        script = slurm.batch_script(self._id)
+        options = sbatch_options(fields, script, nodes, seconds_left, excluded)
+        output = str(self.output(node)).replace("%", "%%")
+        options += "--parsable", f"--output={output}", f"--error={output}", *more
         variables = {name: own[name] for name in OF_MAIN_JOB if name in own}
         variables |= dict.fromkeys(("SLURM_NODEID", "SLURM_PROCID"), str(node))
         marked = "env", f"{SINGLE_NODE}={json.dumps(variables)}"
@@ -159,8 +216,7 @@ class SingleJobs:
             if self._is_closed or not fields:
                 return None
             # By now, this process has variables that hold only on this node.
-            answer = slurm.ask(*command, environment=psutil.Process().environ())
-        return answer and answer.strip().partition(";")[0]
+            return slurm.ask(*command, environment=psutil.Process().environ())
 
     def cancel(self, singles: Collection[Single]) -> None:
         """Cancel these jobs."""

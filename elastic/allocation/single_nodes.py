@@ -71,6 +71,7 @@ class SingleNodes:
         """The jobs that were seen while their number had an agent."""
         self._back_at: dict[int, float] = {}
         self._tries: Counter[int] = Counter()
+        self._is_refused: dict[int, bool] = {}
 
     def observe(self, singles: Sequence[Single], missing: Set[int], now: float) -> None:
         """Take in Slurm's jobs, and the numbers that have no agent."""
@@ -99,10 +100,16 @@ class SingleNodes:
         allowed = max(0, MAX_UNDER_WAY - len(under_way))
         return [node for node in nodes if self._tries[node] < MAX_TRIES][:allowed]
 
-    def count_try(self, node: int) -> int:
-        """Count a submission, whether or not Slurm accepts it. Return how many tries are left."""
+    def count_try(self, node: int, *, is_refused: bool = False) -> int:
+        """Count a submission, whether or not Slurm has accepted it. Return the tries left."""
         self._tries[node] += 1
+        self._is_refused[node] = is_refused
         return MAX_TRIES - self._tries[node]
+
+    @property
+    def are_refused(self) -> bool:
+        """Whether Slurm has refused the latest job for a node that is still missing."""
+        return any(map(self._is_refused.get, self._missing))
 
     @property
     def hosts(self) -> set[str]:

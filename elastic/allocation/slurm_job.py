@@ -229,7 +229,9 @@ class SlurmJob:
         stats, health = self._note_health(self._reader, run.cluster.devices_per_node)
         if stats.waits_until:
             return self.why_not_wait(run)
-        may_grow = settings.requeue_to_grow and self.can_requeue and stats.asked is None
+        singles = self.single_nodes
+        is_wanted = settings.requeue_to_grow or (singles is not None and singles.are_refused)
+        may_grow = is_wanted and self.can_requeue and stats.asked is None
         is_short = stats.condition is Condition.DEGRADED and _is_training(stats)
         if not (may_grow and is_short and settings.sinfo_seconds and stats.plan):
             return ""
@@ -243,7 +245,7 @@ class SlurmJob:
             return ""
         if self.expects_kill(partition):
             return ""
-        if (singles := self.single_nodes) is not None:
+        if singles is not None:
             # Their jobs end with this allocation, and so free their nodes for the next.
             partition = dataclasses.replace(partition, held=partition.held | singles.hosts)
         for host in health.silent.keys() & partition.held & partition.up:

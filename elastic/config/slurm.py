@@ -12,7 +12,8 @@ class SlurmConfig(Settings):
     over, or if the node is faulty. If null, Slurm is asked only at the start and the end."""
     replace_nodes: bool = True
     """For each node that the job lacks, submit its batch script again for a single node, which
-    joins while the others train (docs/slurm.md). This needs `sinfo_seconds`."""
+    joins while the others train (docs/slurm.md). If Slurm refuses that job, act as with
+    `requeue_to_grow`. This needs `sinfo_seconds`."""
     requeue_to_grow: bool = False
     """Save and requeue a job that lacks GPUs which single nodes do not bring, once healthy nodes
     are idle and the gain exceeds the pause. That can cost the job its place in the queue. A new run

@@ -35,11 +35,12 @@ SchedulerParameters=sched_interval=1,batch_sched_delay=0
 SlurmdParameters=config_overrides
 SlurmdTimeout={timeout}
 ReturnToService=2
+EnforcePartLimits=ALL
 KillWait=90
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 GresTypes=gpu
-NodeName={nodes} CPUs=2 {gres}
+NodeName={nodes} CPUs=2 RealMemory=1000 {gres}
 PartitionName=main Nodes=ALL Default=YES
 PartitionName=urgent Nodes=ALL PriorityTier=2
 """

@@ -1,5 +1,6 @@
 """A job under a real Slurm gets single nodes in place of those that it lacks."""
 
+import re
 from contextlib import suppress
 
 import psutil
@@ -16,6 +17,7 @@ from tests.support.launcher import EVERSTEP
 __all__ = ["has_gpus"]
 
 HEALTH = {"lease_seconds": 8}
+QUICK = "--nproc-per-node 1 --set health.lease_seconds=8 --set slurm.sinfo_seconds=1"
 
 
 @pytest.fixture
@@ -52,6 +54,11 @@ def trains_with(job, replicas):
     until(lambda: any(len(it["degrees"]) == replicas for it in job.steps()[before:]), job.logs, 600)
 
 
+def is_warned(job):
+    logs = *job.folder.glob("*.out"), *job.run_dir.glob("logs/agent*.log")
+    return any("`sbatch --test-only` has refused" in log.read_text() for log in logs)
+
+
 def drain(slurm, nodes):
     slurm("scontrol", "update", f"NodeName={nodes}", "State=DRAIN", "Reason=repair")
 
@@ -83,6 +90,66 @@ def test_single_node_replaces_a_lost_one_and_its_cancellation_costs_only_that_no
     assert singles(slurm, main, "all") == singles(slurm, main, "CANCELLED") == [first, second]
     assert not job.entries("restart")
     assert not any(each["steps"] for each in job.entries("taken_back"))
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("place", ["script", "command line"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--ntasks=2 --cpus-per-task=2 --gpus-per-node=1",
+        "--gpus=2",
+        "--ntasks=2 --gpus-per-task=1",
+        "--mem-per-gpu=100M --gpus-per-node=1",
+        "--hold --gpus-per-node=1",
+    ],
+)
+def test_lost_node_is_replaced_without_a_requeue_whatever_the_job_asks_for(
+    slurm, job, options, place
+):
+    """The command has no hooks, which spares each case the start of Megatron."""
+    command = (
+        'echo "$SLURMD_NODENAME has $SLURM_GPUS_ON_NODE of $WORLD_SIZE"; exec tail -f /dev/null'
+    )
+    script = script_of_the_manual(2, spares=0, settings=QUICK)
+    script = re.sub("--nodes=.*", f"--nodes=2 {options if place == 'script' else ''}", script)
+    script = re.sub(r"\S+pretrain_gated.*", f"--no-python sh -c '{command}'", script)
+    script = script.replace("--set slurm.requeue_to_grow=true", "--max-restarts 3")
+    given = options.split() if place == "command line" else ()
+    main = slurm("sbatch", "--parsable", "--time=60", *given, input=script, cwd=job.folder)
+    if "--hold" in options:
+        slurm("scontrol", "release", main)
+
+    def runs_on(node):
+        logs = job.run_dir.glob("logs/node*.log")
+        return any(f"n{node} has 1 of 2" in log.read_text() for log in logs)
+
+    until(lambda: runs_on(0) and runs_on(1), job.logs)
+    slurm.lose(1)
+    until(lambda: runs_on(2), job.logs)
+
+    ours, theirs = slurm.job(main), slurm.job(the_single(slurm, job, main, "RUNNING"))
+    assert (ours["JobState"], ours["Restarts"]) == ("RUNNING", "0")
+    assert (theirs["NumNodes"], theirs["NumTasks"]) == ("1", "1")
+    for field in "CPUs/Task", "MemPerTres", "TresPerTask":
+        assert theirs.get(field) == ours.get(field)
+    assert not is_warned(job)
+
+
+@pytest.mark.chaos
+def test_job_warns_of_a_site_that_refuses_single_nodes_and_requeues_in_their_place(slurm, job):
+    job.write(health=HEALTH)
+    slurm("scontrol", "update", "PartitionName=main", "MinNodes=2")
+    main = submit(slurm, job, "-N2")
+    trains_with(job, 2)
+    until(lambda: is_warned(job), job.logs)
+
+    slurm.lose(1)
+    until(lambda: slurm.job(main)["Restarts"] == "1", job.logs, 600)
+    assert [each["outcome"] for each in job.entries("finish")] == ["saved"]
+    assert not singles(slurm, main, "all")
+    start_again(slurm, main)
+    trains_with(job, 2)
 
 
 @pytest.mark.chaos

@@ -92,12 +92,45 @@ def test_requeue_follows_only_if_single_nodes_do_not_come():
 
 def test_single_node_ends_with_the_main_job_and_gets_its_gpus_once():
     fields = {"Account": "lab", "QOS": "high", "TresPerNode": "gres/gpu:h100:8"}
-    options = {*sbatch_options(fields, "#!/bin/bash\n", 3659.0, {"n2", "n1"})}
+    options = {*sbatch_options(fields, "#!/bin/bash\n", 4, 3659.0, {"n2", "n1"})}
     assert options >= {"--account=lab", "--qos=high", "--gres=gpu:h100:8", "--exclude=n1,n2"}
     assert options >= {"--time=60", "--time-min=30", "--deadline=now+3659"}
 
-    unlimited = sbatch_options(fields, "#SBATCH -N4 --gpus-per-node=8\n", math.inf, ())
+    unlimited = sbatch_options(fields, "#SBATCH -N4 --gpus-per-node=8\n", 4, math.inf, ())
     assert not [it for it in unlimited if it.startswith(("--gres", "--time", "--deadline"))]
+
+
+@pytest.mark.parametrize(
+    ("shown", "script", "expected"),
+    [
+        ("NumTasks=4 CPUs/Task=96", "", "--ntasks=1 --cpus-per-task=96"),
+        ("NumTasks=32 NtasksPerN:B:S:C=0:0:*:*", "", "--ntasks=8"),
+        ("NumTasks=16 NtasksPerN:B:S:C=8:0:*:*", "-N 2-4", "--ntasks=8"),
+        ("NumTasks=N/A CPUs/Task=N/A", "", ""),
+        ("TresPerJob=gres:gpu:32", "--gpus=32", "--gpus=8"),
+        ("TresPerJob=gres/gpu:h100:30", "", "--gpus=h100:8"),
+        ("TresPerJob=gres/gpu:1g.10gb:4,gres/gpu:a100:8", "", "--gpus=1g.10gb:1,a100:2"),
+        ("TresPerTask=gres:gpu:8", "", "--gpus-per-task=8"),
+        ("TresPerTask=cpu=4,gres/gpu:h100=2", "", "--gpus-per-task=h100:2"),
+        ("TresPerTask=cpu=4,gres/gpu=2 CPUs/Task=4", "--tres-per-task=cpu=4,gres/gpu=2", ""),
+        ("TresPerNode=gres/gpu:8", "--gres-flags=enforce-binding", "--gres=gpu:8"),
+        ("CpusPerTres=gres/gpu:12", "", "--cpus-per-gpu=12"),
+        ("MinMemoryNode=0 MemPerTres=gres:gpu:102400", "", "--mem-per-gpu=102400"),
+        ("MinMemoryTRES=100G MemPerTres=gres/gpu:102400", "", "--mem-per-gpu=102400"),
+        # These two are the site's defaults.
+        ("MinMemoryNode=0 MemPerTres=gpu:500 CpusPerTres=gpu:2", "--mem=0", "--mem=0"),
+        ("OverSubscribe=NO", "", "--exclusive"),
+        ("OverSubscribe=OK", "", ""),
+        ("OverSubscribe=NO Exclusive=NO", "", ""),
+        ("OverSubscribe=NO Exclusive=NODE", "", "--exclusive"),
+        ("OverSubscribe=NO Exclusive=USER", "", "--exclusive=user"),
+    ],
+)
+def test_single_node_asks_for_a_quarter_of_a_job_of_four(shown, script, expected):
+    fields = dict(word.split("=", 1) for word in shown.split())
+    usual = sbatch_options({}, "", 4, math.inf, ())
+    options = sbatch_options(fields, f"#SBATCH {script}\n", 4, math.inf, ())
+    assert [it for it in options if it not in usual] == expected.split()
 
 
 @pytest.mark.parametrize(
@@ -145,11 +178,13 @@ def test_single_node_gets_the_users_variables_and_words_and_stands_for_the_lost_
     monkeypatch, tmp_path
 ):
     name = "$(touch run) Account=other"
-    (tmp_path / "shown").write_text(f"JobId=7 JobName={name}\n   Account=lab\n")
+    shown = f"JobId=7 JobName={name}\n   Account=lab NumNodes=2 TresPerJob=gres/gpu:32\n"
+    (tmp_path / "show").write_text(shown)
+    (tmp_path / "write").write_text("#SBATCH -H -N4 --hold\nsrun -H\n")
     programs = {
-        "scontrol": f"cat {tmp_path}/shown",
+        "scontrol": f"cat {tmp_path}/$1",
         "sinfo": "echo 'n4|idle|none'",
-        "sbatch": 'printf "%s\\n" "$@" > options; printenv > variables; echo "8;cluster"',
+        "sbatch": 'printf "%s\\n" "$@" > options; printenv > variables; cat > script; echo 8\\;a',
     }
     for program, code in programs.items():
         (tmp_path / program).write_text(f"#!/bin/sh\n{code}\n")
@@ -162,7 +197,8 @@ def test_single_node_gets_the_users_variables_and_words_and_stands_for_the_lost_
     assert jobs.submit(3, math.inf, {"n4", "of-another-cluster"}) == "8"
 
     options = {*(tmp_path / "options").read_text().splitlines()}
-    assert options >= {f"--job-name={name}", "--account=lab", "--exclude=n4"}
+    assert options >= {f"--job-name={name}", "--account=lab", "--exclude=n4", "--gpus=8"}
+    assert (tmp_path / "script").read_text() == "#SBATCH -N4\nsrun -H\n"
     passed = dict(it.split("=", 1) for it in (tmp_path / "variables").read_text().splitlines())
     assert passed["ARGS"] == "-x" and not passed.keys() & MAIN.keys()
     assert json.loads(passed[slurm.SINGLE_NODE]).items() >= MAIN.items()

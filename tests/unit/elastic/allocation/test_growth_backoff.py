@@ -50,10 +50,9 @@ def test_requeue_has_paid_if_the_job_trained_faster_before_the_first_look(
     assert job.record().attempts == attempts
 
 
-@pytest.mark.parametrize(("single_starts", "requeued_at"), [(True, None), (False, 420)])
-def test_pending_single_node_gets_time_to_take_a_node_that_has_become_idle(
-    tmp_path, monkeypatch, single_starts, requeued_at
-):
+@pytest.fixture
+def look(tmp_path, monkeypatch):
+    """A job that lacks node 1 looks at a partition in which a node is idle from second 300 on."""
     run = Run().steps(2, 1.0).fail().plan(throughput=0.75)
     write(run.entry("running", generation=run.generation).steps(2, 1.0), tmp_path)
     now = 0
@@ -66,11 +65,31 @@ def test_pending_single_node_gets_time_to_take_a_node_that_has_become_idle(
     monkeypatch.setattr(requeues, "reason_to_grow", lambda *_: "n5 is idle" if now >= 300 else "")
     spec = Mock(save=str(tmp_path), **SIZES)
 
-    def requeues_at(seconds):
+    def look(seconds, singles, *, is_refused=False, **settings):
         nonlocal now
         now = seconds
+        job.single_nodes.observe(singles, {1}, now)
+        for node in job.single_nodes.to_submit():
+            job.single_nodes.count_try(node, is_refused=is_refused)
+        return job.look(spec, SlurmConfig(**settings), forecast=None)
+
+    return look
+
+
+@pytest.mark.parametrize(("single_starts", "requeued_at"), [(True, None), (False, 420)])
+def test_pending_single_node_gets_time_to_take_a_node_that_has_become_idle(
+    look, single_starts, requeued_at
+):
+    def requeues_at(now):
         state = "RUNNING" if single_starts and now >= 360 else "PENDING"
-        job.single_nodes.observe([Single(8, 1, state)], {1}, now)
-        return job.look(spec, SlurmConfig(requeue_to_grow=True), forecast=None)
+        return look(now, [Single(8, 1, state)], requeue_to_grow=True)
 
     assert next(filter(requeues_at, range(0, 600, 30)), None) == requeued_at
+
+
+@pytest.mark.parametrize(("refusals", "requeued_at"), [(3, 360), (2, None)])
+def test_by_default_only_a_last_try_that_is_refused_leads_to_a_requeue(look, refusals, requeued_at):
+    def requeues_at(now):
+        return look(now, [], is_refused=now < 300 + 30 * refusals)
+
+    assert next(filter(requeues_at, range(300, 600, 30)), None) == requeued_at
