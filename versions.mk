@@ -71,6 +71,10 @@ bridge.alone = megatron-bridge==0.8.0 transformers==5.23.0 peft==0.21.0 accelera
 	nvidia-modelopt==0.49.0 nvidia-ml-py==13.620.70 pulp==3.3.2 scipy==1.18.1 \
 	datasets==5.2.0 dill==0.4.1 multiprocess==0.70.19 pandas==3.1.2 pyarrow==27.0.0 python-dateutil==4.0.0
 
+# MLflow's client with a store in SQLite. Only `make chaos` needs these two.
+mlflow.with-deps = mlflow-skinny==3.19.0 sqlalchemy alembic $(call pinned,protobuf)
+py-spy.alone = py-spy==0.4.4
+
 loaders.alone = megatron-energon==7.4.1 torchdata==0.11.0 webdataset==1.0.2
 loaders.with-deps = braceexpand click filetype multi-storage-client pillow rapidyaml requests
 

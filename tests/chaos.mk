@@ -13,6 +13,8 @@ CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run 
 $(MEGATRON_AREAS:%=chaos-%): chaos-%: $(STAMP) conda-setup $(CONDA)/packages/loaders
 	$(call conda-pytest) -m chaos tests/megatron/$*
 
+chaos-scripts: $(CONDA)/packages/mlflow
+
 chaos-long-run: $(STAMP) conda-setup
 	$(call conda-pytest) -m chaos tests/megatron/long_run
 
@@ -121,7 +123,7 @@ chaos-engine: conda-setup
 	$(call conda-pytest) -m chaos tests/gpu/stock_megatron
 
 # Scripts, torchrun, the emulator and whatever else no other part names.
-chaos-rest: setup-all
+chaos-rest: setup-all $(VENV)/packages/py-spy
 	$(call path,$(MEGATRON)) $(PYTEST_IN_PAIRS) -m chaos tests \
 		$(addprefix --ignore ,$(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
 		tests/cluster tests/e2e/weights tests/mounts tests/integration/processes)

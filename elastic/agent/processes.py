@@ -350,7 +350,7 @@ class NodeProcesses:
         with self._errors.contained("Dumping a hung worker's stacks"), suppress(TimeoutError):
             if process.child is not None:
                 dumped = in_thread(dump, process.child.pid, os.dup(process.spool.pipe))
-                await asyncio.wait_for(dumped, 2 * stacks.MAX_SECONDS)
+                await asyncio.wait_for(dumped, 2 * stacks.MAX_SECONDS + stacks.NATIVE_SECONDS)
         if process.child is not None:
             process.child.kill()
 

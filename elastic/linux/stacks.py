@@ -1,7 +1,8 @@
-"""Dumps of Python stacks, which precede the kill of a process that has missed a deadline.
+"""Dumps of stacks, which precede the kill of a process that has missed a deadline.
 
 `faulthandler` prints them from a signal handler, so it needs neither the GIL nor a thread that
 runs Python. The kernel tells when that handler has returned, which takes milliseconds.
+py-spy adds the frames of C++ and CUDA's libraries, where it is installed and may use ptrace.
 """
 
 from __future__ import annotations
@@ -9,7 +10,10 @@ from __future__ import annotations
 import faulthandler
 import math
 import os
+import re
 import signal
+import subprocess
+import sysconfig
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -21,8 +25,16 @@ from everstep.health.probes.process import STACKS_BEGIN, STACKS_END
 PRINT_STACKS: Final = signal.SIGURG
 """A process without a handler ignores this signal."""
 MAX_SECONDS: Final = 0.25
+NATIVE_SECONDS: Final = 5.0
+"""The further time that py-spy gets, which it needs to read the symbols of torch's libraries."""
+_PY_SPY: Final = (
+    'PATH=$PATH:$1; command -v py-spy > /dev/null && exec py-spy dump --native --pid "$0"'
+)
+"""A shell finds and starts the program, because that blocks if the shared storage hangs."""
 POLL_SECONDS: Final = 0.002
 STDERR: Final = 2
+_SCRIPTS: Final = sysconfig.get_path("scripts")
+"""Where pip puts py-spy. PATH lacks this folder if the environment was not activated."""
 
 
 def allow_stack_dumps(log: int = STDERR) -> None:
@@ -43,20 +55,47 @@ def dump_stacks(pid: int, whose: str, log: int = STDERR) -> None:
 
     A rank may be behind a wrapper, or wait for its data loader. `log` is their output, and gets the
     kernel's view of each, which is all that a stopped process or another program can show.
+    py-spy may then take `NATIVE_SECONDS` more.
     """
     deadline = time.monotonic() + MAX_SECONDS
     _write(log, f"\n{STACKS_BEGIN}{whose}:")
     processes = [pid]
+    thread_counts: dict[int, int] = {}
     while processes and time.monotonic() < deadline:
         process = processes.pop(0)
         with suppress(OSError):
             names = os.listdir(f"/proc/{process}/task")  # noqa: PTH208
             threads = [f"/proc/{process}/task/{name}" for name in names]
+            thread_counts[process] = len(threads)
             processes += children_of(process, threads)
             _write(log, _heading(process))
             if thread := next(_responsive(threads), None):
                 _await_dump(thread, deadline)
+    if thread_counts:
+        # A rank has more threads than its worker, its wrapper, a standby or a data loader.
+        _dump_native(max(reversed(thread_counts), key=thread_counts.__getitem__), log)
     _write(log, STACKS_END)
+
+
+def _dump_native(pid: int, log: int) -> None:
+    """Write py-spy's stacks of a process, or why it has none. Without py-spy, write nothing."""
+    command = "/bin/sh", "-c", _PY_SPY, str(pid), _SCRIPTS
+    with suppress(OSError, subprocess.TimeoutExpired):
+        spy = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+        )
+        try:
+            output, _ = spy.communicate(timeout=NATIVE_SECONDS)
+        except subprocess.TimeoutExpired:
+            spy.kill()
+            _write(log, f"py-spy gave no native stacks within {NATIVE_SECONDS:g} s.")
+            # The storage may hold even a killed process.
+            spy.communicate(timeout=MAX_SECONDS)
+            return
+        if output:
+            # py-spy begins with the command line, which may have secrets.
+            stacks = re.sub(rf"(?s)Process {pid}: .*?\n(?=Python v)", "", output, count=1)
+            _write(log, f"Native stacks of process {pid}, from py-spy:\n{stacks.rstrip()}")
 
 
 def _heading(pid: int) -> str:

@@ -1,6 +1,7 @@
 """A process that is killed at a deadline leaves its stacks."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -12,7 +13,8 @@ import pytest
 from everstep.elastic.linux import stacks
 from everstep.elastic.run_files.script_output import Repeats
 from everstep.health.events import DeviceId
-from everstep.health.probes.process import HUNG_WORKER, read_exit
+from everstep.health.probes.process import HUNG_WORKER, STACKS_END, read_exit
+from tests.add_ons import add_on, how_to_install
 
 PROGRAM = """
 import ctypes, os, signal, threading
@@ -87,6 +89,47 @@ def test_stopped_process_is_named_and_not_awaited(tmp_path):
         stacks.dump_stacks(process.pid, "a rank", log)
         assert time.monotonic() - began < stacks.MAX_SECONDS / 2
     assert "state T (stopped)" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("wrapper", [(), WRAPPER], ids=["plain", "behind a wrapper"])
+def test_real_py_spy_adds_the_native_frames_and_not_the_command(tmp_path, monkeypatch, wrapper):
+    monkeypatch.setenv("PATH", f"{add_on('py-spy')}/bin:{os.environ['PATH']}")
+    monkeypatch.setattr(stacks, "NATIVE_SECONDS", 120.0)
+    assert shutil.which("py-spy"), how_to_install("py-spy")
+    with stuck(tmp_path / "log", "token = 'hunter2'", wrapper) as (process, log):
+        stacks.dump_stacks(process.pid, "a rank", log)
+
+    text = (tmp_path / "log").read_text()
+    if "Permission Denied" in text:
+        pytest.skip("This user may not use ptrace.")
+    native = text.partition("from py-spy:")[2]
+    assert native.index("pthread_mutex_lock") < native.index("holds_the_gil")
+    assert "hunter2" not in text
+
+
+@pytest.mark.parametrize(
+    ("py_spy", "seconds", "expected"),
+    [
+        (None, 60, "in holds_the_gil"),
+        ("echo Permission Denied >&2; exit 1", 60, "from py-spy:\nPermission Denied"),
+        ("exec /usr/bin/tail -f /dev/null", 0.01, "no native stacks within 0.01 s"),
+    ],
+    ids=["missing", "forbidden", "hung"],
+)
+def test_dump_ends_whatever_py_spy_does(tmp_path, monkeypatch, py_spy, seconds, expected):
+    if py_spy:
+        (tmp_path / "py-spy").write_text(f"#!/bin/sh\n{py_spy}\n")
+        (tmp_path / "py-spy").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(stacks, "_SCRIPTS", str(tmp_path))
+    monkeypatch.setattr(stacks, "NATIVE_SECONDS", seconds)
+    with stuck(tmp_path / "log") as (process, log):
+        stacks.dump_stacks(process.pid, "a rank", log)
+
+    text = (tmp_path / "log").read_text()
+    assert expected in text and text.endswith(f"{STACKS_END}\n")
+    assert ("py-spy" in text) == bool(py_spy)
 
 
 def test_alarm_leaves_the_stacks_and_still_kills(tmp_path):
