@@ -1,4 +1,4 @@
-"""The charts of `everstep report`: loss and throughput by step, and each rank's workers over time.
+"""The charts of `everstep report`: metrics by step, and each rank's workers over time.
 
 A chart's size is bounded for a run of any length. A curve keeps its extremes and the steps around
 incidents, and only the TP slots whose worker changed are drawn.
@@ -23,6 +23,8 @@ LEFT = 64.0
 RIGHT = 16.0
 TOP = 22.0
 MAX_POINTS = 2000
+MAX_DOTS = 30
+"""The most points of a curve that are each marked, since a single one makes no line."""
 MAX_SLOTS = 200
 ROW = 18.0
 LEGEND = {
@@ -100,11 +102,16 @@ class Series:
     def add(self, step: int, value: float | None) -> None:
         """Add a step, and discard earlier values of this and later steps, which were rolled
         back."""
+        self.add_known(step, math.nan if value is None else value)
+
+    def add_known(self, step: int, value: float | None) -> None:
+        """Like `add`, for a metric that only some steps have. The others get no point."""
         while self.steps and self.steps[-1] >= step:
             self.steps.pop()
             self.values.pop()
-        self.steps.append(step)
-        self.values.append(math.nan if value is None else value)
+        if value is not None:
+            self.steps.append(step)
+            self.values.append(value)
 
     def thinned(self, kept: frozenset[int], most: int = MAX_POINTS) -> list[Point]:
         """Return the series downsampled to about `most` points.
@@ -144,8 +151,12 @@ def step_chart(
     bands: Sequence[Band] = (),
     *,
     from_zero: bool = False,
+    covers: Sequence[int] = (),
 ) -> str:
-    """Return the chart of `values` by step, with those of an `other` run for comparison."""
+    """Return the chart of `values` by step, with those of an `other` run for comparison.
+
+    Its axis also `covers` these steps, so that the charts of a page line up.
+    """
     height = 280.0
     floor = height - 40
     marks = marks[-MAX_POINTS:]
@@ -161,8 +172,8 @@ def step_chart(
     low = low if from_zero else low - margin
     high = high + margin
     # A run may begin from a checkpoint of a late iteration.
-    first = min(point.step for point in (*own[:1], *beneath[:1]))
-    last = max(first + 1, *(point.step for point in (*own[-1:], *beneath[-1:])))
+    first = min([*covers, *(point.step for point in (*own[:1], *beneath[:1]))])
+    last = max(first + 1, *covers, *(point.step for point in (*own[-1:], *beneath[-1:])))
     # The step that halted a job has no value.
     last = max([last, *(int(mark.place) for mark in marks), *(band.last for band in bands)])
 
@@ -173,13 +184,13 @@ def step_chart(
         return TOP + (floor - TOP) * (high - value) / (high - low)
 
     def line(series: Sequence[Point], kind: str) -> Iterator[str]:
-        places = " ".join(
-            f"{x(point.step):.1f},{y(point.value):.1f}"
-            for point in series
-            if math.isfinite(point.value)
-        )
-        if places:
+        drawn = [point for point in series if math.isfinite(point.value)]
+        if places := " ".join(f"{x(step):.1f},{y(value):.1f}" for step, value in drawn):
             yield f'<polyline class="{kind}" points="{places}"/>'
+        for step, value in drawn if len(drawn) <= MAX_DOTS else ():
+            title = f"<title>iteration {step}: {value:.6g}</title>"
+            place = f'cx="{x(step):.1f}" cy="{y(value):.1f}" r="2.5"'
+            yield f'<circle class="dot {kind}" {place}>{title}</circle>'
 
     body: list[str] = []
     for value in _ticks(low, high):
@@ -284,7 +295,7 @@ def _svg(title: str, height: float, body: Sequence[str]) -> str:
 
 
 def _short(value: float) -> str:
-    """Format a number compactly for an axis: 2.5, 800, 40k, 1.5M."""
+    """Format a number compactly for an axis: 2e-05, 2.5, 800, 40k, 1.5M."""
     size, unit = (1e6, "M") if value >= 1e6 else (1e3, "k") if value >= 1e3 else (1.0, "")
     return f"{value / size:g}{unit}"
 
@@ -294,7 +305,7 @@ def _ticks(low: float, high: float) -> list[float]:
     size = 10.0 ** math.floor(math.log10((high - low) / 4))
     step = next(size * factor for factor in (1, 2, 5, 10) if (high - low) / (size * factor) <= 6)
     first = math.ceil(low / step)
-    return [round(step * factor, 10) for factor in range(first, math.floor(high / step) + 1)]
+    return [float(f"{step * factor:.12g}") for factor in range(first, math.floor(high / step) + 1)]
 
 
 def _by_number(slot: str) -> tuple[int, ...]:

@@ -9,6 +9,7 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from html import escape, unescape
 from pathlib import Path
 from typing import Any
@@ -105,6 +106,7 @@ svg text { font: 12px system-ui, -apple-system, "Segoe UI", Roboto, sans-serif;
 svg .grid { stroke: var(--line); } svg .failed { stroke: var(--bad); stroke-dasharray: 3 3; }
 svg polyline { fill: none; stroke-width: 1.6; } svg .own { stroke: var(--blue); }
 svg .other { stroke: var(--dim); opacity: 0.6; stroke-width: 3.5; }
+svg .dot { color: var(--blue); } svg .dot.other { color: var(--dim); }
 svg rect, svg circle { fill: currentColor; } svg .incident { fill: var(--bad); font-weight: 600; }
 .wrong, .empty { color: var(--bad); } .active, .steady { color: var(--good); }
 .spike { color: var(--fair); } .steady, .spike { opacity: 0.45; }
@@ -143,6 +145,9 @@ class _Run:
     losses: Series = field(default_factory=Series)
     rates: Series = field(default_factory=Series)
     """The tokens per second of each step."""
+    valid_losses: Series = field(default_factory=Series)
+    grad_norms: Series = field(default_factory=Series)
+    learning_rates: Series = field(default_factory=Series)
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
     """Totals over the steps, by GPU count and peak FLOP/s. A run may have millions of steps."""
     plans: list[PlanEntry] = field(default_factory=list)
@@ -194,6 +199,10 @@ class _Run:
         """Add a line of steps.jsonl to the curves and totals."""
         number = line["step"] + 1
         self.losses.add(number, line["loss"])
+        self.grad_norms.add(number, line["grad_norm"])
+        self.learning_rates.add_known(number, line["learning_rate"])
+        # A line has the validation that preceded its step.
+        self.valid_losses.add_known(number - 1, line["valid_loss"])
         if line["spike_since"] is not None:
             self.spikes[line["spike_since"]] = line["step"]
         if (seconds := training_seconds(line)) <= 0 or not line["tokens"]:
@@ -229,11 +238,15 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         if incident.step is not None and not run.repeats.is_abandoned(incident.step, incident.at)
     ]
     bands = _bands(run, status)
-    losses = step_chart("the loss", run.losses, beneath.losses, on_curve, bands)
-    # The axis starts at 0, so that dips are to scale.
-    rates = step_chart(
-        "tokens per second", run.rates, beneath.rates, on_curve, bands, from_zero=True
-    )
+    ends = [step for it in (run, beneath) for step in (*it.losses.steps[:1], *it.losses.steps[-1:])]
+    chart = partial(step_chart, marks=on_curve, bands=bands, covers=ends)
+    losses = chart("the loss", run.losses, beneath.losses)
+    valid_losses = chart("the validation loss", run.valid_losses, beneath.valid_losses)
+    # These axes start at 0, so that dips and spikes are to scale.
+    chart = partial(chart, from_zero=True)
+    grad_norms = chart("the gradient norm", run.grad_norms, beneath.grad_norms)
+    learning_rates = chart("the learning rate", run.learning_rates, beneath.learning_rates)
+    rates = chart("tokens per second", run.rates, beneath.rates)
     ranks = slot_chart(run.launches, in_time)
     compared = "" if other is None else f"The gray curve is {other}."
     first = status.first_layout
@@ -253,6 +266,9 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _notes(run),
         _section("Incidents", _incidents(run)),
         _section("Loss", _wide(losses), f"{layout} {compared}".strip()),
+        _section("Validation loss", _wide(valid_losses)),
+        _section("Gradient norm", _wide(grad_norms)),
+        _section("Learning rate", _wide(learning_rates)),
         _section("Changes of flags and code", _table(("from iteration", "change"), (0,), changes)),
         _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies)),
         _section(

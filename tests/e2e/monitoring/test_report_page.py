@@ -38,6 +38,12 @@ parent.document.body.append(output);
 """
 
 
+def metrics_of(step: int) -> dict[str, float | None]:
+    valid_loss = None if step % 50 else 3.0 - step / 100
+    usual = {"tokens": 4_200_000, "grad_norm": 0.5, "learning_rate": 1.25e-7 * step}
+    return usual | {"valid_loss": valid_loss}
+
+
 @pytest.fixture(scope="module")
 def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The report of a run with some failures."""
@@ -52,7 +58,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
         at = 110.0 + 15 * number
         vacant = {f"replica 1 slot {number % 4}": None if number % 2 else f"node1/1#{number + 2}"}
         journal += [failure(at, number, number + 1), plan(at + 0.5, number + 2, vacant)]
-    write(run_dir, journal, [line | {"tokens": 4_200_000} for line in steps(200)])
+    write(run_dir, journal, [line | metrics_of(line["step"]) for line in steps(200)])
     path = run_dir / "page.html"
     path.write_text(report(run_dir, run_dir).replace("</body>", f"{MEASURE}</body>"))
     return path

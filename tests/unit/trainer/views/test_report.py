@@ -119,6 +119,32 @@ def test_the_throughput_curve_falls_at_the_failure(tmp_path: Path) -> None:
     assert "333 tokens/s, 83.3 tokens/s/GPU, 66.7 TFLOP/s/GPU, 33.3% MFU" in page
 
 
+def dots(page: str, chart: str) -> dict[str, str]:
+    """The place of each point of a short curve, by its tooltip."""
+    (drawn,) = re.findall(f"{chart} by iteration</title>(.*?)</svg>", page, re.S)
+    found = re.findall('"dot own" cx="(.*?)".*?<title>iteration (.*?)<', drawn)
+    return {title: place for place, title in found}
+
+
+def test_validation_loss_gradient_norm_and_learning_rate_line_up_with_the_loss(tmp_path) -> None:
+    run = Run().steps(2, 1.0, grad_norm=4.0, learning_rate=2e-11)
+    run.steps(1, 1.0, grad_norm=None, learning_rate=1e-11, valid_loss=2.5)
+    page = report(run.write(tmp_path))
+
+    norms = dots(page, "the gradient norm")
+    assert [*norms] == ["1: 4", "2: 4"] and "iteration 3: nan" in page
+    assert [*dots(page, "the learning rate")] == ["1: 2e-11", "2: 2e-11", "3: 1e-11"]
+    assert ">1.5e-11<" in page
+    assert dots(page, "the validation loss") == {"2: 2.5": norms["2: 4"]}
+
+
+def test_a_rollback_removes_later_validations_before_the_next_one() -> None:
+    series = Series()
+    for step, value in (2, 3.0), (3, None), (4, 9.0), (3, None):
+        series.add_known(step, value)
+    assert series.thinned(frozenset()) == [Point(2, 3.0)]
+
+
 def test_a_page_says_what_is_left_out(tmp_path: Path) -> None:
     journal = [{"event": "start", "at": 99.0, "job": "demo"}, {"event": "new", "at": 99.5}]
     write(tmp_path, journal, steps(3))
