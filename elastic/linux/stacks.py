@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Final
 
 from everstep.elastic.linux.storage_waits import children_of, read_proc
-from everstep.health.probes.process import STACKS_BEGIN, STACKS_END
+from everstep.health.probes.process import STACKS_BEGIN, STACKS_END, is_stopped
 
 PRINT_STACKS: Final = signal.SIGURG
 """A process without a handler ignores this signal."""
@@ -71,9 +71,11 @@ def dump_stacks(pid: int, whose: str, log: int = STDERR) -> None:
             _write(log, _heading(process))
             if thread := next(_responsive(threads), None):
                 _await_dump(thread, deadline)
-    if thread_counts:
-        # A rank has more threads than its worker, its wrapper, a standby or a data loader.
-        _dump_native(max(reversed(thread_counts), key=thread_counts.__getitem__), log)
+    # A rank has more threads than its worker, its wrapper, a standby or a data loader.
+    rank = max(reversed(thread_counts), key=thread_counts.__getitem__, default=None)
+    # py-spy cannot read a stopped process.
+    if rank is not None and not is_stopped(rank):
+        _dump_native(rank, log)
     _write(log, STACKS_END)
 
 
