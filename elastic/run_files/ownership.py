@@ -162,6 +162,7 @@ RUN: Final[Files] = {
     r"logs/everstep-debug-(node\d+|controller)\.log(\.1)?": _by_name,
     r"logs/inputs-[0-9a-f]{16}\.json": _by_name,
     r"logs/loggers/(\d{6}\.(jsonl|kept)|wandb-run(-id|\.json)|incidents\.json)": _by_name,
+    r"logs/loggers/mlflow-run\.json": _by_name,
     # These come last, so that a removal that is cut short leaves a run that is known as one.
     **_IN_PLACE,
 }

@@ -4,7 +4,8 @@ The last rank logs as in stock Megatron, and adds the speed, the memory and what
 Before an iteration's snapshot is committed, a background thread syncs the iteration's events to
 disk and records them in `logged_steps`. After a restart, the new last rank, on whichever node,
 truncates the event files to the iteration that it loaded, unless the run has gone back. It also
-opens the job's W&B run (`wandb_runs`, `wandb_client`) and sends the missing steps.
+opens the job's W&B run (`wandb_runs`, `wandb_client`) and sends the missing steps. Bridge's
+MLflow run continues too (`mlflow_runs`).
 
 W&B cannot discard a step, so it keeps the first values of a step that is redone. If ranks
 recover in place, a step's values may be the garbage of an aborted collective (`soundness`). They
@@ -36,6 +37,7 @@ from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.errors import CannotStay
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps, Mark, Rows
+from everstep.trainer.megatron_loop.metrics.mlflow_runs import RUN_FILE, MlflowRun
 from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
 from everstep.trainer.megatron_loop.metrics.wandb_client import (
     RESUME_SECONDS,
@@ -45,7 +47,13 @@ from everstep.trainer.megatron_loop.metrics.wandb_client import (
     first_line,
     kill_uploader,
 )
-from everstep.trainer.megatron_loop.metrics.wandb_runs import StoredRun, WandbRun, choose, new_id
+from everstep.trainer.megatron_loop.metrics.wandb_runs import (
+    Request,
+    StoredRun,
+    WandbRun,
+    choose,
+    new_id,
+)
 from everstep.trainer.script.training_options import training_options
 
 PATIENCE_SECONDS = 2.0
@@ -88,7 +96,7 @@ def _numbers_in(event_file: Path) -> list[int]:
 class Loggers:
     """This process's TensorBoard and W&B loggers. `folder` records what each iteration logged.
 
-    The methods do nothing until `follow_tensorboard` or `follow_wandb` has found a logger. Pass the
+    The methods do nothing until one of the `follow_*` methods has found a logger. Pass the
     `interruption` if the process may outlive its plan.
     """
 
@@ -111,6 +119,7 @@ class Loggers:
         self._event_bytes = 0
         self._wandb: Any = None
         self._run: Any = None
+        self._mlflow: MlflowRun | None = None
         self._relay: Relay | None = None
         self._first_missing = 0
         """The first step that the W&B run lacked when it was resumed."""
@@ -189,26 +198,46 @@ class Loggers:
 
         hooks.replace(wandb, "init", wrap(wandb.init, init))
 
+    def follow_mlflow(self, mlflow: Any, name: str) -> None:
+        """Make the next MLflow run, which the script calls `name`, continue the job's run."""
+        if self._mlflow is not None:
+            return
+        stored = StoredRun(self._folder, name, RUN_FILE)
+        ours, store = self._choose(stored, Request(), self._find_attempt(), unused="")
+        # Bridge may open the run only after `begin` has erased the signs of a rollback.
+        store(ours)
+        self._mlflow = MlflowRun(mlflow, ours.id, lambda new: store(ours._replace(id=new)))
+
+    def _choose(
+        self, stored: StoredRun, request: Request, attempt: Attempt, unused: str
+    ) -> tuple[WandbRun, Callable[[WandbRun], None]]:
+        """Return the run to log to, and a function that stores one unless the last was unread."""
+        last, is_copy, left = None, False, ""
+        is_read = False
+        with self._recording() as record:
+            if record:
+                last, is_copy = stored.read()
+                left = record.left_behind(attempt)
+                is_read = True
+
+        def store(run: WandbRun) -> None:
+            if is_read:
+                with self._recording():
+                    stored.write(run)
+
+        return choose(request, last, attempt.iteration, left, is_copy=is_copy, unused=unused), store
+
     def _open_wandb(self, client: Client) -> Any:
         """Return the job's W&B run, or an offline one that stands in for it."""
         request = client.request()
         attempt = self._find_attempt()
         stored = StoredRun(self._folder, request.name)
-        last, is_copy, left, seconds = None, False, "", None
-        is_read = False
-        with self._recording() as record:
-            if record:
-                seconds = None if record.is_first else RESUME_SECONDS
-                last, is_copy = stored.read()
-                left = record.left_behind(attempt)
-                is_read = True
-        ours = choose(request, last, attempt.iteration, left, is_copy=is_copy, unused=new_id())
+        ours, store = self._choose(stored, request, attempt, new_id())
+        seconds = RESUME_SECONDS if self._record and not self._record.is_first else None
 
         def keep(run: WandbRun) -> None:
             self._first_step = run.first_step
-            if is_read:
-                with self._recording():
-                    stored.write(run)
+            store(run)
 
         def open_run(seconds: float | None, **settings: Any) -> Any:
             run, opened = client.open(ours, attempt.iteration, seconds, **settings)
@@ -244,10 +273,10 @@ class Loggers:
 
     def begin(self, iteration: int) -> None:
         """Make this attempt's logs end exactly at `iteration`, where training resumes."""
-        if self._writer is None and self._run is None:
+        if self._writer is None and self._run is None and self._mlflow is None:
             return
         self._iteration = iteration
-        if self._follower is not None:
+        if self._follower is not None and (self._writer or self._run):
             self._follower.start(self._writer and self._writer.log_dir, self._relay or self._run)
         if (last := self._first_missing - 1) > iteration:
             say(f"W&B already has the iterations up to {last}, and keeps their values.")
@@ -328,6 +357,9 @@ class Loggers:
         """End the writers, so that the next last rank can take over. Raises CannotStay."""
         atexit.unregister(self._send_rest)
         self._held.clear()
+        if self._mlflow is not None:
+            # Its active run belongs to this thread.
+            self._mlflow.leave()
         ended = self._thread.submit(self._end_writers)
         # In an outage, W&B retries its uploads for good. The next process sends those rows again.
         is_late = wait([ended], LEAVING_SECONDS).not_done

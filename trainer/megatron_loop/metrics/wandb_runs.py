@@ -1,4 +1,4 @@
-"""Decides which W&B run a process logs to, and stores that for the next one.
+"""Decides which W&B or MLflow run a process logs to, and stores that for the next one.
 
 A job continues its run through recoveries and requeues. It takes a new one after going back, since
 W&B replaces no step, and in a copy of the run directory, which is another experiment.
@@ -40,7 +40,7 @@ class WandbRun(NamedTuple):
     """A W&B run of the job. The ID of its first run is the `group` of all."""
 
     id: str
-    """This is empty for a fork or rewind that has not happened yet."""
+    """This is empty for a fork, a rewind or an MLflow run that the service has yet to name."""
     group: str
     first_step: int = 0
     """The step before which the history belongs to earlier runs."""
@@ -87,28 +87,29 @@ def choose(
 
 
 class StoredRun:
-    """The job's W&B run, in `folder`. Methods raise OSError."""
+    """The job's run, in a `file` of `folder`. Methods raise OSError."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, folder: Path, name: str, file: str = _RUN) -> None:
+        self._file = file
         self._folder = folder
         self._name = name
 
     def read(self) -> tuple[WandbRun | None, bool]:
         """Return the last run, and whether it has come here with a copy of an experiment."""
         with suppress(FileNotFoundError, ValueError, TypeError):
-            fields = json.loads((self._folder / _RUN).read_bytes())
+            fields = json.loads((self._folder / self._file).read_bytes())
             name = fields.pop("name", "")
             place = fields.pop("place", None)
             return WandbRun(**fields), place is not None and self._is_copy(Place(*place), name)
         with suppress(FileNotFoundError):
-            if first := (self._folder / _FIRST_ID).read_text().strip():
+            if self._file == _RUN and (first := (self._folder / _FIRST_ID).read_text().strip()):
                 return WandbRun(first, first), False
         return None, False
 
     def write(self, run: WandbRun) -> None:
         """Store the run with the experiment that it belongs to."""
         fields = run._asdict() | {"name": self._name, "place": Place.of(str(self._folder))}
-        replace_file(self._folder / _RUN, json.dumps(fields).encode())
+        replace_file(self._folder / self._file, json.dumps(fields).encode())
 
     def _is_copy(self, original: Place, name: str) -> bool:
         # An experiment that has moved to other storage leaves no original, and keeps its name.

@@ -1,4 +1,4 @@
-"""Connects `trainer.megatron_loop.metrics.loggers` to Megatron's TensorBoard and W&B writers."""
+"""Connects `trainer.megatron_loop.metrics.loggers` to the loggers of Megatron and Bridge."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
 class Logs(Protocol):
-    """Keeps a job's TensorBoard and W&B logs in one run across restarts."""
+    """Keeps a job's TensorBoard, W&B and MLflow logs in one run across restarts."""
 
     def follow_tensorboard(self, writer: Any) -> None:
         """Track the events of a SummaryWriter that was just created."""
 
     def follow_wandb(self, wandb: Any) -> None:
         """Make this process's first W&B run continue the job's run."""
+
+    def follow_mlflow(self, mlflow: Any, name: str) -> None:
+        """Make the next MLflow run, which the script calls `name`, continue the job's run."""
 
     def begin(self, iteration: int) -> None:
         """Make the logs end exactly at `iteration`, where training resumes."""
@@ -45,8 +48,11 @@ class LoggerHooks:
             self._loggers.follow_tensorboard(writer)
 
     def set_up_bridge(self, call: Call) -> Any:
-        if (writer := call.arguments["state"].tensorboard_logger) is not None:
+        state = call.arguments["state"]
+        if (writer := state.tensorboard_logger) is not None:
             self._loggers.follow_tensorboard(writer)
+        if getattr(config := state.cfg.logger, "mlflow_experiment", None):
+            self._loggers.follow_mlflow(import_module("mlflow"), config.mlflow_run_name)
         return call()
 
     def train(self, call: Call) -> Any:
