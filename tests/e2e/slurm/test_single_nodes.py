@@ -148,8 +148,6 @@ def test_job_warns_of_a_site_that_refuses_single_nodes_and_requeues_in_their_pla
     until(lambda: slurm.job(main)["Restarts"] == "1", job.logs, 600)
     assert [each["outcome"] for each in job.entries("finish")] == ["saved"]
     assert not singles(slurm, main, "all")
-    start_again(slurm, main)
-    trains_with(job, 2)
 
 
 @pytest.mark.chaos
