@@ -90,7 +90,9 @@ def _dump_native(pid: int, log: int) -> None:
             output, _ = spy.communicate(timeout=NATIVE_SECONDS)
         except subprocess.TimeoutExpired:
             spy.kill()
-            _write(log, f"py-spy gave no native stacks within {NATIVE_SECONDS:g} s.")
+            _write(
+                log, f"py-spy gave no native stacks within {NATIVE_SECONDS:g} s for process {pid}."
+            )
             # The storage may hold even a killed process.
             spy.communicate(timeout=MAX_SECONDS)
             return
