@@ -216,6 +216,7 @@ class JobStats:
     snapshot_interval: float = 1.0
     """The number of steps between two snapshots."""
     snapshot_interval_cause: str = "copying"
+    local_copies: int = 0
     snapshot_cost: SnapshotCostEntry | None = None
     """What the snapshots of the latest plan cost."""
     why_no_snapshots: str | None = None
@@ -433,6 +434,7 @@ class JobStats:
             case SnapshotIntervalEntry():
                 self.snapshot_interval = entry.steps
                 self.snapshot_interval_cause = entry.cause
+                self.local_copies = entry.local_copies or 0
             case SnapshotCostEntry():
                 self.snapshot_cost = entry
                 self.why_no_snapshots = None
@@ -607,6 +609,7 @@ class JobStats:
         self.plan = plan
         self.phase = "rebuilding"
         self.snapshot_interval = 1.0
+        self.local_copies = 0
         self.snapshot_cost = None
         self.waits_until = 0.0
         self.why_no_guests = plan.why_no_guests or None

@@ -127,6 +127,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """Why that number is above 1: `copying`, `memory` or `overhead`."""
     snapshot_buffers: int | None = None
     """The number of snapshots that each rank keeps in host memory, without backups."""
+    local_copies: int = 0
+    """The further ones that it keeps of the steps between two snapshots, which get no backup."""
     snapshot_overhead: float | None = None
     """The measured fraction that snapshots add to the step time."""
     script_error: str | None = None
@@ -287,6 +289,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
             stats.snapshot_interval_cause if copies and stats.snapshot_interval > 1 else None
         ),
         snapshot_buffers=stats.snapshot_cost.buffers if stats.snapshot_cost else None,
+        local_copies=stats.local_copies if copies else 0,
         snapshot_overhead=stats.snapshot_cost.overhead if stats.snapshot_cost else None,
         script_error=f"{when}on {error.member}: {error.error}" if error else None,
         guests=tuple(plan.guests or ()) if plan is not None else (),

@@ -47,7 +47,7 @@ from everstep.elastic.snapshots.checksums import (
     Checksums,
     Damaged,
 )
-from everstep.elastic.snapshots.commits import MAX_SLOTS
+from everstep.elastic.snapshots.commits import ALL_SLOTS, LOCAL_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 
 SILENCE_SECONDS = 60
@@ -91,6 +91,9 @@ class SnapshotWriter:
         self._opening = _AgentConnection(plan.servers[node], token)
         self._finalizing = _AgentConnection(plan.servers[node], token)
         self._releasing = _AgentConnection(plan.servers[node], token)
+        self._keeping = _AgentConnection(plan.servers[node], token)
+        """Finalizes local copies, which must not wait for a backup that is under way."""
+        self._connections = self._opening, self._finalizing, self._releasing, self._keeping
         self._buffers = kept or Buffers()
         self._keeps_buffers = kept is not None
 
@@ -121,15 +124,17 @@ class SnapshotWriter:
         """Declare that a snapshot buffer (slot) contains the training state after `step`.
 
         Returns once the agent and its backup (buddy) node, if any, both have the buffer and the
-        `index`.
+        `index`. One of the `LOCAL_SLOTS` gets no backup.
         """
         if len(index) > MAX_INDEX_BYTES:
             raise ValueError(
                 f"The snapshot's index has {len(index):,} bytes, but the limit is "
                 f"{MAX_INDEX_BYTES:,}."
             )
-        request = FinalizeSlot(self._slot(slot), step, self._world_size, len(index), self._buddy)
-        with self._finalizing.use() as agent:
+        is_local = slot in LOCAL_SLOTS
+        buddy = "" if is_local else self._buddy
+        request = FinalizeSlot(self._slot(slot), step, self._world_size, len(index), buddy)
+        with (self._keeping if is_local else self._finalizing).use() as agent:
             agent.send(request)
             agent.send_index(index, SnapshotId(self._generation, step), self._rank)
             agent.answer(Done)
@@ -157,20 +162,20 @@ class SnapshotWriter:
 
     def abort(self) -> None:
         """Make all calls fail, also those in progress. The agent finishes what it was sent."""
-        for connection in (self._opening, self._finalizing, self._releasing):
+        for connection in self._connections:
             connection.abort()
 
     def close(self) -> None:
         """Close the connections. No call may be in progress. The agents keep the snapshots."""
-        for connection in (self._opening, self._finalizing, self._releasing):
+        for connection in self._connections:
             connection.close()
         self._buffers.plan_ends()
         if not self._keeps_buffers:
             self._buffers.release()
 
     def _slot(self, number: int) -> SlotId:
-        if not 0 <= number < MAX_SLOTS:
-            raise ValueError(f"The snapshot slot must be 0 to {MAX_SLOTS - 1}, but it is {number}.")
+        if number not in ALL_SLOTS:
+            raise ValueError(f"The snapshot slot must be 0 to {ALL_SLOTS[-1]}, but it is {number}.")
         return SlotId(self._generation, self._rank, number)
 
 

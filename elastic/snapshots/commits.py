@@ -15,27 +15,36 @@ gets no snapshot.
 
 A job that rolls back after loss spikes also keeps some committed snapshots for longer, in further
 slots. It takes two of these *older snapshots* for one to be old enough at all times.
+
+The steps between two snapshots may get *local copies*, which are snapshots without a backup. They
+commit nothing, but a recovery that has lost no node loads one. A second `Commits` gives them slots
+of their own by the same rule, so none is overwritten before all ranks have a newer one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 SLOTS = 3
 MIN_SLOTS = 2
 """With a single buffer, a new snapshot would overwrite the only safe one."""
 OLDER_SLOTS = 2
 MAX_SLOTS = SLOTS + OLDER_SLOTS
+LOCAL_SLOTS = range(MAX_SLOTS, MAX_SLOTS + SLOTS)
+ALL_SLOTS = range(LOCAL_SLOTS.stop)
 
 
 class Commits:
     """One rank's record of its pending and committed (safely copied) snapshots, under one plan.
 
     Snapshots are identified by their step numbers. The plan begins with `first_step`, and keeps an
-    older snapshot every `older_every` steps, or none if that is 0.
+    older snapshot every `older_every` steps, or none if that is 0. Its slots have the `numbers`.
     """
 
-    def __init__(self, older_every: int = 0, first_step: int = 0) -> None:
+    def __init__(
+        self, older_every: int = 0, first_step: int = 0, numbers: Sequence[int] = range(MAX_SLOTS)
+    ) -> None:
+        self._numbers = numbers
         self.committed: int | None = None
         self.most_slots = SLOTS
         """The number of buffers that fit into host memory, besides those of older snapshots."""
@@ -111,7 +120,7 @@ class Commits:
         if len(self._slots) >= min(most, self.usable_slots):
             return None
         taken = self._taken
-        slot: int = next(it for it in (*self.buffers, *range(MAX_SLOTS)) if it not in taken)
+        slot: int = next(it for it in (*self.buffers, *self._numbers) if it not in taken)
         if slot not in self.buffers:
             self.buffers += (slot,)
         self._slots[step] = slot
@@ -135,7 +144,7 @@ class Commits:
         taken = self._taken
         spare = min(self.most_slots, MIN_SLOTS) + len(self._older) - len(taken)
         # The first buffers are pinned, whereas the last may be one that a node has refused.
-        idle = [it for it in dict.fromkeys((*self.buffers, *range(MAX_SLOTS))) if it not in taken]
+        idle = [it for it in dict.fromkeys((*self.buffers, *self._numbers)) if it not in taken]
         kept = (*taken, *idle[:spare])
         self.buffers = tuple(it for it in self.buffers if it in kept)
         return kept

@@ -25,7 +25,7 @@ Content = TypeVar("Content")
 
 
 class SlotId(NamedTuple):
-    """The ID of a snapshot buffer. Each rank has up to `commits.MAX_SLOTS` of them per plan."""
+    """The ID of a snapshot buffer. Its `number` is one of `commits.ALL_SLOTS`."""
 
     generation: int
     rank: int

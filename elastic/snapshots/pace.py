@@ -6,6 +6,9 @@ snapshots. A *cost* is the time for which one snapshot delays training, in steps
 A rank that wants a snapshot early says so in the vote after its step, and waits for the result. If
 all have said so, all are waiting, and take it there. Otherwise some have begun the next step, and
 join in when they count the vote at its end. So no rank waits while none wants a snapshot.
+
+If a snapshot is *cheap*, every step gets one, and the interval only spaces out the backups. The
+steps between them get local copies (`commits`). A single node has no backups, so its interval is 1.
 """
 
 from __future__ import annotations
@@ -36,6 +39,8 @@ COSTLY_SECONDS_AT_RISK = 600.0
 """The most work that `auto` lets a failure undo if they are."""
 MIN_COST = 0.001
 """`auto` assumes at least this cost, as a hidden copy still uses CPUs and the network."""
+CHEAP = 0.001
+"""Below this cost, every step gets at least a local copy."""
 
 # The flags in which a rank says when it wants the next snapshot.
 AS_PLANNED = "as planned"
@@ -70,6 +75,11 @@ def snapshot_interval(
     return min(best, _longest_allowed(cost, step_seconds, commit_steps))
 
 
+def is_cheap(limit: Limit, cost: float) -> bool:
+    """Return whether a copy of every step costs next to nothing, and no more than the `limit`."""
+    return cost < (CHEAP if limit is None or limit == "auto" else min(CHEAP, limit))
+
+
 def _longest_allowed(cost: float, step_seconds: float, commit_steps: int) -> int:
     usual = _longest_within(SECONDS_AT_RISK, step_seconds, commit_steps)
     if cost / usual <= COSTLY_OVERHEAD:
@@ -92,7 +102,18 @@ class Pace:
     shortest_interval = 1
     """`everstep verify` raises this, because its jobs end before the first cost is measured."""
 
-    def __init__(self, limit: Limit, slots: int = SLOTS, between_failures: float = 0.0) -> None:
+    def __init__(
+        self,
+        limit: Limit,
+        slots: int = SLOTS,
+        between_failures: float = 0.0,
+        *,
+        has_backups: bool = True,
+    ) -> None:
+        self._has_backups = has_backups
+        self._is_cheap = False
+        self.local_copies_fit: bool | None = None
+        """Whether all nodes have the memory for them, or None until the ranks have looked."""
         self._limit = limit
         self.slots = slots
         self._between_failures = between_failures
@@ -133,6 +154,16 @@ class Pace:
         return max(float(self.planned), self._achieved)
 
     @property
+    def wants_local_copies(self) -> bool:
+        """Whether the steps without a snapshot should get a local copy, if those fit."""
+        return self._is_cheap and self._has_backups and self.slots == SLOTS and self.interval > 1
+
+    @property
+    def takes_local_copies(self) -> bool:
+        """Whether the steps without a snapshot get a local copy."""
+        return self.wants_local_copies and bool(self.local_copies_fit)
+
+    @property
     def cause(self) -> IntervalCause:
         """What decides the interval."""
         if self.planned == 1 or self._achieved > self.planned:
@@ -145,7 +176,9 @@ class Pace:
     @property
     def overhead(self) -> float | None:
         """The fraction that snapshots add to the time of the steps, once it is measured."""
-        return None if self._cost is None else self._cost / self.interval
+        if self._cost is None or self.takes_local_copies:
+            return self._cost
+        return self._cost / self.interval
 
     @property
     def step_seconds(self) -> float:
@@ -230,6 +263,10 @@ class Pace:
         needed = snapshot_interval(
             self._limit, cost, step_seconds, self._between_failures, self._commit_steps
         )
+        tolerance = MIN_CHANGE if self._is_cheap and self._limit == "auto" else 1.0
+        self._is_cheap = is_cheap(self._limit, tolerance * cost)
+        if self._is_cheap and not self._has_backups and self.slots == SLOTS:
+            needed = 1
         longest = _longest_allowed(cost, step_seconds, self._commit_steps)
         must_change = present > longest if self._limit == "auto" else needed > present
         if must_change or min(needed, present) <= MIN_CHANGE * max(needed, present):

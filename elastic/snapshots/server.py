@@ -73,7 +73,7 @@ from everstep.elastic.snapshots.checksums import (
     checksums_of,
     digest,
 )
-from everstep.elastic.snapshots.commits import MAX_SLOTS
+from everstep.elastic.snapshots.commits import ALL_SLOTS
 from everstep.elastic.snapshots.copy_rate import FirstCopies
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 from everstep.elastic.snapshots.routes import Routes
@@ -493,7 +493,7 @@ class SnapshotServer:
         client.channel.send(Done())
 
     def _keep_slots(self, client: _Client, request: KeepSlots) -> None:
-        for number in set(range(MAX_SLOTS)).difference(request.kept):
+        for number in set(ALL_SLOTS).difference(request.kept):
             slot = SlotId(request.generation, request.rank, number)
             with self._using(client, slot), self._lock:
                 # This refuses what an overwrite could not do either, such as losing the only copy.
@@ -511,7 +511,7 @@ class SnapshotServer:
     @contextmanager
     def _using(self, client: _Client, slot: SlotId) -> Iterator[None]:
         """Lock one snapshot buffer for exclusive use, without blocking other buffers."""
-        if not 0 <= slot.number < MAX_SLOTS or slot.rank < 0:
+        if slot.number not in ALL_SLOTS or slot.rank < 0:
             raise ValueError(f"there is no slot {slot.number} of rank {slot.rank}")
         with self._lock:
             self._shards.admit(slot.generation)

@@ -68,7 +68,7 @@ def status(
             "docs/monitoring.md, it has `job`, `name`, `generation` (the number of the latest "
             "plan), `pods` (why Kubernetes pods have no agent), "
             "`slowest_devices` (step times relative to peers), `snapshot_copies`, "
-            "`snapshot_interval`, `snapshot_interval_cause`, `snapshot_buffers`, "
+            "`snapshot_interval`, `snapshot_interval_cause`, `snapshot_buffers`, `local_copies`, "
             "`snapshot_overhead`, `why_no_snapshots`, `reset_state` (what a resume has lost of the "
             "script's own files), `script_error`, `guests` and `why_no_guests` "
             "(whether replicas that lost a GPU continue), `replicas`, `wanted_replicas` and "

@@ -243,7 +243,8 @@ class MegatronConfig(Settings):
     picks the interval that loses the least time, from the measured cost of a snapshot and the
     failure rate. It risks at most two minutes of work, or ten if two would cost over 0.2%. A number
     is the largest fraction that snapshots may add to the step time, such as 0.01 for 1%, however
-    much work that risks. Both take one at least every 100 steps. If null, every step gets one."""
+    much work that risks. Both take one at least every 100 steps. If null, every step gets one.
+    The steps in between get local copies if one costs under 0.1% (docs/recovery.md)."""
     damaged_replicas: Literal["auto", "guest", "drop"] = "auto"
     """What happens to a replica that lost a GPU when there is no spare. With `guest`, it keeps
     running on its remaining GPUs, as a guest replica without optimizer state, whenever it can

@@ -43,6 +43,12 @@ LOW_OVERHEAD = 0.003
 """The lowest overhead that ByteRobust measured for a snapshot of every step (Table 8)."""
 HOST_SECONDS = 0.0055
 """What everstep adds to a step however rare its snapshots are (docs/benchmarks.md)."""
+COPY_SECONDS = 0.0065
+"""What a snapshot adds to that in the training thread, and by holding the GIL (the same page)."""
+HOST_LINK_BYTES = 25e9
+"""The bytes per second from a GPU to host memory. This is assumed, at half of PCIe 5.0 x16."""
+HANDOVER_SECONDS = 1.0
+"""The assumed time until the agents have a local copy whose transfer takes milliseconds."""
 
 # The parts of a restart, in seconds. `SOURCES` says where they come from.
 _IMPORTS = 20

@@ -219,7 +219,7 @@ class _Run:
                 self._stretches[-1].is_rolled_back = True
                 self._stretches.append(_Stretch())
             return
-        self._to_repeat = costs.redo + job.repeated
+        self._to_repeat = costs.redo + job.repeated(failures)
         self._stall_for("recovery", job.detect + self._to_repeat + job.recovery_from(hits, layout))
         if seconds := job.leave_out(layout):
             self._ready_at = self._now + job.detect + seconds

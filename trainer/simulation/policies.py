@@ -17,7 +17,7 @@ from everstep.elastic.planning.planner import is_better
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.planning.waiting import time_lost
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.simulation.costs import CONTEXT, FREE
+from everstep.trainer.simulation.costs import CONTEXT, FREE, HANDOVER_SECONDS
 from everstep.trainer.simulation.damage import changes
 from everstep.trainer.simulation.estimates import EstimatedLayouts
 from everstep.trainer.simulation.failures import Failure
@@ -53,8 +53,6 @@ class Strategy(ABC):
     """The time for which the job trains on without a repaired node, while that warms up."""
     has_snapshots = False
     """Whether the state is in host memory, from where it is written before a requeue."""
-    repeated = 0.0
-    """The time for the finished steps that a recovery runs again."""
     requeues_after_loss = False
     """Whether a loss of hardware ends the job's allocation, even if it has a spare."""
     is_job_array = False
@@ -67,6 +65,10 @@ class Strategy(ABC):
     def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         """Return the pause after these failures are detected."""
         return self.recovery
+
+    def repeated(self, failures: Collection[Failure]) -> float:
+        """Return the time for the finished steps that the recovery from these runs again."""
+        return 0.0
 
     def pause_to_grow(self, present: Layout, possible: Layout) -> float:
         """Begin the switch to a better layout after a repair, and return its pause."""
@@ -138,11 +140,15 @@ class Everstep(Strategy):
         self.rejoin = costs.save + self.restart
         self._recent = deque[float](maxlen=RECENT_PAUSES)
         every = scenario.snapshot_interval
-        saved = scenario.snapshot_cost * (1 - 1 / every)
+        local = scenario.local_copy_cost
+        saved = (scenario.snapshot_cost - (local or 0.0)) * (1 - 1 / every)
         if self.has_snapshots:
             self.step_ratio = costs.megatron_ratio - saved
         # A snapshot is complete a step late, and a failure comes anywhere between two of them.
-        self.repeated = (1 + (every - 1) / 2) * costs.step
+        self._since_backup = (1 + (every - 1) / 2) * costs.step
+        self._since_copy = (
+            self._since_backup if local is None else min(HANDOVER_SECONDS, costs.step)
+        )
         # The first steps of each plan all get a snapshot.
         self._first_snapshots = WINDOW_STEPS * saved * costs.step
         self.own_start = costs.launch + costs.burn_in
@@ -152,6 +158,11 @@ class Everstep(Strategy):
     def note(self, block: int, before: int, after: int) -> None:
         self._healthy[block] = after
         self._source.note(block, before, after)
+
+    def repeated(self, failures: Collection[Failure]) -> float:
+        node = self._scenario.node
+        loses_host = any(it.gpus >= node and it.seconds and not it.drains for it in failures)
+        return self._since_backup if loses_host else self._since_copy
 
     def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         """Return the pause, and a second one if ranks stay on a node until it is drained."""

@@ -10,11 +10,18 @@ from math import ceil, gcd, inf, lcm
 
 from numpy.random import default_rng
 
-from everstep.elastic.planning.costs.memory import whole_peak
+from everstep.elastic.planning.costs.memory import snapshot_bytes, whole_peak
 from everstep.elastic.planning.shape.job_shape import JobShape
-from everstep.elastic.snapshots.pace import Limit, snapshot_interval
+from everstep.elastic.snapshots.pace import Limit, is_cheap, snapshot_interval
 from everstep.trainer.simulation import groups
-from everstep.trainer.simulation.costs import FREE, HOST_SECONDS, Costs, costs_at
+from everstep.trainer.simulation.costs import (
+    COPY_SECONDS,
+    FREE,
+    HOST_LINK_BYTES,
+    HOST_SECONDS,
+    Costs,
+    costs_at,
+)
 from everstep.trainer.simulation.failures import DAY, HOUR, PRESETS, Failure, Poisson, Scope, Trace
 
 MAX_FAILURES = 2_000_000
@@ -254,6 +261,16 @@ class Scenario:
         limit = self.snapshot_limit
         step = self.all_costs.step
         return snapshot_interval(limit, self.snapshot_cost, step, self.between_failures)
+
+    @property
+    def local_copy_cost(self) -> float | None:
+        """The share of a step that a local copy takes, or None if the job takes none."""
+        size = snapshot_bytes(self.shape)
+        step = self.all_costs.step
+        if not (self.snapshots and size and step):
+            return None
+        cost = min(self.snapshot_cost, (COPY_SECONDS + size / HOST_LINK_BYTES) / step)
+        return cost if is_cheap(self.snapshot_limit, cost) else None
 
     def shape_for(self, policy: Policy) -> JobShape:
         """Return the job with its racks, and with this policy's batch tolerance."""

@@ -328,7 +328,8 @@ def _of_saved_state(entry: JournalEntry) -> str | None:
             return _more_work_at_risk(entry.steps, overhead)
         case SnapshotIntervalEntry() if entry.steps > 1:
             why = why_snapshots_are_rare(entry.cause)
-            return f"A snapshot is taken every {entry.steps:g} iterations, {why}"
+            local = ". The others get a local copy" if entry.local_copies else ""
+            return f"A snapshot is taken every {entry.steps:g} iterations, {why}{local}"
         case SnapshotIntervalEntry():
             return "A snapshot is taken after every iteration again"
         case OwnFilesEntry():

@@ -10,6 +10,7 @@ from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.first_layout import FirstLayout
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.speed import Speed
+from everstep.elastic.run_files.status import JobStatus
 from everstep.health.formatting import counted, duration, step_name
 
 
@@ -63,6 +64,19 @@ def snapshots_of(
         return f"after every iteration, {where}"
     why = why_snapshots_are_rare(cause, has_buddy=copies > 1)
     return f"only every {interval:g} iterations ({why}), {where}"
+
+
+def snapshot_cost_of(status: JobStatus) -> str:
+    """Describe the memory and the time that snapshots take, or return "" if that is unknown."""
+    if not (status.snapshot_copies and status.snapshot_buffers):
+        return ""
+    copies = status.snapshot_copies * status.snapshot_buffers + status.local_copies
+    cost = f"{copies} copies of the state in host memory"
+    if status.local_copies:
+        cost += f", {status.local_copies} of them local copies of the latest iterations"
+    if status.snapshot_overhead is not None:
+        cost += f", and {status.snapshot_overhead:.2%} more time per iteration"
+    return cost
 
 
 def why_snapshots_are_rare(cause: str | None, *, has_buddy: bool = False) -> str:

@@ -59,6 +59,7 @@ from everstep.trainer.views.progress_text import (
     progress_rows,
     rates_of,
     replicas_of,
+    snapshot_cost_of,
     snapshots_of,
 )
 from everstep.trainer.views.recoveries_text import STAGES, stage_times, what_was_kept
@@ -381,11 +382,7 @@ def _protection(status: JobStatus) -> str:
     snapshots = snapshots_of(
         copies, status.snapshot_interval, status.why_no_snapshots, status.snapshot_interval_cause
     )
-    cost = ""
-    if copies and status.snapshot_buffers:
-        cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
-        if status.snapshot_overhead is not None:
-            cost += f", and {status.snapshot_overhead:.2%} more time per iteration"
+    cost = snapshot_cost_of(status)
     facts = {
         "Level of protection": protection_of(status),
         "No guests": no_guests(status.why_no_guests) if status.why_no_guests else "",

@@ -204,6 +204,8 @@ def _settings(scenario: Scenario) -> Iterator[str]:
     if scenario.snapshots:
         every = counted(scenario.snapshot_interval, "step")
         yield f"Snapshots are {every} apart (megatron.max_snapshot_overhead)."
+        if scenario.snapshot_interval > 1 and scenario.local_copy_cost is not None:
+            yield "The steps in between get local copies."
     else:
         yield "The job takes no snapshots."
     if scenario.snapshots and scenario.in_place:

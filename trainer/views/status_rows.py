@@ -30,6 +30,7 @@ from everstep.trainer.views.progress_text import (
     progress_rows,
     replicas_of,
     size_of,
+    snapshot_cost_of,
     snapshots_of,
 )
 from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
@@ -265,10 +266,7 @@ def _snapshot_rows(status: JobStatus) -> Rows:
     interval = status.snapshot_interval
     cause = status.snapshot_interval_cause
     yield "snapshots", snapshots_of(copies, interval, None, cause)
-    if status.snapshot_buffers:
-        cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
-        if status.snapshot_overhead is not None:
-            cost += f", and {status.snapshot_overhead:.2%} more time per iteration"
+    if cost := snapshot_cost_of(status):
         yield "snapshot cost", cost
 
 

@@ -49,7 +49,7 @@ from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS, SLOTS
 
 NO_NEW_START = (
     "a run that has saved does not return to its initial weights, so bring a checkpoint back, or "
@@ -89,7 +89,7 @@ class States:
         """The latest generation that gave up snapshots. A later one may have the memory again."""
         self._has_room_for_fallback = True
         """Whether a third snapshot fits into host memory, however many the ranks keep."""
-        self._spacing: dict[int, tuple[float, str, bool] | None] = {}
+        self._spacing: dict[int, tuple[float, str, bool, bool] | None] = {}
         """The latest reported spacing, under its generation. None if an earlier leader got it."""
 
     @property
@@ -145,7 +145,7 @@ class States:
         generation = report.generation
         step = report.step
         effects = list[Effect]()
-        before = self._spacing.get(generation, (1.0, "copying", False))
+        before = self._spacing.get(generation, (1.0, "copying", False, False))
         self._spacing = {generation: report.spacing}
         if report.spacing != before:
             effects.append(
@@ -154,6 +154,7 @@ class States:
                     steps=report.steps,
                     cause=report.cause,
                     avoided_overhead=report.avoided_overhead or UNSET,
+                    local_copies=len(LOCAL_SLOTS) if report.has_local_copies else UNSET,
                 )
             )
         if report.buffers:

@@ -254,6 +254,13 @@ def whole_bytes(shape: JobShape, whole: int, guests: int = 0) -> int:
     return round(sum(_whole_state(shape, whole, guests)))
 
 
+def snapshot_bytes(shape: JobShape) -> int:
+    """Return a rank's shard of the healthy job's snapshot, or 0 if the sizes are unknown."""
+    if (model := shape.megatron.model) is None:
+        return 0
+    return round(model.optimizer_bytes * model.shard(_load(shape).parameters, shape.replicas))
+
+
 def guest_bytes(shape: JobShape, size: GuestSize) -> int:
     """Return a guest's state, which has no optimizer, or 0 if the model's sizes are unknown."""
     if (model := shape.megatron.model) is None:

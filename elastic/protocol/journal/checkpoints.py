@@ -115,6 +115,8 @@ class SnapshotIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsh
     avoided_overhead: float | UnsetType = UNSET
     """Present if `auto` risks up to ten minutes of work instead of two. It is the fraction that
     snapshots would otherwise add to the step time."""
+    local_copies: int | UnsetType = UNSET
+    """Present if the steps in between get copies without a backup. Each rank keeps so many."""
 
 
 class SnapshotRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_requested"):

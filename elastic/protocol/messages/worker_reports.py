@@ -327,11 +327,13 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
     """The overhead of risking only two minutes of work, if the ranks risk more because of it."""
     held: int = 0
     """The number of snapshots that each rank keeps, or 0 if it keeps all `buffers`."""
+    has_local_copies: bool = False
+    """Whether the steps between the snapshots get copies without a backup."""
 
     @property
-    def spacing(self) -> tuple[float, IntervalCause, bool]:
-        """What the job announces when it changes: the interval, its cause and a raised risk."""
-        return self.steps, self.cause, self.avoided_overhead is not None
+    def spacing(self) -> tuple[float, IntervalCause, bool, bool]:
+        """What the job announces when it changes: the interval, its cause and the work at risk."""
+        return self.steps, self.cause, self.avoided_overhead is not None, self.has_local_copies
 
 
 class OwnFilesObserved(msgspec.Struct, frozen=True, tag="OwnFilesObserved", array_like=True):

@@ -41,7 +41,7 @@ from everstep.elastic.snapshots.channel import (
 )
 from everstep.elastic.snapshots.checksums import BLOCK_BYTES, checksums_of
 from everstep.elastic.snapshots.client import SnapshotLost, SnapshotReader, SnapshotWriter
-from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS
+from everstep.elastic.snapshots.commits import ALL_SLOTS, SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.wire.frames import HEADER, frame
@@ -664,7 +664,7 @@ def framed(message: Any) -> bytes:
         frame(b"\xc1"),
         framed(Done()),
         framed(OpenSlot(SlotId(1, 0, 0), 8)),
-        framed(CopySlot(SlotId(1, 0, MAX_SLOTS), 0, 1, 8, 0)),
+        framed(CopySlot(SlotId(1, 0, len(ALL_SLOTS)), 0, 1, 8, 0)),
         framed(CopySlot(SlotId(1, 0, 0), 0, 1, 1 << 50, 0)),
         framed(CopySlot(SlotId(1, 0, 0), 0, 1, 8, 1 << 40)),
         framed(ReadBlocks(FIRST, 0, [(2, 2)])),

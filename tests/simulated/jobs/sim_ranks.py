@@ -56,7 +56,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.snapshots.commits import MAX_SLOTS, Commits
+from everstep.elastic.snapshots.commits import ALL_SLOTS, LOCAL_SLOTS, Commits
 from everstep.elastic.snapshots.held_shards import Refused, SlotId
 from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker import restarts
@@ -280,6 +280,7 @@ class SimRank:
         self._worker, self._world, self._clock = worker, worker.world, worker.world.clock
         self._group = self._world.collectives(plan)
         self._commits, self._pace = Commits(), Pace(limit=1.0)
+        self._local, self._pace.local_copies_fit = Commits(numbers=LOCAL_SLOTS), True
         self.requests: list[SnapshotRequested] = []
         self._votes, self._is_voting = 0, False
         self._unreported: list[StepDone] = []
@@ -288,8 +289,8 @@ class SimRank:
         self._memory = self._world.memories[megatron_part.servers[node]]
         buddy = megatron_part.buddies.get(node)
         self._buddy = None if buddy is None else self._world.memories[megatron_part.servers[buddy]]
-        self._requests = Mailbox()
-        self._on_two_nodes: set[int] = set()
+        self._requests, self._local_requests = Mailbox(), Mailbox()
+        self._complete: set[int] = set()
         self._copy_error: ConnectionError | None = None
 
     def die(self) -> None:
@@ -338,7 +339,9 @@ class SimRank:
 
     def _start(self) -> Body:
         plan, world = self.plan, self._world
-        Task(self._memory.process, self._serve_requests()).start()
+        Task(self._memory.process, self._serve(self._requests)).start()
+        if world.has_local_copies:
+            Task(self._memory.process, self._serve(self._local_requests)).start()
         yield from self._join()
         yield from self._meet("built")
         self._phase_done(RecoveryPhase.REBUILD)
@@ -621,6 +624,8 @@ class SimRank:
             yield from self._commit_what_was_taken() if has_snapshot else self._commit_now()
             self._cast_ballot()
             return EXIT in (yield from self._wait(self._votes))
+        if pace.takes_local_copies and not has_snapshot:
+            self._take(self._local.take_slot(step, len(LOCAL_SLOTS)))
         return False
 
     def _await_snapshot_on_disk(self, step: int) -> Body:
@@ -647,11 +652,13 @@ class SimRank:
     def _incomplete(self) -> list[int]:
         if self._copy_error is not None:
             raise self._copy_error
-        return [step for step in self._commits.under_way if step not in self._on_two_nodes]
+        under_way = self._commits.under_way + self._local.under_way
+        return [step for step in under_way if step not in self._complete]
 
     def _cast_ballot(self, of_pace: Iterable[str] = ()) -> None:
         words: list[object] = [*of_pace, *self._incomplete(), *[PAUSE] * self.wants_pause]
         self._commits.begin_vote()
+        self._local.begin_vote()
         request = self._worker.save_request
         if request is not None and request.generation == self.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._attempted <= request.after)
@@ -664,33 +671,43 @@ class SimRank:
         self._is_voting = False
         words = yield from self._wait(self._votes)
         step = self._commits.count(words)
+        self._local.count(words)
         self._pace.count(words, self.state.step, step)
         if step is not None:
-            self._pace.adopt(cost=self._world.snapshot_interval, step_seconds=0.5)
+            self._adopt_interval()
             snapshot = SnapshotId(self.plan.generation, step)
             self._world.oracle.commits(snapshot)
             self._requests.put(self._release(snapshot, self._commits.older))
             self._report(step)
             self._world.reached(self._worker, "committed")
         if self._commits.has_idle_third(self._pace.needed_slots):
-            self._requests.put(self._keep_slots(self._commits.give_up_third()))
+            self._requests.put(self._keep_slots((*self._commits.give_up_third(), *LOCAL_SLOTS)))
         return words
 
+    def _adopt_interval(self) -> None:
+        cost = self._world.snapshot_interval
+        if self._world.has_local_copies:
+            self._pace.shortest_interval, cost = cost, 0
+        self._pace.adopt(cost, step_seconds=0.5)
+
     def _take_snapshot(self) -> None:
-        number = self._commits.take_slot(self.state.step, self._pace.needed_slots)
+        self._take(self._commits.take_slot(self.state.step, self._pace.needed_slots))
+
+    def _take(self, number: int | None) -> None:
         if number is not None:
             slot = SlotId(self.plan.generation, self.number, number)
             self._memory.clear(slot)
             self._memory.own_slots.add(slot)
             shard = replace(self.state, unreported=tuple(self._unreported))
-            self._requests.put(self._copy(slot, shard))
+            requests = self._local_requests if number in LOCAL_SLOTS else self._requests
+            requests.put(self._copy(slot, shard))
 
     # What the rank's agent does for it, one request after the other.
 
-    def _serve_requests(self) -> Body:
+    def _serve(self, requests: Mailbox) -> Body:
         try:
             while True:
-                request = yield self._requests.get
+                request = yield requests.get
                 if self.is_dead or self._worker.dead:
                     return
                 yield from request
@@ -703,14 +720,14 @@ class SimRank:
         if self.is_dead or self._worker.dead:
             return
         memory.add(slot, self.size, shard)
-        if buddy is not None:
+        if buddy is not None and slot.number not in LOCAL_SLOTS:
             yield from self._reach(buddy)
             buddy.clear(slot)
             yield sleep(self._clock.delay(0.3) + self._world.copy_seconds(memory.node))
             yield from self._reach(buddy)
             memory.shards.admit(slot.generation)
             buddy.add(slot, self.size, shard)
-        self._on_two_nodes.add(shard.step)
+        self._complete.add(shard.step)
 
     def _release(self, snapshot: SnapshotId, older: tuple[int, ...] | None) -> Body:
         self._memory.shards.release(snapshot, older)
@@ -719,7 +736,7 @@ class SimRank:
             self._buddy.shards.release(snapshot, older)
 
     def _keep_slots(self, kept: tuple[int, ...]) -> Body:
-        others = [number for number in range(MAX_SLOTS) if number not in kept]
+        others = [number for number in ALL_SLOTS if number not in kept]
         for memory in filter(None, (self._memory, self._buddy)):
             if memory is self._buddy:
                 yield from self._reach(memory)

@@ -82,6 +82,7 @@ class SimMemory:
     def add(self, slot: SlotId, world_size: int, shard: Shard) -> None:
         """A shard has arrived in a slot. Raises Refused."""
         self.shards.add(slot, shard.step, world_size, shard)
+        self._world.oracle.snapshots.arrives(slot, shard.step)
 
     def read(self, snapshot: SnapshotId, rank: int) -> Shard | None:
         """A shard, unless it is not here or turns out to be damaged."""

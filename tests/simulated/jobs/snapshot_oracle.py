@@ -1,7 +1,7 @@
 """The oracle's checks of the snapshots in the agents' memory.
 
 - A snapshot is committed only when each shard is on its node and on the buddy node.
-- The committed snapshot is never overwritten.
+- The committed snapshot is never overwritten, nor a local copy before all ranks have a newer one.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from sim_store import SimChange
 from everstep.elastic.protocol.messages import AgentRecord, Leave
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ class SnapshotOracle:
         self._world, self._clock, self._plans = world, world.clock, plans
         self._loaded_from: dict[SnapshotId, list[list[SimMemory]]] = {}
         self._given_up: set[str] = set()
+        self._newest_copies: dict[tuple[int, int], int] = {}
+        """The newest step of which an agent has got a shard, by generation and rank."""
 
     def observe(self, change: SimChange, before: Any) -> None:
         """A write to the store."""
@@ -82,6 +85,11 @@ class SnapshotOracle:
                 loaded: [[memories[servers[n]] for n in nodes] for nodes in plan.megatron.holders]
             }
 
+    def arrives(self, slot: SlotId, step: int) -> None:
+        """An agent has got a shard."""
+        writer = slot.generation, slot.rank
+        self._newest_copies[writer] = max(step, self._newest_copies.get(writer, -1))
+
     def overwrites(self, memory: SimMemory, slot: SlotId) -> None:
         """A writer is about to use a slot again."""
         if memory.node not in self._plans[max(self._plans)].megatron.servers:
@@ -90,6 +98,11 @@ class SnapshotOracle:
         held = memory.shards._held.get(slot)
         is_committed = held is not None and held.snapshot == self.committed
         self._clock.check(not is_committed, "the committed snapshot is overwritten in %s", slot)
+        if held is not None and slot.number in LOCAL_SLOTS:
+            ranks = range(held.world_size)
+            newest = min(self._newest_copies.get((slot.generation, it), -1) for it in ranks)
+            says = "the local copy in %s is overwritten before all ranks have a newer one"
+            self._clock.check(newest > held.snapshot.step, says, slot)
 
     def is_lost(self, snapshot: SnapshotId) -> bool:
         """Whether both copies of some shard were lost, and not by the controller's choice."""

@@ -1,10 +1,11 @@
-"""All invariants also hold if only some steps get a snapshot.
+"""All invariants also hold if only some steps get a snapshot, with or without local copies.
 
 CI plays 40 seeds, ``make chaos`` 2,000. EVERSTEP_SIM_SEEDS sets another number,
 EVERSTEP_SIM_SEED plays one alone.
 """
 
 import os
+from dataclasses import replace
 
 import pytest
 from guest_world import GuestWorld
@@ -12,13 +13,15 @@ from in_place_world import InPlaceWorld
 from outage_faults import NOTICE_SECONDS, OutageInjector
 from outage_run import OutageRun
 from outage_world import OutageWorld, PacedRank
+from random_faults import Kind, SimFault
 from scaling_world import ScaledWorld
 from spike_world import SpikeWorld
 from update_world import UpdateWorld
-from world import World
+from world import NO_SAVES, World
 
 from everstep.elastic.controller.snapshots.snapshot_requests import SnapshotRequests
 from everstep.elastic.snapshots.pace import Pace
+from everstep.health.events import DeviceId
 
 CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
 SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "40")))
@@ -27,13 +30,19 @@ RARE_SEEDS = 394, 1850
 WORLDS = World, InPlaceWorld, GuestWorld, SpikeWorld, UpdateWorld, ScaledWorld
 
 
+@pytest.fixture(params=[False, True], ids=["alone", "with local copies"])
+def has_local_copies(request, monkeypatch):
+    monkeypatch.setattr(World, "has_local_copies", request.param)
+    return request.param
+
+
 def seeds_with_intervals(monkeypatch):
     for seed in SEEDS if CHOSEN else sorted({*SEEDS, *RARE_SEEDS}):
         monkeypatch.setattr(World, "snapshot_interval", 2 + seed % 5)
         yield seed
 
 
-def test_all_invariants_hold_for_all_seeds(monkeypatch):
+def test_all_invariants_hold_for_all_seeds(monkeypatch, has_local_copies):
     reasons = []
     for seed in seeds_with_intervals(monkeypatch):
         world = WORLDS[seed % len(WORLDS)](seed)
@@ -42,7 +51,7 @@ def test_all_invariants_hold_for_all_seeds(monkeypatch):
     assert len(SEEDS) < 40 or any("training had got past" in reason for reason in reasons)
 
 
-def test_no_state_is_lost_in_outages_and_terminations_for_all_seeds(monkeypatch):
+def test_no_state_is_lost_in_outages_and_terminations_for_all_seeds(monkeypatch, has_local_copies):
     urgent = []
 
     def ask(requests, reason, *, is_urgent=False, plain=SnapshotRequests._ask):
@@ -53,6 +62,36 @@ def test_no_state_is_lost_in_outages_and_terminations_for_all_seeds(monkeypatch)
     for seed in seeds_with_intervals(monkeypatch):
         OutageRun(seed, "test_spaced_snapshots.py").run()
     assert len(SEEDS) < 40 or any(urgent)
+
+
+class RareBackups(World):
+    """Three nodes without --save, which back up only their first steps."""
+
+    grids = ((1, 1, 3, 1, 1),)
+    snapshot_interval, has_local_copies = 100, True
+
+    def draw_shape(self):
+        return replace(super().draw_shape(), steps=16)
+
+    def draw_devices(self):
+        return tuple(DeviceId(node, 0) for node in range(3))
+
+    def draw_checkpoints(self):
+        return NO_SAVES
+
+
+@pytest.mark.parametrize(
+    ("kind", "resume_steps"),
+    [(Kind.KILL, range(10, 13)), (Kind.AGENT_KILL, range(1, 5))],
+    ids=["a rank", "a node"],
+)
+def test_a_dead_rank_repeats_two_steps_at_most_and_a_lost_node_finds_the_backup(kind, resume_steps):
+    for seed in range(10):
+        world = RareBackups(seed)
+        world.injector._faults = [SimFault("computing", 12, kind, 1, 0.0, 5.0)]
+        world.run()
+        _, recovery, *_ = world.oracle.plans.values()
+        assert recovery.megatron.holders and recovery.resume_step in resume_steps, seed
 
 
 @pytest.mark.parametrize("has_store", [True, False], ids=["with a leader", "without etcd"])

@@ -84,6 +84,8 @@ class World:
     limits, agent_health, watch_settings = LIMITS, AGENT_LIMITS, WATCH_LIMITS
     snapshot_interval = 1
     """The steps between two snapshots, once a plan has committed one."""
+    has_local_copies = False
+    """Whether a copy is so cheap that the steps between two snapshots get a local one."""
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self._rng = rng = Random(f"{seed} megatron")

@@ -6,12 +6,14 @@ from collections.abc import Collection
 
 import pytest
 from random_faults import Kind, SimFault
+from sim_ranks import SimRank
 from violations import assert_found, first_violation, first_violation_with
 from world import World
 
 from everstep.elastic.controller.snapshots import states as megatron_states
 from everstep.elastic.controller.snapshots.states import States
-from everstep.elastic.snapshots.commits import Commits
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS, Commits
 
 
 def test_a_commit_that_does_not_wait_for_the_buddy_is_found(monkeypatch) -> None:
@@ -45,6 +47,35 @@ def test_a_rank_that_frees_the_committed_snapshot_as_its_third_is_found(monkeypa
     monkeypatch.setattr(World, "snapshot_interval", 4)
     monkeypatch.setattr(Commits, "give_up_third", without_the_committed)
     assert "the committed snapshot is overwritten" in first_violation()[0]
+
+
+class WithLocalCopies(World):
+    snapshot_interval, has_local_copies = 6, True
+
+
+def test_a_local_copy_that_frees_the_backed_up_snapshot_is_found(monkeypatch) -> None:
+    count_vote = SimRank._count_vote
+
+    def and_release(rank: SimRank):
+        words = yield from count_vote(rank)
+        if (step := rank._local.committed) is not None:
+            rank._requests.put(rank._release(SnapshotId(rank.plan.generation, step), None))
+        return words
+
+    monkeypatch.setattr(SimRank, "_count_vote", and_release)
+    node_lost = SimFault("computing", 7, Kind.AGENT_KILL, 1, 0.0, 5.0)
+    found = first_violation_with(monkeypatch, node_lost, kind=WithLocalCopies)
+    assert "was committed, and is lost" in found
+
+
+def test_local_copies_that_take_turns_in_two_buffers_are_found(monkeypatch) -> None:
+    take = SimRank._take
+
+    def in_turn(rank: SimRank, number: int | None) -> None:
+        take(rank, LOCAL_SLOTS[rank.state.step % 2] if number in LOCAL_SLOTS else number)
+
+    monkeypatch.setattr(SimRank, "_take", in_turn)
+    assert "before all ranks have a newer one" in first_violation(world=WithLocalCopies)[0]
 
 
 def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) -> None:

@@ -453,7 +453,7 @@ class StepCoordinator:
         """Check the optimizer's state, and with it the newest snapshot, before the next vote."""
         if self._snapshots is not None:
             self._snapshots.before_update()
-            self._flips.check(self.done, self._schedule.newest)
+            self._flips.check(self.done, self._schedule.newest_copied)
 
     def step_logged(self, step: int, logged: Logged) -> None:
         """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
@@ -551,6 +551,7 @@ class StepCoordinator:
             has_vote_to_obey = self._vote_and_take_snapshot(step)
         if self._check.awaits_second_step:
             self.commit_pending()
+        self._schedule.take_local_copy()
         self._is_between_steps = True
         return False
 

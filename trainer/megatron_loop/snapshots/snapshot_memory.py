@@ -10,7 +10,7 @@ from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots import host_memory
 from everstep.elastic.snapshots.allocated import allocated
 from everstep.elastic.snapshots.client import drop_older
-from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS, MAX_SLOTS, SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
 from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.megatron_loop.base.assignment import RankContext
@@ -128,24 +128,39 @@ class SnapshotMemory:
             self._explain(slots, in_buffers)
         return slots
 
-    def why_needed_back(self) -> str:
-        """Return a clause if the node has begun to use up its reserve while it holds snapshots."""
+    def agree_on_local_copies(self) -> bool:
+        """Return whether they fit on every node, beside all buffers that snapshots may yet take."""
+        needed = (MAX_SLOTS if self.older_every else SLOTS) * self._slot_bytes
+        needed += len(LOCAL_SLOTS) * self._own_bytes
+        fits = not self._checks or (room := self._room()) >= needed
+        if not fits:
+            fits = room + sum(allocated(self._assignment.megatron.servers[self._node])) >= needed
+        return bool(self._fewest([int(fits)])[0])
+
+    def is_needed_back(self) -> bool:
+        """Return whether the node has begun to use up its reserve while it holds snapshots."""
         if not self._checks or (now := time.monotonic()) < self._next_look:
-            return ""
+            return False
         self._next_look = now + LOOK_SECONDS
         if host_memory.room() >= 0:
-            return ""
+            return False
         if not sum(allocated(self._assignment.megatron.servers[self._node])):
             self._next_look = now + FREEING_SECONDS
-            return ""
-        return (
+            return False
+        return True
+
+    def why_still_needed(self) -> str:
+        """Return a clause if some node's reserve is still in use. All ranks must call this."""
+        is_short = self._checks and host_memory.room() < 0
+        why = (
             f"node {self._node} has under {host_memory.RESERVE_BYTES >> 20} MiB of host memory "
             "left, and needs theirs; look for a leak, as in a data loader, or give it more memory"
         )
+        return min(self._votes.cast("memory needed", [why] * is_short).result().flags, default="")
 
-    def fits_older(self) -> bool:
+    def fits_older(self, local_copies: int) -> bool:
         """Return whether older snapshots fit too, and print a warning the first time they don't."""
-        missing = MAX_SLOTS - pinned_buffers.OF_PROCESS.count
+        missing = MAX_SLOTS + local_copies - pinned_buffers.OF_PROCESS.count
         needed = missing * self._slot_bytes + self._save_bytes
         fits = not self._checks or host_memory.shortage(needed) is None
         if not (fits or self._has_warned):

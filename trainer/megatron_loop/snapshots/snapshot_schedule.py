@@ -17,7 +17,7 @@ from everstep.elastic.protocol.messages import SnapshotInterval, SnapshotRequest
 from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.client import SnapshotWriter
-from everstep.elastic.snapshots.commits import MIN_SLOTS, SLOTS, Commits
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS, MIN_SLOTS, SLOTS, Commits
 from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
@@ -78,14 +78,18 @@ class SnapshotSchedule:
         self._proof = proof
         self._memory = SnapshotMemory(assignment, votes, watch.interruption)
         self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
+        self._local = Commits(numbers=LOCAL_SLOTS)
         self._snapshots: Snapshots | None = None
         self.newest = assignment.plan.resume_step - 1
         """The newest step that was loaded, or of which a snapshot was taken."""
+        self.newest_copied = self.newest
+        """The same, but with the local copies."""
         trial_steps = TRIAL_STEPS if assignment.megatron.trial else 0
         self._first_to_commit = self.newest + trial_steps
         """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
         limit = assignment.config.megatron.max_snapshot_overhead
-        self._pace = Pace(limit, between_failures=assignment.megatron.between_failures)
+        plan = assignment.megatron
+        self._pace = Pace(limit, SLOTS, plan.between_failures, has_backups=bool(plan.buddies))
         self._requests: deque[SnapshotRequested] = deque()
         self.cost = SnapshotCost()
         self._note = NetworkNote(assignment)
@@ -145,6 +149,7 @@ class SnapshotSchedule:
         assert self._snapshots is not None
         self.is_suspended = False
         self._snapshots.start_anew(self._done())
+        self._local.abandon_under_way()
         before = self._commits
         self._commits = Commits(self._memory.older_every, self._done())
         self._commits.most_slots = before.most_slots
@@ -200,7 +205,7 @@ class SnapshotSchedule:
         return []
 
     def _do_without_third(self, snapshots: Snapshots) -> None:
-        """Drop the pending snapshots, of which some rank lacks one, and go on with two buffers."""
+        """Drop the pending snapshots, which a rank may lack, and go on with only two buffers."""
         commits = self._commits
         # A copy may take longer than a step may last.
         with self._watch.during(Activity.SAVING):
@@ -208,6 +213,8 @@ class SnapshotSchedule:
         commits.abandon_under_way()
         loaded = self._assignment.plan.resume_step - 1
         self.newest = loaded if commits.committed is None else commits.committed
+        self.newest_copied = self.newest
+        self._local = Commits(numbers=LOCAL_SLOTS)
         self._pace.slots = MIN_SLOTS
         self._pace.ask()
         commits.most_slots = min(commits.most_slots, MIN_SLOTS)
@@ -215,23 +222,45 @@ class SnapshotSchedule:
             self._begin_with_one_slot()
         snapshots.keep_slots(commits.give_up_third())
 
+    def _do_without_local_copies(self, snapshots: Snapshots) -> None:
+        """Go on with only two buffers, and wait until all ranks have freed the others."""
+        self._do_without_third(snapshots)
+        # The kernel may take longer to free them than a step may last.
+        with self._watch.during(Activity.SAVING):
+            snapshots.wait_for_gpu()
+            self._votes.cast("local copies freed").result()
+
     def _vote_to_give_back(self) -> list[str]:
-        """Return this node's vote to free all snapshots, before Linux ends the job for them."""
+        """Return this node's vote to free snapshots, before Linux ends the job for them."""
         # Until the first commit, the plan's memory has only just been measured.
         if self._has_given_back or self._commits.committed is None:
             return []
-        if not (why := self._memory.why_needed_back()):
-            return []
-        self._report_none(why)
-        return [NO_SNAPSHOTS, GIVE_BACK]
+        return [GIVE_BACK] if self._memory.is_needed_back() else []
 
     def _give_back(self, snapshots: Snapshots) -> None:
-        """Free all snapshots. The save that takes their place needs memory, so it comes second."""
+        """Free the local copies, and all snapshots if need be, unless the peak of memory is over.
+
+        The save that takes their place needs memory, so it comes second.
+        """
+        why = self._memory.why_still_needed()
+        if why and self._local.buffers and snapshots.are_on:
+            self._do_without_local_copies(snapshots)
+            why = self._memory.why_still_needed()
+        if not why:
+            return
+        if self._assignment.rank == 0:
+            self._report_none(why)
+        self._turn_off(snapshots)
         self._has_given_back = True
         self._lacks_memory_since = self._done()
         # The kernel may take longer to free them than a step may last.
         with self._watch.during(Activity.SAVING):
             snapshots.give_back(self._done())
+
+    def _turn_off(self, snapshots: Snapshots) -> None:
+        snapshots.are_on = False
+        self.is_suspended = False
+        self._use_slots(SLOTS)
 
     def use_freed_memory(self) -> None:
         """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.
@@ -348,18 +377,34 @@ class SnapshotSchedule:
         """Start a snapshot of the newest step, and return False if no buffer is free for it."""
         assert self._snapshots is not None
         step = self._done()
+        if self._snapshots.are_on and self.newest < self.newest_copied == step:
+            # Only an exit between two steps gets here. No recovery may mix the step's two copies.
+            self._do_without_local_copies(self._snapshots)
         self.use_freed_memory()
-        # This cannot wait for the next ballot, since a recovery also loads uncommitted snapshots.
-        if self._snapshots.are_on and (why := self._replicas.why_unlike()):
-            self.give_up(why)
         most = self._pace.needed_slots if self._snapshots.are_on else SLOTS
-        slot = self._commits.take_slot(step, most)
-        if slot is not None and self._snapshots.are_on:
-            # Allocating or freeing a buffer takes time that later snapshots will not.
-            with self.cost.starting(is_typical=self._commits.buffers == self._last_buffers):
-                self._snapshots.take(step, slot, self._small_state(), self._proof())
-            self._last_buffers = self._commits.buffers
+        has_slot = self._copy(self._snapshots, self._commits, most)
+        if has_slot and self._snapshots.are_on:
             self.newest = step
+        return has_slot
+
+    def take_local_copy(self) -> None:
+        """Start a local copy of the newest step if it gets one, once it will get no snapshot."""
+        assert self._snapshots is not None
+        if self._snapshots.are_on and self._pace.takes_local_copies and self.newest < self._done():
+            self._copy(self._snapshots, self._local, SLOTS)
+
+    def _copy(self, snapshots: Snapshots, commits: Commits, most: int) -> bool:
+        # This cannot wait for the next ballot, since a recovery also loads uncommitted snapshots.
+        if snapshots.are_on and (why := self._replicas.why_unlike()):
+            self.give_up(why)
+        slot = commits.take_slot(step := self._done(), most)
+        if slot is not None and snapshots.are_on:
+            buffers = self._commits.buffers + self._local.buffers
+            # Allocating or freeing a buffer takes time that later snapshots will not.
+            with self.cost.starting(is_typical=buffers == self._last_buffers):
+                snapshots.take(step, slot, self._small_state(), self._proof())
+            self._last_buffers = buffers
+            self.newest_copied = step
         return slot is not None
 
     def ballot(self, *, ends_step: bool) -> list[str]:
@@ -368,7 +413,7 @@ class SnapshotSchedule:
         Any vote commits the newest complete snapshot. One that `ends_step` may also ask for one.
         """
         assert self._snapshots is not None
-        under_way = self._commits.begin_vote()
+        under_way = self._commits.begin_vote() + self._local.begin_vote()
         flags = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
         if ends_step:
             while self._requests:
@@ -392,8 +437,8 @@ class SnapshotSchedule:
             self._report_none(self._snapshots.problem)
             flags.append(NO_SNAPSHOTS)
         if self._snapshots.are_on and self._commits.needs_memory:
-            fits = self._memory.fits_older() and self._commits.most_slots == SLOTS
-            if not fits:
+            fits = self._memory.fits_older(len(self._local.buffers))
+            if not (fits and self._commits.most_slots == SLOTS):
                 flags.append(NO_OLDER)
         return flags
 
@@ -401,9 +446,7 @@ class SnapshotSchedule:
         """Act on the result of a vote, and return the step that it commits, if any."""
         assert self._snapshots is not None
         if NO_SNAPSHOTS in flags:
-            self._snapshots.are_on = False
-            self.is_suspended = False
-            self._use_slots(SLOTS)
+            self._turn_off(self._snapshots)
         elif fitting := _numbers_after(BUFFERS, flags):
             self._use_slots(int(min(fitting)))
             if self._assignment.megatron.restore is not None:
@@ -412,16 +455,21 @@ class SnapshotSchedule:
             self._pace.adopt(max(costs), max(_numbers_after(STEP_SECONDS, flags)))
         incomplete = [int(flag) for flag in flags if flag.isdigit()]
         committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in flags)
+        self._local.count(incomplete)
         self._pace.count(flags, self._done(), committed)
+        self._snapshots.follow_only(self._commits.under_way + self._local.under_way)
         if committed is not None:
             self._snapshots.release(committed, self._commits.older)
         if GIVE_BACK in flags:
             self._give_back(self._snapshots)
         if self._snapshots.are_on:
+            if self._pace.wants_local_copies and self._pace.local_copies_fit is None:
+                self._pace.local_copies_fit = self._memory.agree_on_local_copies()
             if NO_THIRD in flags:
                 self._do_without_third(self._snapshots)
             elif self._commits.has_idle_third(self._pace.needed_slots):
-                self._snapshots.keep_slots(self._commits.give_up_third())
+                local = LOCAL_SLOTS if self._pace.takes_local_copies else self._local.buffers
+                self._snapshots.keep_slots((*self._commits.give_up_third(), *local))
             if self._assignment.rank == 0:
                 self._report_pace()
         return committed
@@ -442,6 +490,7 @@ class SnapshotSchedule:
             overhead=pace.overhead,
             avoided_overhead=pace.avoided_overhead,
             held=pace.slots if self._commits.may_have_third else MIN_SLOTS,
+            has_local_copies=pace.takes_local_copies,
         )
         if self._reported is None or _differ(self._reported, report):
             self._reported = report

@@ -4,7 +4,7 @@ The training thread only launches the copies of the few tensors that the next fo
 One background thread copies the optimizer state into the agent's shared memory, on its own CUDA
 stream. The next optimizer step waits for that copy on the GPU, but the copy has normally finished
 long before. Another thread checks the weights and passes the snapshot shard to the agent, which
-copies it to the buddy node.
+copies it to the buddy node. Local copies have such a thread of their own.
 
 If the state contains something that a snapshot cannot hold, or if two buffers do not fit, the ranks
 agree to turn snapshots off. A step is then committed once all ranks have finished it, and a
@@ -18,7 +18,7 @@ import io
 import math
 import mmap
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -31,6 +31,7 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.snapshots.checksums import MAX_INDEX_BYTES
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS
 from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.host_copies import (
     HostCopies,
@@ -180,6 +181,7 @@ class Snapshots:
         on_this_gpu = (use_gpu, (torch.cuda.current_device(),))
         self._copier = ThreadPoolExecutor(1, "snapshot-copy", *on_this_gpu)
         self._sender = ThreadPoolExecutor(1, "snapshot-send", *on_this_gpu)
+        self._keeper = ThreadPoolExecutor(1, "snapshot-keep", *on_this_gpu)
         self._allocator = ThreadPoolExecutor(1, "snapshot-allocate", *on_this_gpu)
         self._allocated: dict[int, tuple[int, Future[mmap.mmap]]] = {}
         """The size and the memory of each buffer that was requested before its first use."""
@@ -230,7 +232,8 @@ class Snapshots:
         bulky = {name: it.detach() for name, it in small.tensors.items() if is_bulky(it)}
         launched = self._launched = self._copier.submit(self._launch, slot, updated, bulky)
         self._arrived = self._copier.submit(self._await_copies, slot, launched, copies)
-        self._sent[step] = self._sender.submit(self._send, step, slot, small, self._arrived, proof)
+        sender = self._keeper if slot in LOCAL_SLOTS else self._sender
+        self._sent[step] = sender.submit(self._send, step, slot, small, self._arrived, proof)
 
     def check_weights(self, step: int) -> None:
         """Raise WeightsNotFinite immediately if a weight is not finite. This waits for the GPU."""
@@ -263,7 +266,7 @@ class Snapshots:
         pinned_buffers.OF_PROCESS.pause_pinning()
 
     def is_complete(self, step: int) -> bool:
-        """Return whether this rank's snapshot of `step` is stored on two nodes.
+        """Return whether this rank's snapshot of `step` is on two nodes, or a local copy on one.
 
         Returns True if snapshots are off. Raises the error of a background thread that has failed.
         """
@@ -286,9 +289,12 @@ class Snapshots:
             with suppress(StateUnsupported):
                 self._interruption.result(sent)
 
+    def follow_only(self, under_way: Collection[int]) -> None:
+        """Forget the snapshots of all other steps, which are complete."""
+        self._sent = {step: sent for step, sent in self._sent.items() if step in under_way}
+
     def release(self, committed: int, older: tuple[int, ...] | None) -> None:
         """Free the snapshots before `committed` except `older`, once all ranks have that one."""
-        self._sent = {step: sent for step, sent in self._sent.items() if step > committed}
         if self.are_on:
             debug_log.debug("snapshot of step %d: committed", committed)
             # If the agent or its buddy node is gone, the next snapshot detects that.
@@ -296,7 +302,7 @@ class Snapshots:
             self._releaser = self._sender
 
     def keep_slots(self, kept: tuple[int, ...]) -> None:
-        """Free all other buffers in the background. No snapshot may be in progress."""
+        """Free all other buffers in the background. None of them may be in use."""
         debug_log.debug("snapshots keep only the buffers %s", kept)
         # The copier opens the next snapshot's buffer, which must not overtake this.
         self._freed = self._copier.submit(self._keep_slots, kept)
@@ -328,6 +334,7 @@ class Snapshots:
         self._allocator.shutdown()
         self._copier.shutdown()
         self._sender.shutdown()
+        self._keeper.shutdown()
         pinned_buffers.OF_PROCESS.pause_pinning()
         self._stream.synchronize()
         self._allocated.clear()

@@ -150,6 +150,36 @@ def test_auto_is_youngs_interval_within_bounds(cost, step_seconds, between_failu
     assert snapshot_interval("auto", cost, step_seconds, between_failures) == interval
 
 
+@pytest.mark.parametrize(
+    ("limit", "slots", "cost", "is_wanted"),
+    [
+        ("auto", 3, 0.0009, True),
+        ("auto", 3, 0.0011, False),
+        ("auto", 2, 0.0009, False),
+        (0.0001, 3, 0.0009, False),
+        (None, 3, 0.0009, False),
+    ],
+)
+def test_only_cheap_steps_between_snapshots_get_local_copies(limit, slots, cost, is_wanted):
+    train(pace := Pace(limit, slots), cost=cost)
+    assert pace.wants_local_copies == is_wanted
+
+
+def test_local_copies_fill_the_gaps_that_a_slow_network_leaves():
+    train(pace := Pace(None), cost=0.0009, copy_steps=9)
+    assert pace.wants_local_copies and pace.cause == "copying"
+
+
+@pytest.mark.parametrize(("slots", "intervals"), [(3, [58, 1, 1, 58]), (2, [58] * 4)])
+def test_a_single_node_takes_every_cheap_snapshot_despite_noise(slots, intervals):
+    pace, planned = Pace("auto", slots, has_backups=False), []
+    for cost in 0.0011, 0.0009, 0.0011, 0.002:
+        pace.adopt(cost, 2.0)
+        planned.append(pace.planned)
+        assert not pace.wants_local_copies
+    assert planned == intervals
+
+
 def test_auto_ignores_noise_but_not_longer_steps():
     pace, planned = Pace("auto"), []
     for step_seconds in 2.0, 2.05, 2.0, 1.0:

@@ -9,6 +9,7 @@ import pytest
 
 from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots import server
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers, snapshot_schedule, snapshots
@@ -59,11 +60,17 @@ class Rank:
             flags = self.schedule.ballot(ends_step=True)
             (vote := Future()).set_result(SimpleNamespace(flags=flags))
             self.schedule.take_if_due(vote)
+            self.schedule.take_local_copy()
         self.snapshots._copier.submit(int).result()
 
     @property
     def buffers(self):
         return [pinned_buffers.OF_PROCESS.count, *(len(agent._memory) for agent in self.agents)]
+
+    @property
+    def held(self):
+        """The steps that the two agents have."""
+        return [[it.snapshot.step for it in agent.fence(2)] for agent in self.agents]
 
     @property
     def report(self):
@@ -73,7 +80,7 @@ class Rank:
 @pytest.fixture
 def start(monkeypatch):
     memory = Mock(older_every=0, problem="", agree=lambda _: Slots(3, 3), still_fitting=int)
-    memory.why_needed_back = str
+    memory.is_needed_back = bool
     monkeypatch.setattr(snapshot_schedule, "SnapshotMemory", lambda *_: memory)
     monkeypatch.setattr(snapshot_schedule, "ReplicaCheck", lambda *_: Mock(why_unlike=str))
     monkeypatch.setattr(snapshot_schedule, "Snapshots", WithoutGpu)
@@ -125,17 +132,75 @@ def test_snapshots_continue_with_two_buffers_if_the_third_is_refused(start, monk
 def test_a_node_that_runs_short_gets_all_buffers_back_and_asks_for_a_save(start, are_on):
     rank = start()
 
-    def why_needed_back():
+    def is_needed_back():
         if rank.step == 4 and not are_on:
             rank.schedule.suspend()
-        return "it is full" if rank.step >= 6 else ""
+        return rank.step >= 6
 
-    rank.schedule._memory.why_needed_back = why_needed_back
+    rank.schedule._memory.is_needed_back = is_needed_back
+    rank.schedule._memory.why_still_needed = lambda: "it is full"
     rank.train(12)
     assert rank.buffers == [0, 0, 0] and not any(agent.fence(2) for agent in rank.agents)
     assert rank.report.why_none == "it is full" and rank.committed[-1] == 9
     assert rank.schedule.wants_checkpoint(7) and not rank.schedule.wants_checkpoint(8)
     assert not rank.schedule.is_suspended
+
+
+def test_a_peak_of_memory_that_is_over_after_a_step_costs_no_snapshot(start):
+    rank = start()
+    rank.schedule._memory.is_needed_back = lambda: rank.step == 6
+    rank.schedule._memory.why_still_needed = str
+    rank.train(12)
+    assert (rank.committed, rank.buffers) == ([*range(10)], [3, 3, 3])
+    assert rank.snapshots.are_on and not rank.report.why_none
+
+
+def with_cost(rank, cost=0.0009, *, fit=True):
+    rank.schedule.cost.collect = lambda: cost
+    rank.schedule._memory.agree_on_local_copies = lambda: fit
+    return rank
+
+
+def test_cheap_local_copies_keep_the_latest_steps_and_commit_nothing(start):
+    (rank := with_cost(start("auto"))).train(30)
+    assert (rank.committed[-1], rank.buffers) == (20, [5, 5, 2])
+    assert rank.held == [[20, 27, 28, 29], [20]]
+    assert rank.report.has_local_copies and rank.report.overhead == 0.0009
+
+
+def test_backups_keep_their_interval_among_local_copies(start):
+    (rank := with_cost(start("auto"))).train(123)
+    assert (rank.committed[-2:], rank.buffers) == ([20, 120], [5, 5, 2])
+    assert rank.held == [[120, 121, 122], [120]]
+
+
+@pytest.mark.parametrize(("cost", "fit"), [(0.0011, True), (0.0009, False)])
+def test_local_copies_that_are_costly_or_do_not_fit_are_not_taken(start, cost, fit):
+    (rank := with_cost(start("auto"), cost, fit=fit)).train(30)
+    assert (rank.buffers, rank.held) == ([2, 2, 2], [[20], [20]])
+    assert not rank.report.has_local_copies
+
+
+def test_a_refused_local_copy_costs_no_snapshot(start, monkeypatch):
+    refuse(monkeypatch, 0, LOCAL_SLOTS[-1])
+    (rank := with_cost(start("auto"))).train(30)
+    assert (rank.buffers, rank.held) == ([2, 2, 2], [[25], [25]])
+    assert not (rank.report.has_local_copies or rank.report.why_none)
+
+
+def test_a_node_that_runs_short_gets_the_local_copies_back_first(start):
+    rank = with_cost(start("auto"))
+    rank.schedule._memory.is_needed_back = lambda: rank.step == 26
+    rank.schedule._memory.why_still_needed = lambda: "it is full" * (rank.buffers[1] > 2)
+    rank.train(32)
+    assert (rank.buffers, rank.held) == ([2, 2, 2], [[27], [27]])
+    assert rank.snapshots.are_on and not rank.schedule.wants_checkpoint(0)
+
+
+def test_a_late_snapshot_replaces_the_local_copy_of_its_step(start):
+    (rank := with_cost(start("auto"))).train(30)
+    assert rank.schedule.take()
+    assert (rank.buffers, rank.held) == ([2, 2, 2], [[20, 29], [20, 29]])
 
 
 def test_a_second_buffer_that_is_refused_gets_another_try(start, monkeypatch):
