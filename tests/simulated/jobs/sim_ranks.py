@@ -279,7 +279,7 @@ class SimRank:
         self.task = Task(worker.process, self._life())
         self._worker, self._world, self._clock = worker, worker.world, worker.world.clock
         self._group = self._world.collectives(plan)
-        self._commits, self._pace = Commits(), Pace(limit=1.0)
+        self._commits, self._pace = Commits(), Pace(1.0, has_backups=bool(plan.megatron.buddies))
         self._local, self._pace.local_copies_fit = Commits(numbers=LOCAL_SLOTS), True
         self.requests: list[SnapshotRequested] = []
         self._votes, self._is_voting = 0, False

@@ -88,6 +88,7 @@ class RareBackups(World):
 def test_a_dead_rank_repeats_two_steps_at_most_and_a_lost_node_finds_the_backup(kind, resume_steps):
     for seed in range(10):
         world = RareBackups(seed)
+        world.script.trouble = ""
         world.injector._faults = [SimFault("computing", 12, kind, 1, 0.0, 5.0)]
         world.run()
         _, recovery, *_ = world.oracle.plans.values()

@@ -2,14 +2,18 @@
 
 They delay it twice: the training thread starts a snapshot, and the next optimizer update waits for
 its copy. CUDA events time the second delay, since a host that is ahead of its GPU waits for free.
+
+The time in which the training thread queues for a CPU is left out. A busy host makes it queue
+whether or not there is a snapshot, often for ten times as long as it takes to start one.
 """
 
 from __future__ import annotations
 
+import io
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from statistics import fmean
 
 import torch
@@ -19,6 +23,13 @@ from everstep.trainer.megatron_loop.base.host_copies import current_stream
 
 RECENT_SNAPSHOTS = 16
 """The number of snapshots whose delays are averaged. A long interval adds only one to them."""
+
+
+def _seconds_queued() -> float:
+    """Return for how long this thread has waited for a CPU so far, or 0 if Linux does not say."""
+    with suppress(OSError), io.FileIO("/proc/thread-self/schedstat") as file:
+        return int(file.readall().split()[1]) / 1e9
+    return 0.0
 
 
 class SnapshotCost:
@@ -39,11 +50,15 @@ class SnapshotCost:
     @contextmanager
     def starting(self, *, is_typical: bool = True) -> Iterator[None]:
         """Time the block in which the training thread starts a snapshot, if that `is_typical`."""
+        queued = _seconds_queued()
         began = time.perf_counter()
+        computed = time.thread_time()
         yield
+        computed = time.thread_time() - computed
+        elapsed = time.perf_counter() - began
         self._snapshots += 1
         if self._is_warm and is_typical:
-            self._start_seconds = time.perf_counter() - began
+            self._start_seconds = max(computed, elapsed - (_seconds_queued() - queued))
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
