@@ -110,6 +110,33 @@ def test_progress_is_shown_and_a_kill_ends_on_stocks_bits(stock, tmp_path, monke
     assert status["snapshot_buffers"] == job.entries("snapshot_cost")[-1]["buffers"] == 2
 
 
+def make_copies_count_as_cheap():
+    """A patch: the steps of a tiny model are too short for any copy to cost under 0.1%."""
+    from everstep.elastic.snapshots import pace
+
+    pace.CHEAP = 100.0
+
+
+@pytest.mark.chaos
+def test_a_kill_on_two_nodes_is_recovered_and_checked_from_a_local_copy(stock, tmp_path):
+    job = run_job(
+        tmp_path,
+        *FLAGS,
+        gpus=1,
+        nodes=2,
+        faults=[kill(32, "backward", 1, heal_at_step=0)],
+        settings=BOTH_REPLICAS,
+        patches=[make_copies_count_as_cheap],
+    )
+
+    check_same_bits(job, stock(*FLAGS, ranks=2))
+    spaced = job.entries("snapshot_interval")[0]
+    assert spaced["steps"] > 12 and spaced["local_copies"] == 3
+    assert job.entries("plan")[-1]["resume_step"] >= 30
+    assert job.entries("recovery_checked")[0]["outcome"] == "verified"
+    assert [line["step"] for line in job.run.steps] == [*range(STEPS)]
+
+
 def end_only_on_request(*numbers):
     """A patch: these steps last until a snapshot is requested. Rank 0 lists those that it takes."""
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator

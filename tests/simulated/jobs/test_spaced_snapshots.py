@@ -71,7 +71,7 @@ class RareBackups(World):
     snapshot_interval, has_local_copies = 100, True
 
     def draw_shape(self):
-        return replace(super().draw_shape(), steps=16)
+        return replace(super().draw_shape(), steps=16).with_megatron(fewest_replicas=1)
 
     def draw_devices(self):
         return tuple(DeviceId(node, 0) for node in range(3))

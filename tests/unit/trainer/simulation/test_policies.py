@@ -8,7 +8,15 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.trainer.emulator import start_costs
-from everstep.trainer.simulation.costs import COMPILING, CONTEXT, DATA_LOADER, FREE, HOST_SECONDS
+from everstep.trainer.simulation.costs import (
+    COMPILING,
+    CONTEXT,
+    COPY_SECONDS,
+    DATA_LOADER,
+    FREE,
+    HANDOVER_SECONDS,
+    HOST_SECONDS,
+)
 from everstep.trainer.simulation.engine import simulate
 from everstep.trainer.simulation.failures import DAY, Failure
 from everstep.trainer.simulation.policies import layout_after
@@ -296,6 +304,30 @@ def test_rarer_snapshots_slow_steps_less_but_a_failure_repeats_more(limit, every
     added = 10 * seconds["overhead"] / seconds["training"]
     assert added == pytest.approx(HOST_SECONDS + snapshot / every)
     assert seconds["recovery"] == pytest.approx(5 * (every + 1) + snapshot * (20 - 20 / every))
+
+
+@pytest.mark.parametrize(
+    ("failure", "shard_bytes", "repeated"),
+    [
+        (ONE_KILLED, 50e6, HANDOVER_SECONDS),
+        (NODE_OUT._replace(drains=True), 50e6, HANDOVER_SECONDS),
+        (NODE_OUT, 50e6, 55),
+        (ONE_KILLED, 100e6, 55),
+    ],
+    ids=["a rank", "a GPU", "a node", "too large to be cheap"],
+)
+def test_local_copies_cost_every_step_and_help_unless_a_host_is_lost(
+    monkeypatch, failure, shard_bytes, repeated
+):
+    monkeypatch.setattr(
+        "everstep.trainer.simulation.scenario.snapshot_bytes", lambda _: shard_bytes
+    )
+    seconds = pauses(failure, costs=FREE | {"step": 10, "megatron_ratio": 1.02}, spares=8)
+    local = COPY_SECONDS + 0.002 if shard_bytes == 50e6 else 0.0
+    backup = 0.2 - HOST_SECONDS - local
+    added = 10 * seconds["overhead"] / seconds["training"]
+    assert added == pytest.approx(HOST_SECONDS + local + backup / 10)
+    assert seconds["recovery"] == pytest.approx(repeated + 18 * backup)
 
 
 @pytest.mark.parametrize(("spares", "speed"), [(8, 1), (0, 16 / 17 / 1.25)])
