@@ -602,7 +602,10 @@ class Job(ABC):
         plan = self.plan
         # A guest may be ready before the full replicas have committed the state that they loaded.
         if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
-            self.commits.record_commit(done.member, plan.resume_step - 1)
+            # While the job depends on a fallback, the next plan must keep that too.
+            setup = plan.megatron
+            if setup.commits_on_load or setup.fallback is None:
+                self.commits.record_commit(done.member, plan.resume_step - 1)
         result: list[Effect] = []
         for phase, done_at in self.adoption.record_phase(done):
             self.phases.move(Transition(phase))

@@ -19,6 +19,7 @@ from spike_world import SpikeWorld
 from update_world import UpdateWorld
 from world import NO_SAVES, World
 
+from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.controller.snapshots.snapshot_requests import SnapshotRequests
 from everstep.elastic.snapshots.pace import Pace
 from everstep.health.events import DeviceId
@@ -93,6 +94,21 @@ def test_a_dead_rank_repeats_two_steps_at_most_and_a_lost_node_finds_the_backup(
         world.run()
         _, recovery, *_ = world.oracle.plans.values()
         assert recovery.megatron.holders and recovery.resume_step in resume_steps, seed
+
+
+def test_the_backup_outlasts_a_second_failure_just_after_a_local_copy_was_loaded():
+    loaded_twice = 0
+    for seed in range(6):
+        world = RareBackups(seed)
+        world.script.trouble = ""
+        triggers = ("computing", 12), (Phase.RUNNING, 2)
+        world.injector._faults = [SimFault(*it, Kind.KILL, 1, 0.0, 5.0) for it in triggers]
+        world.run()
+        _, first, second, *_ = (plan.megatron for plan in world.oracle.plans.values())
+        if second.restore == first.restore:
+            loaded_twice += 1
+            assert first.fallback is not None and second.fallback == first.fallback, seed
+    assert loaded_twice
 
 
 @pytest.mark.parametrize("has_store", [True, False], ids=["with a leader", "without etcd"])

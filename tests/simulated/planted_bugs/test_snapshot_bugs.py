@@ -75,7 +75,9 @@ def test_local_copies_that_take_turns_in_two_buffers_are_found(monkeypatch) -> N
         take(rank, LOCAL_SLOTS[rank.state.step % 2] if number in LOCAL_SLOTS else number)
 
     monkeypatch.setattr(SimRank, "_take", in_turn)
-    assert "before all ranks have a newer one" in first_violation(world=WithLocalCopies)[0]
+    slow_agent = SimFault("voted", 4, Kind.AGENT_STOP, 1, 0.0, 2.0)
+    found = first_violation_with(monkeypatch, slow_agent, kind=WithLocalCopies)
+    assert "before all ranks have a newer one" in found
 
 
 def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) -> None:
