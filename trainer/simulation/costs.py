@@ -1,9 +1,9 @@
 """The published costs of recoveries and checkpoints on real clusters, by job size. Pure.
 
 `launch` applies the ratio of a tiny job, whose start is mostly imports, to the imports on a
-cluster. If they are only three quarters of that start, the cost is a third higher. Nothing overlaps
-with `burn_in`, since a resume has done its imports by then. `requeue` is from a small Slurm,
-whereas TrainMover reports 121 s on 8,192 GPUs.
+cluster. If they are only three quarters of that start, the cost is a third higher. In a start,
+`burn_in` runs beside the imports that follow torch's. `requeue` is from a small Slurm, whereas
+TrainMover reports 121 s on 8,192 GPUs.
 
 `later_stages` is from the first iterations in Megatron-LM's golden values. Its dense models are
 small, so a large one may take longer, and its large mixtures of experts are Mixtral's.
@@ -67,6 +67,8 @@ RESTART_GROUPS = 7
 # The measured inputs, from which everstep's costs of a start are derived.
 RESUME_RATIO = 1.22
 """everstep's time to resume a tiny job, divided by torchrun's (`benchmarks.launch`)."""
+_AFTER_TORCH = 0.4
+"""The share of that job's imports that is left when the tests of the GPUs begin."""
 CONTEXT_SECONDS = 1.4
 """The time for a bare CUDA context, of which a node creates one at a time."""
 _GPUS_PER_NODE = 8
@@ -122,6 +124,11 @@ class Costs(NamedTuple):
     job_wide: float = 0.0
     own_dataset: float = 0.0
 
+    @property
+    def own_start(self) -> float:
+        """What everstep adds to the start of a node."""
+        return self.launch + max(0.0, self.burn_in - _AFTER_TORCH * self.imports)
+
     def detection(self, timeout: float) -> float:
         """Return the mean time to detect a failure, if a hang takes this timeout."""
         return self.detect + HANGS * max(0.0, timeout - self.detect)
@@ -170,8 +177,9 @@ SOURCES = {
     "assumed to grow linearly to FT-HSDP's three minutes on 98K",
     "launch": "what everstep's launcher adds to a start; the imports of a restart take "
     f"{RESUME_RATIO:g} times as long, as measured on CPUs",
-    "burn_in": "what the test of the GPUs adds to that; mainly a CUDA context for each GPU of a "
-    "node, as in rapidsai/dask-cuda, issue 198",
+    "burn_in": "the test of the GPUs, which in a start runs beside the last "
+    f"{_AFTER_TORCH:.0%} of the imports; mainly a CUDA context for each GPU of a node, as in "
+    "rapidsai/dask-cuda, issue 198",
     "imports": "what a new node needs besides launch and burn_in before it can warm up; MLPerf "
     "5.0 logs",
     "later_stages": "the part of every restart in which pipeline stages compile in turn; "

@@ -132,7 +132,7 @@ class Everstep(Strategy):
         self._pauses = Pauses(scenario)
         if scenario.warms_up:
             cold = (1 - CONTEXT) * costs.cold_rank - costs.own_dataset
-            self.warm_up = costs.launch + costs.imports + costs.burn_in + cold + costs.step
+            self.warm_up = costs.own_start + costs.imports + cold + costs.step
         self._may_train_on = shape.megatron.may_train_on and scenario.warms_up
         self._left_out = 0
         """The groups of replicas that are dropped while a killed rank's successor warms up."""
@@ -151,7 +151,7 @@ class Everstep(Strategy):
         )
         # The first steps of each plan all get a snapshot.
         self._first_snapshots = WINDOW_STEPS * saved * costs.step
-        self.own_start = costs.launch + costs.burn_in
+        self.own_start = costs.own_start
         if self.has_snapshots:
             self.own_start += self._first_snapshots
 
