@@ -1,6 +1,6 @@
 """Measure everstep's CPU time in a training step, and its threads' time with the GIL.
 
-    python -m benchmarks.host_time [--against COMMIT] [--rounds 1] [--functions 10]
+    python -m benchmarks.host_time [--against COMMIT] [--tensors 1000 10000] [--rounds 1]
 
 The job has 1,000 tensors of state and one rank, which therefore has all duties: it counts the
 votes, reads the loss, and writes to TensorBoard if that is installed. All times are CPU times of
@@ -35,7 +35,7 @@ from benchmarks.lib.common import ROOT, run_main
 from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 from everstep.trainer.selftest.gpu_check import launchers
 
-TENSORS, LIMIT_SECONDS = 1000, 900.0
+TENSORS, LIMIT_SECONDS = (1000, 10_000), 1800.0
 TRAINING, GIL, LONGEST = "training thread", "GIL, all holds", "GIL, longest hold"
 HEARTBEAT = "GIL, heartbeat in a long step"
 TARGET_MILLISECONDS = {TRAINING: 2.0, GIL: 1.0, LONGEST: 1.0, HEARTBEAT: 1.0}
@@ -43,11 +43,11 @@ TARGET_MILLISECONDS = {TRAINING: 2.0, GIL: 1.0, LONGEST: 1.0, HEARTBEAT: 1.0}
 Run = dict[str, Any]
 
 
-def measure(checkout: Path, folder: Path, limit_seconds: float = LIMIT_SECONDS) -> Run:
+def measure(checkout: Path, folder: Path, tensors: int) -> Run:
     """Run the job with the everstep of `checkout`, and return what the probe has found."""
     folder.mkdir()
     # A layer has 12 parameters. Each has a master weight and two moments, and in torch a step.
-    layers = -(-TENSORS // (12 * (3 if launchers.has_engine() else 4)))
+    layers = -(-tensors // (12 * (3 if launchers.has_engine() else 4)))
     flags = [launchers.TINY, f"--num-layers {layers} --train-iters {probe.ALL_STEPS}"]
     if find_spec("tensorboard"):
         flags.append(f"--tensorboard-dir {folder}/tensorboard")
@@ -60,7 +60,7 @@ def measure(checkout: Path, folder: Path, limit_seconds: float = LIMIT_SECONDS) 
     launcher = replace(launcher, environment=variables)
     results = folder / "host-time.json"
     with patch.object(launchers, "SCRIPT", _probed_script(results)):
-        launching.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
+        launching.run(launcher, folder / "job", 1, *flags, limit_seconds=LIMIT_SECONDS)
     if not results.exists():
         output = (folder / "job/log").read_text()
         raise RunError(f"{output}\nThe probe did not finish. See above whether its rank restarted.")
@@ -110,7 +110,7 @@ def report(versions: dict[str, list[Run]], functions: int) -> None:
     """Print the figures of all versions, and where each spends its time."""
     ours = versions[OURS]
     print(
-        f"{ours[0]['tensors']} tensors and {launchers.MICROBATCHES} microbatches on "
+        f"\n{ours[0]['tensors']} tensors and {launchers.MICROBATCHES} microbatches on "
         f"{'a GPU' if launching.has_real_gpus() else 'an emulated GPU'}, "
         f"{'with' if find_spec('tensorboard') else 'without'} TensorBoard"
     )
@@ -155,24 +155,26 @@ def main() -> None:
     """Measure, and print the results."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--against", metavar="COMMIT", help="Compare with this commit.")
+    parser.add_argument("--tensors", type=int, nargs="+", default=TENSORS, help="Sizes of state.")
     parser.add_argument("--rounds", type=int, default=1, help="Jobs of each version.")
     parser.add_argument("--functions", type=int, default=10, help="Slowest functions to list.")
     options = parser.parse_args()
-    if options.rounds < 1 or options.functions < 1:
-        parser.error("--rounds and --functions must be at least 1.")
+    if min(options.rounds, options.functions, *options.tensors) < 1:
+        parser.error("--rounds, --functions and --tensors must be at least 1.")
     if not (launchers.has_megatron_training() and shutil.which("cc")):
         raise RunError(f"This benchmark needs a C compiler, and {launchers.NEEDED}.")
     with scratch_folder() as scratch:
         checkouts = {OURS: ROOT}
         if commit := options.against:
             checkouts = {commit: export(commit, scratch / "checkout"), **checkouts}
-        versions: dict[str, list[Run]] = {version: [] for version in checkouts}
-        for number in range(options.rounds):
-            for version in reversed(checkouts) if number % 2 else checkouts:
-                progress(f"{version}: run {number + 1} of {options.rounds}")
-                folder = scratch / f"{number}-{version == OURS}"
-                versions[version].append(measure(checkouts[version], folder))
-    report(versions, options.functions)
+        for tensors in dict.fromkeys(options.tensors):
+            versions: dict[str, list[Run]] = {version: [] for version in checkouts}
+            for number in range(options.rounds):
+                for version in reversed(checkouts) if number % 2 else checkouts:
+                    progress(f"{version}, {tensors} tensors: run {number + 1} of {options.rounds}")
+                    folder = scratch / f"{tensors}-{number}-{version == OURS}"
+                    versions[version].append(measure(checkouts[version], folder, tensors))
+            report(versions, options.functions)
 
 
 if __name__ == "__main__":
