@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import random
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -18,11 +19,15 @@ def install() -> None:
     after_import(module, lambda it: setattr(it.Layout, "launch", launch))
 
 
-def launch(layout: Any, tensors: Sequence[Tensor], values: Tensor) -> None:
+def launch(layout: Any, tensors: Mapping[int, Tensor], values: Tensor) -> None:
     """Read the chunks through their tensors, whose use the emulator follows, and not by address."""
     places = torch.arange(max(it.length for it in layout.chunks), device=values.device)
     weights = torch.stack([torch.ones_like(places), places * places], 1)
     for (number, start, length), row in zip(layout.chunks, values.unbind(), strict=True):
+        if tensors[number].data_ptr() != layout.places[0][number]:
+            # A GPU would sum whatever has taken the tensor's place.
+            row.fill_(random.Random().getrandbits(48))
+            continue
         words = tensors[number].view(_WORDS[tensors[number].itemsize])
         column = words.as_strided((length, 1), (1, 1), words.storage_offset() + start)
         unsigned = column.long() & (1 << 8 * words.itemsize) - 1

@@ -179,7 +179,8 @@ def memory_stats(_device: int) -> dict[str, object]:
     reserved = dict.fromkeys(("current", "peak"), library.reserved_bytes())
     # Megatron logs the number of blocks, which the emulator does not count.
     stats = {"allocated_bytes": allocated, "reserved_bytes": reserved, "allocation": {"current": 0}}
-    return {name: {"all": values} for name, values in stats.items()}
+    calls = {"num_device_alloc": 1 + memory.emptyings, "num_device_free": memory.emptyings}
+    return {**{name: {"all": values} for name, values in stats.items()}, **calls}
 
 
 def host_register(address: int, size: int, _flags: int) -> CudaError:

@@ -57,7 +57,13 @@ def create_context() -> None:
         _watch_modules()
 
 
+emptyings = 0
+"""How often the cache was emptied. Each time counts as giving a segment back to the driver."""
+
+
 def empty_cache() -> None:
+    global emptyings
+    emptyings += 1
     library.empty_cache()
     report()
 

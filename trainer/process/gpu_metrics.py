@@ -76,6 +76,19 @@ def peak_memory(device: torch.device) -> int | None:
     return int(stats["allocated_bytes"]["all"]["peak"])
 
 
+def unmappings() -> int | None:
+    """Return how often torch has given GPU memory back to the driver, or None if that is unknown.
+
+    While the count stays the same, a kernel may read an address even if its tensor has been freed.
+    """
+    try:
+        stats = torch.cuda.memory_stats_as_nested_dict()
+    except RuntimeError:  # A pluggable allocator keeps no statistics.
+        return None
+    # The backend cudaMallocAsync counts neither.
+    return int(stats["num_device_free"]) if stats.get("num_device_alloc") else None
+
+
 def forget_peak_memory() -> None:
     """Start a new peak, since that of an earlier layout would mislead the planner."""
     if torch.cuda.is_initialized():

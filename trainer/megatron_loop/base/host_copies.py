@@ -1,8 +1,8 @@
-"""GPU-to-host copies that the training thread launches without waiting for them."""
+"""Copies between GPU and host that the training thread launches without waiting for them."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 
 import torch
@@ -42,6 +42,12 @@ class HostCopies:
         if self._copies:
             self._done.synchronize()
         return self._copies
+
+
+def table_on(device: str, rows: Sequence[Sequence[int]]) -> Tensor:
+    """Return a table of addresses and lengths for a kernel on the current stream."""
+    table = torch.tensor(rows, device="cpu", pin_memory=device == "cuda")
+    return table.to(device, non_blocking=True)
 
 
 @cache

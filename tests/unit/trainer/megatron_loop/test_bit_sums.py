@@ -7,9 +7,11 @@ import pytest
 import torch
 
 from everstep.trainer.emulator import bit_sums as emulated
+from everstep.trainer.megatron_loop.adapter.sums import bit_sums, feature
 from everstep.trainer.megatron_loop.adapter.sums.bit_sums import (
     CHUNK,
     EDITED_STEPS,
+    WATCHED,
     Changes,
     Flip,
     Layout,
@@ -22,9 +24,9 @@ SHAPES = (64,), (1,), (0,), (7, 33), (CHUNK,), (2, CHUNK + 5)
 class State:
     """Small and large tensors, which are checked as a rank would."""
 
-    def __init__(self, dtype=torch.float32):
+    def __init__(self, dtype=torch.float32, shapes=SHAPES):
         torch.manual_seed(0)
-        self.tensors = [torch.randn(shape).to(dtype) for shape in SHAPES]
+        self.tensors = [torch.randn(shape).to(dtype) for shape in shapes]
         self.sums = OptimizerSums(lambda: self.tensors, "cpu")
         self.sums.renew()
         self._changes = Changes()
@@ -170,3 +172,91 @@ def test_a_job_without_a_compiler_is_warned_once(monkeypatch, capsys):
     state.sums.renew()
     assert state.sums.again() is None
     assert capsys.readouterr().out.count("Failed to find C compiler") == 1
+
+
+TURNS = 3
+
+
+@pytest.fixture
+def many(monkeypatch):
+    """A state with more tensors than are watched, in the second step of a round."""
+    monkeypatch.setattr(feature, "unmappings", lambda: 0)
+    state = State(shapes=[(4,)] * TURNS * WATCHED)
+    state.sums.renew()
+    return state
+
+
+def test_each_step_of_a_round_reads_only_its_own_tensors(many, monkeypatch):
+    read = []
+
+    def places_of(tensors, plain=bit_sums.places_of):
+        read.append(len(tensors))
+        return plain(tensors)
+
+    for module in bit_sums, feature:
+        monkeypatch.setattr(module, "places_of", places_of)
+    many.check()
+    many.sums.renew()
+    many.check()
+    assert read == [WATCHED] * 3
+
+
+def test_after_fused_updates_a_flip_in_any_tensor_is_found_at_once(many):
+    for number in range(0, len(many.tensors), 37):
+        for tensor in many.tensors:
+            tensor.data.add_(1)
+        many.sums.renew()
+        flip(many.tensors[number], 1, 7)
+        assert many.check() == Flip(torch.float32, 7)
+
+
+def test_after_counted_updates_each_tensor_shows_a_flip_once_per_round(many):
+    for number in 0, WATCHED, -1:
+        found = []
+        for _ in range(TURNS):
+            torch._foreach_add_(many.tensors, 1)
+            many.sums.renew()
+            flip(many.tensors[number], 1, 7)
+            found.append(many.check())
+        # The first step of a round reads all versions after the update.
+        assert Flip(torch.float32, 7) in found
+
+
+@pytest.mark.parametrize("number", [0, WATCHED, -1])
+def test_a_counted_edit_of_one_bit_is_no_flip_whether_or_not_it_is_watched(many, number):
+    many.tensors[number][1].neg_()
+    assert many.check() is None
+
+
+def test_edits_of_one_bit_in_a_watched_and_an_unwatched_tensor_are_no_flip(many):
+    torch._foreach_add_(many.tensors, 1)
+    many.sums.renew()
+    for number in 0, -1:
+        many.tensors[number].data[1].neg_()
+    assert many.check() is None
+
+
+def test_a_change_at_the_former_place_of_an_unwatched_tensor_is_no_flip(many):
+    flip(former := many.tensors[0].data, 1, 7)
+    summed = many.sums.again()
+    many.tensors[0].data = former.clone()
+    assert Changes().flip_in(*summed, 0) is None
+
+
+def test_an_unwatched_tensor_is_not_read_once_its_memory_may_be_unmapped(many, monkeypatch):
+    many.tensors[0].untyped_storage().resize_(0)
+    assert many.sums.again() is not None
+    monkeypatch.setattr(feature, "unmappings", lambda: 1)
+    assert many.sums.again() is None
+
+
+def test_a_replaced_tensor_is_checked_after_the_next_update_and_a_new_one_within_a_round(many):
+    many.tensors[0] = many.tensors[0].clone()
+    many.sums.renew()
+    flip(many.tensors[0], 1, 7)
+    assert many.check() == Flip(torch.float32, 7)
+    many.tensors.append(torch.ones(3))
+    for _ in range(TURNS):
+        many.sums.renew()
+    flip(many.tensors[-1], 1, 9)
+    assert many.check() == Flip(torch.float32, 9)

@@ -4,6 +4,10 @@ The elements are read as unsigned integers, in chunks. Each chunk has a plain su
 each is weighted by the square of its position. A change of one element moves the second by a square
 times as much as the first, which an edit of several hardly ever does. A single bit moves the first
 by a power of two.
+
+The kernel reads all tensors by their addresses, while Python watches only a few at a time. A change
+in any other is a flip only if torch has counted no write to it since it was last read, not even an
+update's. That holds with fused optimizers, such as Transformer Engine's, whose kernels count none.
 """
 
 from __future__ import annotations
@@ -11,17 +15,25 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Sequence
-from operator import attrgetter
-from typing import Final, NamedTuple
+from operator import attrgetter, call
+from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from everstep.trainer.megatron_loop.base.host_copies import table_on
+
 CHUNK: Final = 1 << 16
 """The most elements in a chunk, for which the weighted change of one bit fits into 64 bits."""
 EDITED_STEPS: Final = 100
 """For so many steps after an edit that torch has not counted, any change of a tensor is an edit."""
+WATCHED: Final = 128
+"""The tensors that are read in one step, each of which takes a few microseconds."""
+
+Versions = dict[int, int]
+"""How often torch has written to tensors, by number. It does not count writes through `.data`."""
 
 
 class Chunk(NamedTuple):
@@ -48,7 +60,8 @@ class Layout:
         by_size: defaultdict[int, list[Chunk]] = defaultdict(list)
         # A tensor that is listed twice would show a flip twice.
         usable = {addresses[n]: n for n, it in enumerate(tensors) if _can_sum(it, device)}
-        for number in usable.values():
+        self._numbers = list(usable.values())
+        for number in self._numbers:
             count = tensors[number].numel()
             by_size[tensors[number].itemsize] += (
                 Chunk(number, start, min(CHUNK, count - start)) for start in range(0, count, CHUNK)
@@ -56,19 +69,38 @@ class Layout:
         for size, chunks in by_size.items():
             self.chunks += chunks
             rows = [(addresses[number] + size * start, length) for number, start, length in chunks]
-            table = torch.tensor(rows, device="cpu", pin_memory=device == "cuda")
-            self._tables.append((size, table.to(device, non_blocking=True)))
+            self._tables.append((size, table_on(device, rows)))
         self._device = device
+        self._tensors = WeakValueDictionary({it: tensors[it] for it in self._numbers})
+        self._references = self._tensors.valuerefs()
+        self._usable_places = places_of([tensors[it] for it in self._numbers])
+        self.turns = math.ceil(len(self._numbers) / WATCHED)
+        """The number of parts in which the tensors take turns to be watched."""
 
-    def sum(self, tensors: Sequence[Tensor]) -> Sums:
-        """Launch the sums of `tensors`, which must be at the layout's `places`."""
-        # The caller has just read their places, so the tensors are still in the CPU's cache.
-        versions = list(map(attrgetter("_version"), tensors))
+    def versions(self, turn: int | None = None) -> Versions | None:
+        """Read the tensors whose `turn` it is, or all. Returns None if one is gone or has moved."""
+        part = slice(None) if turn is None else slice(turn * WATCHED, (turn + 1) * WATCHED)
+        tensors: list[Any] = list(map(call, self._references[part]))
+        if len(self._tensors) < len(self._numbers):
+            return None
+        addresses, sizes = self._usable_places
+        if places_of(tensors) != (addresses[part], sizes[part]):
+            return None
+        return dict(zip(self._numbers[part], map(attrgetter("_version"), tensors), strict=True))
+
+    def still_has(self, number: int, version: int) -> bool:
+        """Return whether a tensor is at its place, and has that `version`."""
+        if (tensor := self._tensors.get(number)) is None:
+            return False
+        return (tensor.data_ptr(), tensor._version) == (self.places[0][number], version)
+
+    def sum(self) -> Tensor:
+        """Launch the sums of the chunks, whose memory must still be mapped."""
         values = torch.empty(len(self.chunks), 2, dtype=torch.int64, device=self._device)
-        self.launch(tensors, values)
-        return Sums(self, values, versions)
+        self.launch(self._tensors, values)
+        return values
 
-    def launch(self, tensors: Sequence[Tensor], values: Tensor) -> None:
+    def launch(self, tensors: WeakValueDictionary[int, Tensor], values: Tensor) -> None:
         """Fill a row of `values` for each chunk. Only the emulator needs the `tensors` for that."""
         from everstep.trainer.megatron_loop.adapter.sums import kernel
 
@@ -83,8 +115,10 @@ class Sums(NamedTuple):
 
     layout: Layout
     values: Tensor
-    versions: list[int]
-    """How often torch has written to each tensor. It does not count writes through `.data`."""
+    watched: Versions
+    """The versions that were read at this moment."""
+    earlier: Versions
+    """The versions of all tensors, from this moment or before."""
 
 
 class Flip(NamedTuple):
@@ -108,16 +142,22 @@ class Changes:
         for row in np.flatnonzero(rows.any(axis=1)):
             chunk = after.layout.chunks[row]
             by_tensor[chunk.number].append((chunk.length, *rows[row].tolist()))
-        flips = []
+        flips: list[Flip | None] = []
         for number, (first, *others) in by_tensor.items():
-            if before.versions[number] != after.versions[number]:
+            is_watched = number in before.watched and number in after.watched
+            if is_watched and before.watched[number] != after.watched[number]:
                 continue
             # A script that clamps an element will sooner or later move it by a power of two.
             was_edited = step - self._edited_at.get(number, -math.inf) <= EDITED_STEPS
-            if not (others or was_edited) and (bit := _flipped_bit(*first)) is not None:
+            if others or was_edited or (bit := _flipped_bit(*first)) is None:
+                self._edited_at[number] = step
+            # Other changes may mean that unwatched tensors were offloaded, and have come back.
+            elif is_watched or (
+                len(by_tensor) == 1 and after.layout.still_has(number, before.earlier[number])
+            ):
                 flips.append(Flip(after.layout.dtypes[number], bit))
             else:
-                self._edited_at[number] = step
+                flips.append(None)
         return flips[0] if len(flips) == 1 else None
 
 

@@ -13,9 +13,10 @@ from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import say
 from everstep.trainer.megatron_loop.adapter import torch_names
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.sums.bit_sums import Layout, Sums, places_of
+from everstep.trainer.megatron_loop.adapter.sums.bit_sums import Layout, Sums, Versions, places_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import describe
+from everstep.trainer.process.gpu_metrics import unmappings
 from everstep.trainer.script.tracebacks import is_device_error
 
 MOST_MOVES: Final = 3
@@ -23,14 +24,21 @@ MOST_MOVES: Final = 3
 
 
 class OptimizerSums:
-    """The newest sums of those `tensors` that are on `device`. Nothing here waits for the GPU."""
+    """The newest sums of those `tensors` that are on `device`. Nothing here waits for the GPU.
+
+    All tensors are read once per round, which has a step for each `WATCHED` of them. So a step's
+    average cost does not grow with their number, and a new tensor is summed from the next round on.
+    """
 
     def __init__(self, tensors: Callable[[], list[Tensor]], device: str = "cuda") -> None:
         self._tensors = tensors
         self._device = device
         self._layout = Layout([], device)
         self._newest: Sums | None = None
-        self._moves = 0
+        self._moves = self._turn = 0
+        self._versions: Versions = {}
+        self._unmappings: int | None = None
+        """Their count when all tensors were last seen at the layout's places."""
 
     def train(self, call: Call) -> Any:
         self.renew()
@@ -42,16 +50,16 @@ class OptimizerSums:
         return result
 
     def renew(self) -> None:
-        """Accept the state as it is now."""
+        """Accept the state as it is now, and watch the next part of it."""
         self._newest = None
         if self._moves >= MOST_MOVES:
             return
-        tensors = self._tensors()
         with self._or_do_without():
-            if places_of(tensors) != self._layout.places:
-                self._layout = Layout(tensors, self._device)
+            self._turn += 1
+            if self._turn >= self._layout.turns or (watched := self._watch()) is None:
+                watched = self._begin_round()
             if self._layout.chunks:
-                self._newest = self._layout.sum(tensors)
+                self._newest = Sums(self._layout, self._layout.sum(), watched, self._versions)
 
     def again(self) -> tuple[Tensor, Sums, Sums] | None:
         """Sum the state again, and return the difference with the earlier sums and the new ones.
@@ -61,17 +69,42 @@ class OptimizerSums:
         before, self._newest = self._newest, None
         if before is None:
             return None
-        if places_of(tensors := self._tensors()) != before.layout.places:
-            self._moves += 1
-            debug_log.debug("no check of the optimizer's state, which has moved")
-            if self._moves == MOST_MOVES:
-                say(f"Stopped the {SUMS.name}, which moves between updates. {SUMS.without}")
-            return None
-        self._moves = 0
         with self._or_do_without():
-            after = self._newest = before.layout.sum(tensors)
+            if (watched := self._watch()) is None:
+                self._note_move()
+                return None
+            self._moves = 0
+            after = self._newest = Sums(self._layout, self._layout.sum(), watched, self._versions)
             return after.values - before.values, before, after
         return None
+
+    def _watch(self) -> Versions | None:
+        """Read this turn's tensors, or all if the kernel might find the memory of one unmapped."""
+        count = unmappings()
+        is_mapped = count is not None and count == self._unmappings
+        watched = self._layout.versions(self._turn if is_mapped else None)
+        self._unmappings = None if watched is None else count
+        return watched
+
+    def _begin_round(self) -> Versions:
+        """Read all tensors, of which the optimizer may have new ones."""
+        self._turn = 0
+        self._unmappings = unmappings()
+        tensors = self._tensors()
+        is_same = places_of(tensors) == self._layout.places
+        if not is_same or (versions := self._layout.versions()) is None:
+            # After a lack of memory, the old layout must not pass for checked.
+            self._layout = Layout([], self._device)
+            self._layout = Layout(tensors, self._device)
+            versions = self._layout.versions() or {}
+        self._versions = versions
+        return versions
+
+    def _note_move(self) -> None:
+        self._moves += 1
+        debug_log.debug("no check of the optimizer's state, which has moved")
+        if self._moves == MOST_MOVES:
+            say(f"Stopped the {SUMS.name}, which moves between updates. {SUMS.without}")
 
     @contextmanager
     def _or_do_without(self) -> Iterator[None]:
@@ -83,7 +116,7 @@ class OptimizerSums:
         except Exception as error:
             if is_device_error(error):
                 raise
-            self._tensors = list
+            self._moves = MOST_MOVES
             say(f"WARNING: Switched off {SUMS.name}, because of {describe(error)}. {SUMS.without}")
 
 
