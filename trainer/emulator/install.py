@@ -32,6 +32,7 @@ def install_stand_ins() -> None:
     _install_after("torch", "recurrent")
     _install_after("torch", "start_costs")
     _install_after("torch", "bit_sums")
+    _install_after("torch", "casts")
     _install_after("megatron.core", "megatron_kernels")
     before_import("transformer_engine", lambda: _install("engine"))
     after_import("everstep.trainer.launch.gpu_count", _count_gpus)

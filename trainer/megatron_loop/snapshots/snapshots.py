@@ -351,6 +351,9 @@ class Snapshots:
     def _launch(
         self, number: int, updated: torch.cuda.Event, bulky: dict[str, Tensor]
     ) -> torch.cuda.Event:
+        # This thread uses no other stream, so it need not switch back.
+        torch.cuda.set_stream(self._stream)
+        self._stream.wait_event(updated)
         if (addresses := self._state.addresses()) != self._addresses or not self._size:
             # The optimizer makes its state in the first update that is not skipped.
             self._addresses = addresses
@@ -361,9 +364,6 @@ class Snapshots:
             self._slots.clear()
         pinned_buffers.OF_PROCESS.pause_pinning()
         slot = self._slot(number)
-        # This thread uses no other stream, so it need not switch back.
-        torch.cuda.set_stream(self._stream)
-        self._stream.wait_event(updated)
         event = copy_pieces(slot.pieces, self._pieces, self._is_awaited, self._interruption)
         debug_log.debug("snapshot in buffer %d: copies launched, %d bytes", number, self._size)
         return event

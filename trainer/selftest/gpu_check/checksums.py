@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from everstep.trainer.megatron_loop.adapter.recomputation.feature import EQUAL_RUNS
 from everstep.trainer.megatron_loop.adapter.recomputation.runs import Runs
+from everstep.trainer.megatron_loop.adapter.snapshots.casts import Table
 from everstep.trainer.megatron_loop.adapter.sums.bit_sums import CHUNK, Changes, Flip
 from everstep.trainer.megatron_loop.adapter.sums.feature import OptimizerSums
 from everstep.trainer.megatron_loop.base.cuda_calls import seconds_between
@@ -60,8 +61,22 @@ def _flip_bits(parent: Connection, _rank: int, _size: int, _store: str, chunks: 
     rows = [
         promise("unchanged tensors keep their sums", is_quiet),
         promise("every flipped bit is found", found == len(flips), f"{found} of {len(flips)}"),
+        promise("only an edited weight differs from its master", _finds_edits(tensors[0])),
     ]
     give(parent, (rows, rate, of_memory))
+
+
+def _finds_edits(values: Tensor) -> bool:
+    master = torch.randn_like(values)[1:]
+    found = []
+    for dtype in torch.bfloat16, torch.float16:
+        cast = master.to(dtype)
+        table = Table([(master, cast)])
+        for _ in range(2):
+            table.launch()
+            found.append(bool(table.differs))
+            cast.view(torch.int16)[-1] ^= 1
+    return found == [False, True] * 2
 
 
 def _rate(launch: Callable[[], object], size: int) -> float:

@@ -26,8 +26,8 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
     is_sharded_otherwise,
 )
 from everstep.trainer.megatron_loop.adapter.snapshots import fp8_tensors
+from everstep.trainer.megatron_loop.adapter.snapshots.casts import Comparison, Pair
 from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
-from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.state.broadcasts import Part, are_alike, broadcast, gather_parts
 from everstep.trainer.megatron_loop.state.snapshot_layout import (
     EDITED,
@@ -44,8 +44,6 @@ from everstep.trainer.megatron_loop.state.state_entries import (
 )
 
 OFFLOADED = "offloaded weight"
-COMPARED = 1 << 22
-"""The number of weights that are compared with their masters at a time."""
 SCALE = "scale of "
 IS_RELOADED = "everstep_is_reloaded"
 """The attribute that marks the frozen parameters that a rank loads from a checkpoint whenever it
@@ -206,9 +204,7 @@ class OptimizerState:
         self._owners = [(dense, experts), *others] if others else [(dense, experts)] * len(chunks)
         self.is_edited = False
         """Whether snapshots hold the model's weights, which a cast might not restore."""
-        self._places: list[int] = []
-        self._batches: list[tuple[list[Tensor], list[Tensor]]] = []
-        self._comparison: HostCopies | None = None
+        self._comparison = Comparison(self._cast_pairs, self._cast_places)
 
     @cached_property
     def _shards(self) -> list[_Shard]:
@@ -221,31 +217,33 @@ class OptimizerState:
 
     @cached_property
     def _holders(self) -> tuple[list[Tensor], list[Tensor], list[Any]]:
-        """All weights, the trained ones, and the torch optimizers that have their other tensors."""
+        """The weights without casts, all trained ones, and the torch optimizers of those."""
         found = {id(it): it for shard in self._trained for it in (shard.optimizer, shard.keeper)}
         trained = [shard.weight for shard in self._trained]
-        return [shard.weight for shard in self._shards], trained, list(found.values())
+        return [it.weight for it in self._shards if it.cast is None], trained, list(found.values())
+
+    @cached_property
+    def _with_casts(self) -> list[Tensor]:
+        return [it for s in self._trained if s.cast is not None for it in (s.weight, s.cast)]
+
+    def _cast_pairs(self) -> list[Pair]:
+        return [
+            (shard.weight.detach().view(-1)[own.start : own.stop], region.values)
+            for shard, own in self._own_parts()
+            for region in shard.cast_regions(own)
+        ]
+
+    def _cast_places(self) -> list[int]:
+        return list(map(Tensor.data_ptr, self._with_casts))
 
     def find_edits(self) -> None:
         """Launch a comparison of the model's weights with their masters, for `addresses`."""
-        pairs = (it for s in self._trained if s.cast is not None for it in (s.weight, s.cast))
-        if (places := list(map(Tensor.data_ptr, pairs))) != self._places:
-            self._places, count, batches = places, 0, defaultdict[object, list[Tensor]](list)
-            for shard, own in self._own_parts():
-                for part in (own[at : at + COMPARED] for at in range(0, len(own), COMPARED)):
-                    for region in shard.cast_regions(part):
-                        master = shard.weight.detach().view(-1)[part.start : part.stop]
-                        # Only small parts are joined, since that copies them.
-                        count += len(part)
-                        batches[count // COMPARED, len(part) == COMPARED] += master, region.values
-            self._batches = [(it[::2], it[1::2]) for it in batches.values()]
-        if self._batches and not self.is_edited:
-            differ = [_joined(a).to(b[0].dtype).ne(_joined(b)).any() for a, b in self._batches]
-            self._comparison = HostCopies({EDITED: torch.stack(differ)}, stream_for("small state"))
+        if self._with_casts and not self.is_edited:
+            self._comparison.launch()
 
     def find_again(self) -> None:
         """Forget where the tensors are, since the script may have replaced some."""
-        for cached in "_shards", "_trained", "_holders":
+        for cached in "_shards", "_trained", "_holders", "_with_casts":
             vars(self).pop(cached, None)
 
     def restored_tensors(self) -> Iterator[tuple[str, Tensor]]:
@@ -270,11 +268,12 @@ class OptimizerState:
 
         The result of `regions` can be reused until one of these addresses changes.
         """
-        self.is_edited |= bool(self._comparison and self._comparison.result()[EDITED].any())
+        places = self._cast_places()
+        self.is_edited = self.is_edited or self._comparison.has_found_edit(places)
         held = self._with_state(self._holders[0])
         if not _PLAIN.issuperset(map(type, held)):
             held = [_local(it) for shard in self._shards for it in shard.tensors().values()]
-        return [*map(Tensor.data_ptr, held), *self._places, self.is_edited]
+        return [self.is_edited, *places, *map(Tensor.data_ptr, held)]
 
     def updated_tensors(self) -> list[Tensor]:
         """Return the weights and the state that an update changes, except quantized ones."""
@@ -516,10 +515,6 @@ def _sub_optimizers(optimizer: Any) -> dict[Tensor, Any]:
         for group in inner.param_groups
         for updated in group["params"]
     }
-
-
-def _joined(parts: list[Tensor]) -> Tensor:
-    return torch.cat(parts) if len(parts) > 1 else parts[0]
 
 
 def _is_cast(leaf: Any, *pair: Tensor) -> bool:

@@ -1,0 +1,21 @@
+"""Stands in for everstep's own Triton kernel, which compares weights with their masters."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from everstep.trainer.emulator.imports import after_import
+
+
+def install() -> None:
+    module = "everstep.trainer.megatron_loop.adapter.snapshots.casts"
+    after_import(module, lambda it: setattr(it.Table, "launch", launch))
+
+
+def launch(table: Any) -> None:
+    """Read the pairs through their tensors, whose use the emulator follows, and not by address."""
+    expected = torch.cat([master.to(cast.dtype).view(torch.int16) for master, cast in table.pairs])
+    actual = torch.cat([cast.view(torch.int16) for _, cast in table.pairs])
+    table.differs |= expected.ne(actual).any()
