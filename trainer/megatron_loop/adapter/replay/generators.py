@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
+from everstep.trainer.megatron_loop.base.numpy_state import numpy_state
+
 KINDS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 
 RandomState = tuple[dict[str, Any], list[tuple[Any, Any]]]
@@ -65,6 +67,8 @@ class DrawnFrom(TorchFunctionMode):
 
 
 def _state_of(generator: Any) -> Any:
+    if generator is np.random:
+        return numpy_state()
     if isinstance(generator, np.random.Generator):
         return generator.bit_generator.state
     if isinstance(generator, random.SystemRandom):

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base.numpy_state import numpy_state
 
 
 class RepeatedCapture:
@@ -39,7 +40,7 @@ def random_states() -> dict[str, Any]:
     from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
     version, words, gaussian = random.getstate()
-    kind, keys, *rest = np.random.get_state()
+    kind, keys, *rest = numpy_state()
     tracked = get_cuda_rng_tracker().get_states()
     return {
         # torch.save would call Python for each of the 625 words.

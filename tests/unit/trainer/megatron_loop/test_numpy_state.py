@@ -1,0 +1,18 @@
+"""The kept state of numpy's global generator is always its present one."""
+
+import random
+
+import numpy as np
+
+from everstep.trainer.megatron_loop.base.numpy_state import numpy_state
+
+
+def test_the_state_follows_draws_gaussians_and_seeds():
+    before, chance = np.random.get_state(), random.Random(0)
+    changes = np.random.rand, np.random.randn, lambda: np.random.seed(chance.randrange(2)), int
+    for _ in range(300):
+        chance.choice(changes)()
+        np.testing.assert_equal(numpy_state(), np.random.get_state())
+    np.random.seed(0)
+    assert numpy_state() is numpy_state()
+    np.random.set_state(before)

@@ -1,0 +1,32 @@
+"""The state of numpy's global generator, which few jobs draw from, and every microbatch records."""
+
+from __future__ import annotations
+
+import ctypes
+from typing import Any, Final
+
+import numpy as np
+
+_BYTES: Final = 4 * (624 + 1)
+"""The words of a Mersenne Twister, and its position among them."""
+
+_last: tuple[bytes, Any] = b"", None
+
+
+def numpy_state() -> Any:
+    """Return `np.random.get_state()`, which takes 0.1 ms, or its last result if that holds."""
+    global _last
+    words = _words()
+    if words and words == _last[0]:
+        return _last[1]
+    state: Any = np.random.get_state()
+    # A draw may use up a kept Gaussian and leave the words alone. A loader's thread may draw too.
+    is_lasting = words and not state[3] and words == _words()
+    _last = (words if is_lasting else b""), state
+    return state
+
+
+def _words() -> bytes:
+    source = np.random.get_bit_generator()
+    is_twister = type(source) is np.random.MT19937
+    return ctypes.string_at(source.ctypes.state_address, _BYTES) if is_twister else b""
