@@ -25,6 +25,7 @@ FREEING_SECONDS = 60.0
 POLL_SECONDS = 0.1
 LOOK_SECONDS = 0.5
 """The shortest time between two looks at the reserve, which take the training thread's time."""
+MOST_RESERVES = 20
 
 
 class HostMemoryShort(RuntimeError):
@@ -141,8 +142,10 @@ class SnapshotMemory:
         """Return whether the node has begun to use up its reserve while it holds snapshots."""
         if not self._checks or (now := time.monotonic()) < self._next_look:
             return False
-        self._next_look = now + LOOK_SECONDS
-        if host_memory.room() >= 0:
+        # Any leak that these looks can stop takes LOOK_SECONDS to fill the size of a reserve.
+        reserves = (room := host_memory.room()) / host_memory.RESERVE_BYTES
+        self._next_look = now + LOOK_SECONDS * min(max(1, reserves), MOST_RESERVES)
+        if room >= 0:
             return False
         if not sum(allocated(self._assignment.megatron.servers[self._node])):
             self._next_look = now + FREEING_SECONDS
