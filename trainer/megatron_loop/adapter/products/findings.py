@@ -15,7 +15,7 @@ from torch import Tensor
 from everstep.elastic.protocol.proofs import ENOUGH_PROOFS, Proof, ProofKind
 from everstep.trainer.megatron_loop.adapter.products.elements import worst_of
 from everstep.trainer.megatron_loop.adapter.products.kernels import Product
-from everstep.trainer.megatron_loop.base.host_copies import current_stream
+from everstep.trainer.megatron_loop.base.host_copies import current_stream, marker
 from everstep.trainer.numerics.product_proof import OUTPUTS, Accumulator, excess
 
 _MOST_KEPT: Final = 32
@@ -70,7 +70,7 @@ class Findings:
                 copies = [it.to("cpu", non_blocking=True) for it in worst]
             finally:
                 torch.cuda.set_stream(own)
-            self._copies.append(_Copy(step, kind, copies, kind.stream.record_event()))
+            self._copies.append(_Copy(step, kind, copies, marker(kind.stream)))
 
     def proofs(self, *, waits: bool) -> list[Proof]:
         """Judge the copies that have arrived, or wait for all."""
