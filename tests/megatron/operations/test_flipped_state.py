@@ -150,8 +150,9 @@ def test_edits_that_equal_flips_cost_only_one_recovery(tmp_path):
     assert "wrong result" not in status.output and status.exit_code == 0
 
 
-def flip_in_every_step():
+def flip_in_every_step(watched):
     """A patch: any bit of any tensor flips after each update, and is put right before the next."""
+    from everstep.trainer.megatron_loop.adapter.sums import bit_sums
     from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
     from everstep.trainer.megatron_loop.sums.flips import Flips
 
@@ -179,14 +180,16 @@ def flip_in_every_step():
             print(step, found.bit, file=file)
 
     StepCoordinator.step_begins, StepCoordinator.update_begins = step_begins, update_begins
-    Flips._answer = note
+    Flips._answer, bit_sums.WATCHED = note, watched
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize("engine", [False, True])
-def test_all_of_35_flips_are_found_before_the_next_update(tmp_path, engine):
+@pytest.mark.parametrize(("engine", "watched"), [(False, 128), (True, 4)])
+def test_all_of_35_flips_are_found_before_the_next_update(tmp_path, engine, watched):
+    """A fused optimizer's tensors need not be watched for that."""
     flags = *TINY, "--train-iters 35"
-    job = run_job(tmp_path, *flags, patches=[flip_in_every_step], transformer_engine=engine)
+    patches = [partial(flip_in_every_step, watched)]
+    job = run_job(tmp_path, *flags, patches=patches, transformer_engine=engine)
     for rank in 0, 1:
         found = (tmp_path / f"found-{rank}").read_text().splitlines()
         assert found == [f"{step} {step % 32}" for step in range(35)], job.run.output

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+from functools import lru_cache
 from typing import Any, Final
 
 import numpy as np
@@ -27,6 +28,12 @@ def numpy_state() -> Any:
 
 
 def _words() -> bytes:
-    source = np.random.get_bit_generator()
-    is_twister = type(source) is np.random.MT19937
-    return ctypes.string_at(source.ctypes.state_address, _BYTES) if is_twister else b""
+    return _memory_of(np.random.get_bit_generator()).raw
+
+
+@lru_cache(1)
+def _memory_of(source: np.random.BitGenerator) -> ctypes.Array[ctypes.c_char]:
+    """The cache keeps `source`, and so its memory, alive."""
+    if type(source) is not np.random.MT19937:
+        return (ctypes.c_char * 0)()
+    return (ctypes.c_char * _BYTES).from_address(source.ctypes.state_address)
