@@ -182,7 +182,9 @@ def many(monkeypatch):
     """A state with more tensors than are watched, in the second step of a round."""
     monkeypatch.setattr(feature, "unmappings", lambda: 0)
     state = State(shapes=[(4,)] * TURNS * WATCHED)
-    state.sums.renew()
+    # Rounds also begin with the renewals whose number is a power of two.
+    for _ in range(16):
+        state.sums.renew()
     return state
 
 

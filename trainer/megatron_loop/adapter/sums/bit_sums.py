@@ -47,7 +47,8 @@ class Chunk(NamedTuple):
 class Layout:
     """The chunks of those `tensors` that are on `device`.
 
-    It holds on to no tensor, since a script may free some to make room.
+    It holds on to no tensor, since a script may free some to make room. Its weak references make
+    `torch.utils.swap_tensors` refuse them, which torch itself needs only for subclasses.
     """
 
     def __init__(self, tensors: Sequence[Tensor], device: str) -> None:

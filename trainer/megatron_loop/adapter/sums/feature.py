@@ -35,7 +35,7 @@ class OptimizerSums:
         self._device = device
         self._layout = Layout([], device)
         self._newest: Sums | None = None
-        self._moves = self._turn = 0
+        self._moves = self._turn = self._renewals = 0
         self._versions: Versions = {}
         self._unmappings: int | None = None
         """Their count when all tensors were last seen at the layout's places."""
@@ -56,7 +56,10 @@ class OptimizerSums:
             return
         with self._or_do_without():
             self._turn += 1
-            if self._turn >= self._layout.turns or (watched := self._watch()) is None:
+            self._renewals += 1
+            # The optimizer makes its state in the first update, which overflows may postpone.
+            is_due = self._turn >= self._layout.turns or self._renewals.bit_count() == 1
+            if is_due or (watched := self._watch()) is None:
                 watched = self._begin_round()
             if self._layout.chunks:
                 self._newest = Sums(self._layout, self._layout.sum(), watched, self._versions)
