@@ -8,7 +8,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { MAX_HOLDS = 1 << 16 };
+enum { MAX_HOLDS = 1 << 22 };
 struct hold { long thread, nanoseconds, emulated; } holds[MAX_HOLDS];
 int hold_count;
 
