@@ -2,16 +2,21 @@
 
     python -m benchmarks.host_time [--against COMMIT] [--tensors 1000 10000] [--rounds 1]
 
-The job has 1,000 tensors of state and one rank, which therefore has all duties: it counts the
-votes, reads the loss, and writes to TensorBoard if that is installed. All times are CPU times of
-threads. `probe.py` and `gil.c` explain how they are measured. Heartbeats cost time by the second,
-so one step is prolonged for them. With --against, the two versions take turns. The benchmark needs
-a C compiler.
+The jobs have 1,000 and 10,000 tensors of state and one rank, which therefore has all duties: it
+counts the votes, reads the loss, and writes to TensorBoard if that is installed. All times are CPU
+times of threads, which double on a busy machine. `probe.py` and `gil.c` explain how they are
+measured. Heartbeats cost time by the second, so one step is prolonged for them. With --against, the
+two versions take turns. The benchmark needs a C compiler, and the larger job takes ten minutes.
 
-Of the time in the checks for wrong results, over half goes to reading each tensor's address, size
-and version for the optimizer's sums, and most of the rest to recording four microbatches for a
-replay. FP8 parameters, FSDP and many persistent buffers take longer. Heartbeats hold the GIL for
-0.3 ms per second, or 1.3 ms while the rank neither reads a microbatch nor computes attention.
+The training thread's time is spread over hooks, the recording of four microbatches, votes and
+reports, and no function takes 0.5 ms. It reads 128 tensors for the optimizer's sums, and all once
+per round, which the median leaves out. A snapshot's thread reads every tensor's address and
+passes every tensor to torch, so its time grows with them. FP8 parameters, FSDP and many persistent
+buffers take longer.
+
+Two costs go by the second, and so weigh more in the larger job's long steps. A look at the host's
+memory takes 2 ms, every 10 s if much is free. Heartbeats hold the GIL for 0.3 ms per second, or
+1.3 ms while the rank neither reads a microbatch nor computes attention.
 """
 
 from __future__ import annotations
