@@ -17,6 +17,7 @@ from everstep.trainer.megatron_loop.adapter.sums.bit_sums import (
     Layout,
 )
 from everstep.trainer.megatron_loop.adapter.sums.feature import MOST_MOVES, OptimizerSums
+from everstep.trainer.megatron_loop.adapter.wrapping import wrap
 
 SHAPES = (64,), (1,), (0,), (7, 33), (CHUNK,), (2, CHUNK + 5)
 
@@ -262,3 +263,13 @@ def test_a_replaced_tensor_is_checked_after_the_next_update_and_a_new_one_within
         many.sums.renew()
     flip(many.tensors[-1], 1, 9)
     assert many.check() == Flip(torch.float32, 9)
+
+
+def test_a_script_may_swap_a_tensor_which_is_then_summed_again():
+    state = State()
+    swap = wrap(torch.utils.swap_tensors, state.sums.swap_tensors)
+    swap(state.tensors[0], torch.ones(64))
+    assert state.check() is None
+    state.sums.renew()
+    flip(state.tensors[0], 3, 5)
+    assert state.check() == Flip(torch.float32, 5)

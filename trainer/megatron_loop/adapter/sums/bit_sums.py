@@ -47,8 +47,7 @@ class Chunk(NamedTuple):
 class Layout:
     """The chunks of those `tensors` that are on `device`.
 
-    It holds on to no tensor, since a script may free some to make room. Its weak references make
-    `torch.utils.swap_tensors` refuse them, which torch itself needs only for subclasses.
+    It holds on to no tensor, since a script may free some to make room.
     """
 
     def __init__(self, tensors: Sequence[Tensor], device: str) -> None:
@@ -88,6 +87,15 @@ class Layout:
         if places_of(tensors) != (addresses[part], sizes[part]):
             return None
         return dict(zip(self._numbers[part], map(attrgetter("_version"), tensors), strict=True))
+
+    def has(self, tensor: object) -> bool:
+        """Return whether this is one of the tensors."""
+        return any(it is tensor for it in self._tensors.values())
+
+    def release(self) -> None:
+        """Drop the weak references, as if the tensors were gone."""
+        self._tensors.clear()
+        self._references.clear()
 
     def still_has(self, number: int, version: int) -> bool:
         """Return whether a tensor is at its place, and has that `version`."""

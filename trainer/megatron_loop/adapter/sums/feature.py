@@ -49,6 +49,13 @@ class OptimizerSums:
         self.renew()
         return result
 
+    def swap_tensors(self, call: Call) -> Any:
+        """Let go of the tensors, since torch refuses to swap one that has a weak reference."""
+        if any(map(self._layout.has, call.arguments.values())):
+            self._layout.release()
+            self._newest = None
+        return call()
+
     def renew(self) -> None:
         """Accept the state as it is now, and watch the next part of it."""
         self._newest = None
@@ -126,6 +133,12 @@ class OptimizerSums:
 SUMS: Final = Feature(
     "checksums of the optimizer's state",
     without="A bit that flips in a master weight or a moment goes unnoticed.",
-    hooks={OptimizerSums: {"train": OptimizerSums.train, "train_step": OptimizerSums.train_step}},
+    hooks={
+        OptimizerSums: {
+            "train": OptimizerSums.train,
+            "train_step": OptimizerSums.train_step,
+            "torch.utils:swap_tensors": OptimizerSums.swap_tensors,
+        }
+    },
     of_torch=torch_names.FOR_SUMS,
 )
