@@ -31,15 +31,20 @@ class CommandWatch:
     def __init__(
         self, stopped_seconds: float, silent_seconds: float, tick_seconds: float, now: float
     ) -> None:
-        self._stopped_seconds = stopped_seconds
-        self._silent_seconds = silent_seconds
-        self._interval = min(stopped_seconds, silent_seconds) / 5
-        self._longest_gap = self._interval + tick_seconds
+        self._tick_seconds = tick_seconds
+        self.set_limits(stopped_seconds, silent_seconds)
         self._looked_at = now
         self._stopped_for: dict[StoppedProcess, float] = {}
         self._written = -1
         self._silent_for = 0.0
         self._signs = Signs()
+
+    def set_limits(self, stopped_seconds: float, silent_seconds: float) -> None:
+        """Change the timeouts. What has passed of them still counts."""
+        self._stopped_seconds = stopped_seconds
+        self._silent_seconds = silent_seconds
+        self._interval = min(stopped_seconds, silent_seconds) / 5
+        self._longest_gap = self._interval + self._tick_seconds
 
     def is_due(self, now: float) -> bool:
         """Return whether it is time to `look`."""

@@ -42,6 +42,7 @@ from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
 from everstep.elastic.agent.registration import Dropped, Registration
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.agent.spawn import Spawner
+from everstep.elastic.config.operating import adopt
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, fires_once
 from everstep.elastic.faults.storage import StorageFaults
@@ -66,6 +67,7 @@ from everstep.elastic.protocol.messages import (
     StoreMessage,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.protocol.updates import SettingsChanged
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
@@ -331,7 +333,9 @@ class _Life:
         rendezvous: RendezvousServer,
         failures: Counter[tuple[DeviceId, FaultKind]],
     ) -> None:
-        self._spec = spec
+        # Updates change this copy, which all parts of the life share.
+        self._spec = spec = replace(spec, health=spec.health.model_copy())
+        self._operating = SettingsChanged()
         self._store = store
         self._spawner = spawner
         self._debug_log = DebugLog.open(spec.logs, f"node{spec.node}")
@@ -419,7 +423,11 @@ class _Life:
             found = {**commands.values, **plans.values}
             if whole is not None:
                 found[whole_plan_key(spec.job)] = whole
-            self.deliver(events.Recorded(tuple(self._decoded(found))))
+            recorded = tuple(self._decoded(found))
+            for message in recorded:
+                if isinstance(message, SettingsChanged):
+                    self._adopt(message)
+            self.deliver(events.Recorded(recorded))
             self._snapshots.deliver = self.deliver
             watched = [f"{prefix}commands/", f"{prefix}plan/"]
             if self.machine.devices.needs_progress:
@@ -513,12 +521,24 @@ class _Life:
                 for message in self._decoded({change.key: change.value}):
                     if isinstance(message, NewFault) and self.machine.orders.has_seen(message):
                         continue
+                    if isinstance(message, SettingsChanged) and not self._adopt(message):
+                        continue
                     self.deliver(message)
                     if isinstance(message, LeaderAlive):
                         self._leader_is_alive.set()
                     if isinstance(message, NewFault) and (fault := injected(message)) is not None:
                         self._add_fault(fault, message)
         raise AssertionError("A store watch of the agent ended unexpectedly.")
+
+    def _adopt(self, changed: SettingsChanged) -> bool:
+        """Take up the timeouts that an update has changed, and return whether they are news."""
+        if not changed.is_newer_than(self._operating):
+            return False
+        self._operating = changed
+        adopt(changed.values, health=self._spec.health)
+        seconds = changed.values.get("checkpoint.timeout_seconds", self._spec.save_seconds)
+        self._snapshots.save_seconds = seconds
+        return True
 
     def _add_fault(self, fault: Fault, order: NewFault) -> None:
         self._has_new_faults = True

@@ -118,7 +118,14 @@ from everstep.elastic.protocol.plan_history import (
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
 from everstep.elastic.protocol.proofs import ProofsFound, ScrutinyChanged
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
+from everstep.elastic.protocol.updates import (
+    CheckUpdate,
+    SettingsChanged,
+    SettingsRequested,
+    TrialRequested,
+    UpdateChecked,
+    UpdateRequested,
+)
 from everstep.health.classify import Fenced
 from everstep.health.events import DeviceId, FaultKind, Scope
 from everstep.health.hardware import HardwareHealth
@@ -342,6 +349,9 @@ class AgentMachine:
                 return [self._send_to_ready(event)]
             case SnapshotRequested() | StorageHolds() | ScrutinyChanged():
                 return [self._send_to_ready(event)]
+            case SettingsChanged():
+                # Workers that are still starting have the old timeouts too.
+                return [events.SendToWorkers(event, self.devices.members)]
             case WarmSpares():
                 idle = tuple(member for member in self.devices.ready if member in event.members)
                 return [events.SendToWorkers(event, idle)]
@@ -406,6 +416,8 @@ class AgentMachine:
             case ScaleRequested() | ScaleState() | LeaderAlive() | RollbackRequested():
                 return []
             case FailureRecord() | TimeLimitNear() | CheckpointRequested():
+                return []
+            case SettingsRequested() | TrialRequested():
                 return []
         assert_never(event)
 

@@ -42,6 +42,7 @@ class SnapshotKeeper:
         self._spec = spec
         self._must_exit = must_exit
         self._loop = asyncio.get_running_loop()
+        self.save_seconds = spec.save_seconds
         self._saving = asyncio.Lock()
         self._saved: tuple[HeldSnapshot, ...] = ()
         notify = partial(self._from_thread, lambda report: self.deliver(report))
@@ -85,19 +86,19 @@ class SnapshotKeeper:
             if not held or held == self._saved:
                 return bool(held)
             try:
-                async with asyncio.timeout(None if self.never_gives_up else spec.save_seconds):
+                async with asyncio.timeout(None if self.never_gives_up else self.save_seconds):
                     await self._write_until_done()
                 self._saved = held
                 _log.warning("Node %d has saved its snapshots in %s.", spec.node, spec.save)
             except TimeoutError:
-                waited = duration(spec.save_seconds)
+                waited = duration(self.save_seconds)
                 _log.error("Node %d could not save its snapshots within %s.", spec.node, waited)
             return True
 
     async def _write_until_done(self) -> None:
         pause = FIRST_PAUSE_SECONDS
         while problem := await self._write_held():
-            limit = f" for up to {duration(self._spec.save_seconds)} (checkpoint.timeout_seconds)"
+            limit = f" for up to {duration(self.save_seconds)} (checkpoint.timeout_seconds)"
             _log.warning(
                 "Node %d holds on to its snapshots, and keeps trying to save them%s: %s",
                 self._spec.node,

@@ -150,7 +150,8 @@ class SingleJobs:
     @cached_property
     def are_possible(self) -> bool:
         """Whether the batch script allows for them, and another job could reach these GPUs."""
-        if SINGLE_NODE not in slurm.batch_script(self._id):
+        # `everstep resume` runs such a script in place of the shell.
+        if not re.search(rf"{SINGLE_NODE}|\bexec .*everstep resume ", slurm.batch_script(self._id)):
             return False
         is_special = slurm.job_fields(self._environment).keys() & {"SegmentSize", "HetJobId"}
         return not (is_special or re.search("switch/nvidia_imex|topology/block", slurm.config()))

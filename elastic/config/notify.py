@@ -27,13 +27,13 @@ class NotifyConfig(Settings):
     incident closes, a checkpoint is complete or the job ends. It gets the text of the status on
     standard input.
 
-    EVERSTEP_EVENT is `urgency`, `incident`, `checkpoint` or `end`. EVERSTEP_URGENCY is `none`,
-    `soon` or `now`, and always `none` for `checkpoint`. EVERSTEP_ROUTINE is 1 for `checkpoint`, and
-    for a requeue or a stop that brings no bad news, and is otherwise empty. EVERSTEP_SUMMARY is one
-    line for a subject. EVERSTEP_RUN and EVERSTEP_RUN_DIR name the run. EVERSTEP_CHECKPOINT and
-    EVERSTEP_ITERATION are empty except in one message for each checkpoint, which for the last one
-    may be `end`. Commands for checkpoints run one at a time. Only the newest ten wait, and any
-    others are skipped and reported. A job without hooks reports no checkpoints.
+    EVERSTEP_EVENT is `urgency`, `incident`, `checkpoint`, `end` or `trial`. EVERSTEP_URGENCY is
+    `none`, `soon` or `now`, and always `none` for `checkpoint`. EVERSTEP_ROUTINE is 1 for
+    `checkpoint`, and for a requeue or a stop that brings no bad news, and is otherwise empty.
+    EVERSTEP_SUMMARY is one line for a subject. EVERSTEP_RUN and EVERSTEP_RUN_DIR name the run.
+    EVERSTEP_CHECKPOINT and EVERSTEP_ITERATION are empty except in one message for each checkpoint,
+    which for the last one may be `end`. Commands for checkpoints run one at a time. Only the newest
+    ten wait, and any others are skipped and reported. A job without hooks reports no checkpoints.
 
     What happens within 10 s makes one message, and a job that is recovering gets two minutes to
     settle. After four messages in an hour, only a higher urgency and the end are told at once, and

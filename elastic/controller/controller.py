@@ -90,7 +90,12 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.protocol.updates import UpdateChecked, UpdateRequested
+from everstep.elastic.protocol.updates import (
+    SettingsChanged,
+    SettingsRequested,
+    UpdateChecked,
+    UpdateRequested,
+)
 from everstep.health.events import DeviceId, FaultKind, Severity
 from everstep.health.formatting import duration
 
@@ -122,7 +127,8 @@ class Controller:
     ) -> None:
         self._recorded = recorded
         progress = recorded.generation, recorded.plans, recorded.committed, recorded.record
-        inputs = JobInputs(shape, devices, limits, checkpoints, reruns, *progress)
+        own = limits.model_copy(), checkpoints.model_copy(), reruns.model_copy()
+        inputs = JobInputs(shape, devices, *own, *progress, recorded.operating)
         self._job = create_job(inputs, now)
         self._draining = Draining(self._job)
         self._burn_in = BurnInJudge(self._job, recorded.burn_in)
@@ -147,6 +153,11 @@ class Controller:
     def plan(self) -> Plan | None:
         """The newest plan."""
         return self._job.plan
+
+    @property
+    def operating(self) -> SettingsChanged:
+        """The operating settings that updates have changed."""
+        return self._job.operating.current
 
     def begin(self, journaled: Journaled, now: float) -> list[Effect]:
         """Continue from the job's state in the store. Call this before the first event.
@@ -450,6 +461,10 @@ class Controller:
         """Record a request to run new settings, arguments or code."""
         return self._job.updates.record_request(event)
 
+    def _settings_requested(self, event: SettingsRequested, now: float) -> list[Effect]:
+        """Change operating settings at once, or record why they are refused."""
+        return self._job.record_settings_request(event)
+
     def _scale_requested(self, event: ScaleRequested, now: float) -> list[Effect]:
         """Record the requested size of the job, or the reason why that size is impossible."""
         return self._job.record_scale_request(event)
@@ -575,6 +590,7 @@ _WHILE_LIVE: _Handlers = {
     DrainRequested: Controller._drain_requested,
     ScaleRequested: Controller._scale_requested,
     UpdateRequested: Controller._update_requested,
+    SettingsRequested: Controller._settings_requested,
     RollbackRequested: Controller._rollback_requested,
     CheckpointRequested: Controller._checkpoint_requested,
     TimeLimitNear: Controller._time_limit_near,

@@ -37,6 +37,7 @@ from everstep.elastic.controller.base.journal_entries import plan_entry
 from everstep.elastic.controller.base.phases import ADOPTING, OVER
 from everstep.elastic.controller.changes.guest_calibration import GuestCalibration
 from everstep.elastic.controller.changes.memory_readings import MemoryReadings
+from everstep.elastic.controller.changes.overruling import Overruling
 from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.changes.planned_changes import PlannedChanges
 from everstep.elastic.controller.hangs.hung_ranks import HungRanks
@@ -144,6 +145,7 @@ class HookedJob(Job):
         self.errors = policy.evidence
         self._checks = checks = RecoveryChecks(self, workers)
         self._states = states = States(self, saves, checkpoints, checks)
+        self._overruling = Overruling(self, policy, states, checks)
         self._requests = SnapshotRequests(self)
         self._end = end = Shutdown(self, states, policy, self._requests, checkpoints, workers)
 
@@ -459,6 +461,7 @@ class HookedJob(Job):
             return result
         result += self.updates.record_commit(state.step)
 
+        result += self._overruling.lift_bans()
         result += self.policy.test_network(now)
         if self.policy.is_testing:
             return result
@@ -556,7 +559,9 @@ class HookedJob(Job):
             self._requests.check,
             self._leave_refused_saves,
         )
-        return checks if self._results.awaits_rerun else (self._rollbacks.stop_for_request, *checks)
+        if self._results.awaits_rerun:
+            return checks
+        return self._rollbacks.stop_for_request, *checks, self._overruling.restart_for_snapshots
 
     def _leave_refused_saves(self, now: float) -> list[Effect]:
         """End a launch whose saves keep being refused, if the plain command can take over."""
@@ -630,6 +635,7 @@ class HookedJob(Job):
         if self.has_trained and not self.is_announced:
             self.policy.release(now)
         result += self._proofs.check(now)
+        result += self._overruling.lift_bans()
         self.policy.collect(now)
         result += self.policy.store()
         result += self._terminations.kill_leaving_ranks(now) or self._terminations.check(now)

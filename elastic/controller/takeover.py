@@ -68,7 +68,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of, newest_return, rebuilt
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.elastic.protocol.updates import SettingsChanged, SettingsRequested, UpdateRequested
 from everstep.health.events import FailureEvent
 from everstep.health.liveness import Stalled
 
@@ -117,6 +117,8 @@ class JobSnapshot:
     time_limit: TimeLimitNear | None = None
     burn_in: BurnInVerdict | None = None
     checkpoint_requests: tuple[CheckpointRequested, ...] = ()
+    operating: SettingsChanged | None = None
+    settings_requests: tuple[SettingsRequested, ...] = ()
 
     @property
     def generation(self) -> int:
@@ -190,6 +192,8 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         rollback_requests=tuple(sorted(every(RollbackRequested), key=lambda request: request.id)),
         checkpoint_requests=tuple(sorted(every(CheckpointRequested), key=lambda it: it.id)),
         update_requests=tuple(sorted(every(UpdateRequested), key=lambda request: request.id)),
+        operating=next(iter(every(SettingsChanged)), None),
+        settings_requests=tuple(sorted(every(SettingsRequested), key=lambda it: it.id)),
     )
 
 
@@ -240,6 +244,9 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
     result = job.recall_updates(event.journaled)
     for update in recorded.update_requests:
         result += job.updates.record_request(update)
+    result += job.operating.recall(event.journaled, is_stored=recorded.operating is not None)
+    for settings in recorded.settings_requests:
+        result += job.record_settings_request(settings)
     job.errors.recall(recorded.failures, event.journaled)
     job.quarantine.excuse(_excused(job, recorded.failures, event.journaled))
     for fault in recorded.component_faults:

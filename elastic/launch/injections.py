@@ -45,7 +45,8 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
         # The job might be unable to delete requests from a folder that a colleague has made.
         with suppress(OSError):
             requests.make_folder(run.run_dir)
-        return faults, requests.waiting(run.run_dir)
+        waiting = requests.waiting(run.run_dir)
+        return faults, [(path, requests.for_store(it, run.run_dir)) for path, it in waiting]
 
     async def relay() -> None:
         while True:

@@ -32,7 +32,7 @@ class LastWrites:
         """Wait for the leader of a job that is over, which resigns once it has written all."""
         seconds = self.seconds
         what = "its storage to take the end of its journal"
-        if run.notify is not None:
+        if run.notify is not None and run.notify.command:
             seconds = max(seconds, run.notify.timeout_seconds)
             what = f"notify.command, or for {what}"
         await self._wait_while(lambda: store.get(leader_key(run.job)), what, seconds)

@@ -14,9 +14,13 @@ from pathlib import Path
 from uuid import uuid4
 
 import msgspec
+from msgspec.structs import replace
 
+from everstep.elastic.config.operating import COMMAND, validated
+from everstep.elastic.linux.writers import is_insider, is_open_to_all, name_of_user
 from everstep.elastic.protocol.messages import HandedIn, StopRequested, TimeLimitNear
-from everstep.elastic.run_files.run_dir import INPUTS
+from everstep.elastic.protocol.updates import SettingsRequested, UpdateRequested
+from everstep.elastic.run_files.run_dir import INPUTS, put_command_aside
 from everstep.elastic.run_files.secret_files import secrets_in
 
 FOLDER = "requests"
@@ -50,9 +54,13 @@ def hand_in(run_dir: Path, request: HandedIn) -> Path:
     partial.touch(0o600)
     partial.write_bytes(msgspec.json.encode(request))
     # The job may be another user's, and must be able to read this whatever the sender's umask is.
-    if not (secrets_in(request) and _is_own_job(run_dir)):
+    has_command = isinstance(request, SettingsRequested) and request.values.get(COMMAND)
+    is_secret = has_command or secrets_in(request)
+    if not (is_secret and _is_own_job(run_dir)):
         with suppress(OSError):
-            partial.chmod(folder.stat().st_mode & 0o644)
+            shared = folder.stat()
+            is_of_group = shared.st_mode & stat.S_IWGRP and partial.stat().st_gid == shared.st_gid
+            partial.chmod(shared.st_mode & (0o640 if is_secret and is_of_group else 0o644))
     return partial.rename(partial.with_suffix(WAITS))
 
 
@@ -69,8 +77,40 @@ def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
     with suppress(OSError):
         for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
             with suppress(OSError, msgspec.DecodeError):
-                found.append((path, msgspec.json.decode(path.read_bytes(), type=HandedIn)))
+                found.append((path, _read(path, run_dir)))
     return found
+
+
+def _read(path: Path, run_dir: Path) -> HandedIn:
+    """Read a request. An update runs code as the job's user, so a stranger's gets a `problem`."""
+    # With a link, its maker could pass for the owner of the target.
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        sender = os.fstat(file.fileno()).st_uid
+        request: HandedIn = msgspec.json.decode(file.read() or b"", type=HandedIn)
+    if not isinstance(request, UpdateRequested | SettingsRequested):
+        return request
+    # Otherwise the folders' permissions have already let the sender in.
+    is_open = is_open_to_all(run_dir) or is_open_to_all(path.parent)
+    if not is_open or is_insider(sender, run_dir.stat().st_gid):
+        return request
+    problem = f"{name_of_user(sender)} has sent it, and is not in the group of the run directory"
+    if isinstance(request, UpdateRequested):
+        return UpdateRequested(request.id, problem=problem)
+    return SettingsRequested(request.id, {}, problem)
+
+
+def for_store(request: HandedIn, run_dir: Path) -> HandedIn:
+    """Put a request's notify.command aside, since more users may read the store than the job's."""
+    if not isinstance(request, SettingsRequested):
+        return request
+    if not isinstance(command := request.values.get(COMMAND), str):
+        return request
+    try:
+        validated({COMMAND: command})
+        placeholder = put_command_aside(run_dir, command)
+    except (OSError, ValueError) as error:
+        return replace(request, values={}, problem=f"{COMMAND} cannot be stored: {error}")
+    return replace(request, values=request.values | {COMMAND: placeholder})
 
 
 def discard_stops(run_dir: Path) -> None:

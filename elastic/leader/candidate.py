@@ -272,7 +272,9 @@ class Candidate:
             save=self._save,
             faults=self._faults,
             debug_log=DebugLog.open(self._logs, "controller"),
+            on_settings=self._notifier.change,
         )
+        self._notifier.change(controller.operating)
         try:
             async with self._notifier.leading(
                 leadership.guard, lambda entry: recorder.add_entry(self._clock.now(), entry)

@@ -17,7 +17,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StorageAnswersEntry, StorageHangsEntry
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry, NotifyFailedEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
-from everstep.elastic.protocol.journal.requests import UpdateRequestedEntry
+from everstep.elastic.protocol.journal.requests import NotifyTriedEntry, UpdateRequestedEntry
 from everstep.elastic.run_files.attention import Attention, Urgency, attention_for
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.flag_record import ARGUMENTS
@@ -57,6 +57,7 @@ class LiveStatus:
         self._files_problem = self._storage_problem = ""
         self._texts = frozenset[str]()
         self._shown = ""
+        self.resume_command: str | None = None
 
     def hide_texts(self, arguments: Sequence[str], shown: str) -> None:
         """Leave out the text of unknown flags, unless it is part of what must be `shown`."""
@@ -69,7 +70,7 @@ class LiveStatus:
             case FilesWaitNotice():
                 self._files_problem = f"The run's files cannot be written: {entry.problem}"
                 return
-            case LauncherNotice() | NotifyFailedEntry():
+            case LauncherNotice() | NotifyFailedEntry() | NotifyTriedEntry():
                 # These are no sign that the job makes progress.
                 return
             case FilesWrittenLateEntry():
@@ -122,6 +123,7 @@ class LiveStatus:
         problems = tuple(filter(None, (self._files_problem, self._storage_problem)))
         incidents = tuple(map(copy.copy, status.incidents))
         status = replace(status, name=self._name, warnings=problems, incidents=incidents)
+        status = replace(status, resume_command=self.resume_command)
         attention = attention_for(status, now)
         if problems and attention.urgency is not Urgency.NOW:
             repair = "Repair the job's storage, or free space on it."

@@ -9,29 +9,36 @@ Commands run in threads. Those for checkpoints run one after the other, and hold
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import os
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.elastic.config.operating import of_section
 from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.leader.live_status import LiveStatus, read_history
 from everstep.elastic.leader.news import News, Sight, for_launch, is_due
 from everstep.elastic.leader.notify_command import run_command, without_place_in_job
-from everstep.elastic.linux.threads import in_thread
+from everstep.elastic.linux.threads import Threads, in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry, NotifyFailedEntry
+from everstep.elastic.protocol.journal.requests import NotifyTriedEntry, UserRequestEntry
 from everstep.elastic.protocol.keys import notified_key
-from everstep.elastic.run_files.attention import Attention
+from everstep.elastic.protocol.updates import SettingsChanged
+from everstep.elastic.run_files.attention import Attention, Urgency
+from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.cached_stats import CachedStats
+from everstep.elastic.run_files.flag_record import operating_in
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.notified import (
     Event,
@@ -42,8 +49,10 @@ from everstep.elastic.run_files.notified import (
 )
 from everstep.elastic.run_files.own_errors import ErrorLog, one_line
 from everstep.elastic.run_files.redaction import redacted, without_quotes_of
+from everstep.elastic.run_files.secret_files import revealed_command
 from everstep.elastic.run_files.status import JobStatus
 from everstep.elastic.run_files.time_breakdown import StepLine
+from everstep.elastic.run_files.user_requests import TRIAL
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.elastic.store.memory import MemoryStore
 from everstep.elastic.store.port import Guard, GuardFailed, LeaseLost, Store
@@ -59,7 +68,7 @@ HURRY_SECONDS = 12.0
 GRACE_SECONDS = 3.0
 """The time that it may take to start a command, and to kill it."""
 
-Report = Callable[[NotifyFailedEntry], None]
+Report = Callable[[NotifyFailedEntry | NotifyTriedEntry], None]
 
 _log = logging.getLogger(__name__)
 
@@ -68,7 +77,8 @@ _log = logging.getLogger(__name__)
 class NotifySpec:
     """The user's command, and what its messages say about the run."""
 
-    command: str = field(repr=False)
+    command: str | None = field(repr=False)
+    """An update gives it as a placeholder."""
     timeout_seconds: float
     name: str
     run_dir: Path
@@ -79,10 +89,15 @@ class NotifySpec:
     """Returns the text of a status at a time."""
     arguments: Sequence[str] = field(default=(), repr=False)
     """The script's arguments, some of whose text the messages leave out."""
+    resume_command: str | None = None
+
+    def updated(self, operating: Mapping[str, Any]) -> NotifySpec:
+        """Return this with the `operating` settings of updates."""
+        return dataclasses.replace(self, **of_section("notify", operating))
 
 
 class Notifier:
-    """One controller's part in the notifications, which is none without a `spec`."""
+    """One controller's part in the notifications, which is none until it has a command."""
 
     def __init__(
         self, spec: NotifySpec | None, store: Store, job: str, now: Callable[[], float]
@@ -93,6 +108,7 @@ class Notifier:
         self._now = now
         self._heard = deque[JournalEntry | StepLine]()
         self._term: _Messenger | None = None
+        self._lead: tuple[Guard | None, Report] | None = None
 
     @property
     def has_failed(self) -> bool:
@@ -101,24 +117,38 @@ class Notifier:
 
     def listen(self, entry: JournalEntry | StepLine) -> None:
         """Take an entry or a step from the recorder, in any thread."""
-        if self._spec is not None:
+        if self._spec is not None and (self._spec.command or self._term):
             self._heard.append(entry)
+
+    def change(self, changed: SettingsChanged) -> None:
+        """Take up the settings of an update, which may bring the job's first command."""
+        if self._spec is None:
+            return
+        self._spec = self._spec.updated(changed.values)
+        if self._term is not None:
+            self._term.change(self._spec)
+        else:
+            self._begin(is_late=True)
+
+    def _begin(self, *, is_late: bool) -> None:
+        if self._lead is not None and self._spec is not None and self._spec.command:
+            guard, report = self._lead
+            self._term = _Messenger(
+                self._spec, self._store, self._key, guard, self._now, self._heard, report, is_late
+            )
 
     @asynccontextmanager
     async def leading(self, guard: Guard | None, report: Report) -> AsyncIterator[None]:
         """Send messages during the block, and `report` the commands that fail."""
-        if self._spec is None:
-            yield
-            return
-        self._term = _Messenger(
-            self._spec, self._store, self._key, guard, self._now, self._heard, report
-        )
+        self._lead = guard, report
+        self._begin(is_late=False)
         try:
             yield
         finally:
             term = self._term
-            self._term = None
-            await term.close()
+            self._term = self._lead = None
+            if term is not None:
+                await term.close()
             self._heard.clear()
 
     async def after_files(
@@ -169,7 +199,10 @@ def tell_of_failure(spec: NotifySpec | None, reason: str, began_at: float) -> No
 
 async def _tell_alone(spec: NotifySpec, finish: Finish, began_at: float) -> None:
     reading = in_thread(read_notified, spec.run_dir)
-    await asyncio.wait([reading], timeout=FILE_SECONDS)
+    journal = in_thread(read_brief_journal, spec.run_dir)
+    await asyncio.wait([reading, journal], timeout=FILE_SECONDS)
+    if journal.done() and not journal.exception():
+        spec = spec.updated(operating_in(journal.result().entries))
     if reading.done() and (record := reading.result()) and (record.ended_at or 0.0) >= began_at:
         return
     notifier = Notifier(spec, MemoryStore(), "", HostClocks("").wall)
@@ -177,13 +210,16 @@ async def _tell_alone(spec: NotifySpec, finish: Finish, began_at: float) -> None
         await notifier.tell_end(finish, lambda: False)
 
 
-def log_failure(entry: NotifyFailedEntry) -> None:
+def log_failure(entry: NotifyFailedEntry | NotifyTriedEntry) -> None:
     """Report a command's failure where there is no journal."""
     _log.warning("%s", entry)
 
 
 class _Messenger:
-    """The notifications of one term, which are `running` until the job's end is told."""
+    """The notifications of one term, which are `running` until the job's end is told.
+
+    One that `is_late` begins with the job's first command, and tells nothing from before.
+    """
 
     def __init__(
         self,
@@ -194,8 +230,15 @@ class _Messenger:
         now: Callable[[], float],
         heard: deque[JournalEntry | StepLine],
         report: Report,
+        is_late: bool,
     ) -> None:
         self._spec = spec
+        self._begins_at = now() if is_late else None
+        self._revealed: dict[str, str] = {}
+        self._trials: dict[str, asyncio.Future[str] | UserRequestEntry] = {}
+        """Each request for a trial message by its identifier, and then its command's result."""
+        self._is_repaired = False
+        self.change(spec)
         self._store = store
         self._key = key
         self._guard = guard
@@ -204,6 +247,7 @@ class _Messenger:
         self._report = report
         self._errors = ErrorLog(spec.run_dir / "logs")
         self._live = LiveStatus(spec.name, spec.steps, spec.secrets, now())
+        self._live.resume_command = spec.resume_command
         self._live.hide_texts(spec.arguments, f"{spec.name} {spec.run_dir} {spec.save}")
         self._history: asyncio.Future[CachedStats] | None = None
         self._stored: Notified | None = None
@@ -218,6 +262,19 @@ class _Messenger:
         self._is_in_a_hurry: Callable[[], bool] = lambda: False
         self.has_failed = False
         self.running = asyncio.create_task(self._run())
+
+    def change(self, spec: NotifySpec) -> None:
+        self._is_repaired |= spec.command != self._spec.command
+        self._spec = spec
+        if spec.command is not None:
+            # The storage may fail later, which is just when the command is needed.
+            Threads().submit(self._reveal, spec.command)
+
+    def _reveal(self, given: str) -> str | None:
+        """Return the command behind a placeholder. This runs in a thread."""
+        if given not in self._revealed and (found := revealed_command(given, self._spec.run_dir)):
+            self._revealed[given] = found
+        return self._revealed.get(given)
 
     def end(self, finish: Finish, is_in_a_hurry: Callable[[], bool]) -> None:
         self._finish = finish
@@ -235,7 +292,7 @@ class _Messenger:
         while not (self._finish and self._is_out_of_time(self._finish)):
             # An error in here must cost neither the job nor the later messages.
             try:
-                news = news or await self._begin()
+                news = news or self._from_now(await self._begin())
                 if await self._turn(news):
                     break
             except (GuardFailed, LeaseLost):
@@ -269,6 +326,11 @@ class _Messenger:
             return News(self._stored)
         return News(for_launch(earlier.result() if earlier.done() else None, self._look()))
 
+    def _from_now(self, news: News) -> News:
+        if (at := self._begins_at) is not None and not news.record.is_closed:
+            news.record = replace(news.record, incidents_until=at, checkpoints_until=at, awaited=())
+        return news
+
     async def _turn(self, news: News) -> bool:
         """Decide, record and start what is due. Return whether the last command has ended."""
         if news.record.is_closed:
@@ -276,6 +338,10 @@ class _Messenger:
         self._collect(news)
         finish = self._finish
         sight = self._look()
+        self._advance_trials(sight)
+        if self._is_repaired:
+            self._is_repaired = False
+            news.record = replace(news.record, problem="")
         if finish is not None and finish.relaunch is None:
             if sight.status.condition != finish.outcome:
                 self._live.add(_entry_of(finish, self._now()))
@@ -294,12 +360,30 @@ class _Messenger:
 
     def _look(self) -> Sight:
         while self._heard:
-            self._live.add(self._heard.popleft())
+            entry = self._heard.popleft()
+            self._live.add(entry)
+            if isinstance(entry, UserRequestEntry) and entry.command == TRIAL:
+                self._trials.setdefault(entry.subject, entry)
         if (history := self._history) is not None and history.done():
             self._history = None
             with self._errors.contained("Reading the run's history for notify.command"):
                 self._live.add_history(history.result())
         return self._live.sight(self._now())
+
+    def _advance_trials(self, sight: Sight) -> None:
+        """Send trial messages past the outbox, so that they neither wait nor delay real ones."""
+        now = self._now()
+        for id, trial in list(self._trials.items()):
+            if isinstance(trial, UserRequestEntry):
+                summary = f"{self._spec.name}: trial message from {trial.user}, no action needed"
+                # A pager takes only the highest urgency.
+                message = Message(now, Event.TRIAL, Urgency.NOW, summary)
+                self._trials[id] = in_thread(self._deliver, message, sight, now)
+            elif trial.done():
+                del self._trials[id]
+                problem = one_line(error) if (error := trial.exception()) else trial.result()
+                self._is_repaired |= not problem
+                self._report(NotifyTriedEntry(request=id, problem=problem))
 
     def _start_due(self, record: Notified, sight: Sight, *, has_ended: bool) -> None:
         now = self._now()
@@ -315,6 +399,10 @@ class _Messenger:
     def _deliver(self, message: Message, sight: Sight, now: float) -> str:
         """Run the command, and return how it has failed. This runs in a thread."""
         spec = self._spec
+        if spec.command is None:
+            return ""
+        if (command := self._reveal(spec.command)) is None:
+            return "its file in the run directory is missing; set it again with `everstep update`"
         iteration = message.iteration
         environment = without_place_in_job(os.environ) | {
             "EVERSTEP_EVENT": message.event.value,
@@ -327,10 +415,8 @@ class _Messenger:
             "EVERSTEP_ITERATION": str(iteration or ""),
         }
         text = self._live.public(spec.render(sight.status, sight.attention, now))
-        problem = run_command(
-            spec.command, text, environment, spec.timeout_seconds, self._is_cut_off
-        )
-        return gist(without_quotes_of(spec.command, redacted(problem, spec.secrets)))
+        problem = run_command(command, text, environment, spec.timeout_seconds, self._is_cut_off)
+        return gist(without_quotes_of(command, redacted(problem, {*spec.secrets, command})))
 
     def _collect(self, news: News) -> None:
         now = self._now()

@@ -31,7 +31,7 @@ simulation runs this code in virtual time.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import partial
 from typing import Any, TypeGuard
 
@@ -84,6 +84,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.profiles import ProfileRequested
+from everstep.elastic.protocol.updates import SettingsChanged, TrialRequested
 from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.store.job_clock import JobClock
@@ -105,7 +106,7 @@ POSITION_SECONDS = 1.0
 """The shortest time between two records of the store revision up to which the run's files have been
 written."""
 
-ForAgents = NewFault | ProfileRequested
+ForAgents = NewFault | ProfileRequested | TrialRequested
 """The requests that the leader only journals."""
 
 
@@ -135,7 +136,9 @@ class Term:
         faults: Collection[int],
         save: SaveLocation | None = None,
         debug_log: DebugLog | None = None,
+        on_settings: Callable[[SettingsChanged], None] = lambda _: None,
     ) -> None:
+        self._on_settings = on_settings
         self._debug_log = debug_log or DebugLog()
         self.known = begins_at
         self._store = store
@@ -292,6 +295,8 @@ class Term:
                     self._announced = await store.put(key, encode(order), guard=guard)
                 case Send(message):
                     await store.put(key_of(self._job, message), encode(message), guard=guard)
+                    if isinstance(message, SettingsChanged):
+                        self._on_settings(message)
                 case ForgetNode(node):
                     await self._drop(node)
                 case ForgetPlan(generation):

@@ -126,7 +126,7 @@ _CHECKED: Final = {
 
 def bans_for_mismatches(mismatches: dict[RecoveryKind, str]) -> list[Ban]:
     """Return a ban for each kind of recovery that has failed its check, given the reasons."""
-    overrule = ", or overrule the check with --set megatron.protection=trusted"
+    overrule = ", or overrule the check with `everstep update --set megatron.protection=trusted`"
     return [
         Ban(
             subject=subject,

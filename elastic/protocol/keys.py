@@ -54,7 +54,13 @@ from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.proofs import ScrutinyChanged
-from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
+from everstep.elastic.protocol.updates import (
+    CheckUpdate,
+    SettingsChanged,
+    SettingsRequested,
+    TrialRequested,
+    UpdateRequested,
+)
 
 AGENTS = "agents/"
 BROKEN_HOSTS = "broken-hosts/"
@@ -81,7 +87,11 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     Stop: "commands/stop",
     StopRequested: "requests/stop",
     DrainRequested: "requests/drain/{0.node}",
-    UpdateRequested: "requests/update/{0.id}",
+    # An update can run code as the job's user, so the right to write `requests/` does not cover it.
+    UpdateRequested: "updates/{0.id}",
+    SettingsRequested: "updates/{0.id}",
+    SettingsChanged: "commands/settings",
+    TrialRequested: "requests/trial",
     RollbackRequested: "requests/rollback/{0.id}",
     CheckpointRequested: "requests/checkpoint/{0.id}",
     ScaleRequested: "requests/scale",

@@ -15,7 +15,7 @@ from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recompu
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.proofs import Scrutiny
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
-from everstep.elastic.protocol.updates import Update
+from everstep.elastic.protocol.updates import SettingsChanged, Update
 from everstep.health.events import DeviceId
 
 NO_NODE = -1
@@ -172,6 +172,8 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether a rank prefers the copy of a shard that it would normally try last."""
     is_recovery: bool = False
     """Whether this launch has had an earlier plan."""
+    operating: SettingsChanged = SettingsChanged()
+    """The operating settings that updates have changed so far."""
 
     def schedule_for(self, change: int) -> tuple[int, Recomputed]:
         """Return the group and the recomputation for a step of `change` more microbatches."""

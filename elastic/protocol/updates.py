@@ -3,6 +3,8 @@
 An update changes the script's arguments or its code. A user sends `UpdateRequested`, and one worker
 checks the new command while the job trains (`CheckUpdate`, `UpdateChecked`). The resulting `Update`
 reaches the ranks in a plan. `elastic.controller.state.updates` makes the decisions.
+
+Operating settings need no restart, and take a shorter way (`SettingsRequested`, `SettingsChanged`).
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_like=True):
-    """A user's request to change the job's command. Key ``requests/update/<id>``."""
+    """A user's request to change the job's command. Key ``updates/<id>``."""
 
     id: str
     arguments: tuple[str, ...] = ()
@@ -80,3 +82,51 @@ class UpdateChecked(msgspec.Struct, frozen=True, tag="UpdateChecked", array_like
     changes: tuple[str, ...] = ()
     """A line for each flag, setting and file that differs from the current command."""
     problem: str = ""
+
+
+class SettingsRequested(msgspec.Struct, frozen=True, tag="SettingsRequested", array_like=True):
+    """A user's request to change operating settings. Key ``updates/<id>``."""
+
+    id: str
+    values: dict[str, Any]
+    """The new values by their dotted names. In the store, notify.command is a placeholder."""
+    problem: str = ""
+    """Why the leader has refused the request's file. The job only records that."""
+    user: str = ""
+
+
+class SettingsChanged(msgspec.Struct, frozen=True, tag="SettingsChanged", array_like=True):
+    """All operating settings that updates override in a launch. Key ``commands/settings``."""
+
+    settings: str = "{}"
+    """The `values`, as JSON."""
+    requests: tuple[str, ...] = ()
+    """The requests that this launch has applied."""
+    newest: tuple[str, ...] = ()
+    """The names that the last of them has set."""
+
+    @property
+    def values(self) -> dict[str, Any]:
+        """The settings by their dotted names, with a placeholder for notify.command."""
+        return dict(json.loads(self.settings))
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether an update has set megatron.protection to `trusted`."""
+        return self.values.get("megatron.protection") == "trusted"
+
+    @property
+    def trusts_saves(self) -> bool:
+        """Whether an update has overruled the doubts about the script's saves."""
+        return self.is_trusted or bool(self.values.get("megatron.stateless_saves"))
+
+    def is_newer_than(self, other: SettingsChanged) -> bool:
+        """Return whether this replaces `other`. A repeated write to the store may land late."""
+        return (len(self.requests), bool(self.values)) > (len(other.requests), bool(other.values))
+
+
+class TrialRequested(msgspec.Struct, frozen=True, tag="TrialRequested", array_like=True):
+    """A user's request for a trial message through notify.command. Key ``requests/trial``."""
+
+    id: str
+    user: str = ""

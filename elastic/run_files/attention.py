@@ -24,7 +24,6 @@ from everstep.health.events import FaultKind
 REQUEUE_SECONDS: Final = 3600.0
 """The time that a scheduler gets to start a saved job again."""
 _SCHEDULER: Final = "the scheduler (`squeue`, `kubectl get pods`)"
-_LAUNCH: Final = "launch the job again"
 _HEAL: Final = "`everstep inject RUN_DIR heal`"
 _REPAIR_STORAGE: Final = "Repair the checkpoint storage, or free space on it."
 _REMEDIES: Final[dict[str, str]] = {
@@ -68,7 +67,9 @@ class Attention(msgspec.Struct, frozen=True):
 def attention_for(status: JobStatus, now: float) -> Attention:
     """Return what the job needs at the time `now`."""
     if status.not_started:
-        advice = f"Correct what keeps the job from starting. Unless it still waits, {_LAUNCH}."
+        advice = (
+            f"Correct what keeps the job from starting. Unless it still waits, {_launch(status)}."
+        )
         return Attention(False, Urgency.NOW, advice)
     # A job that keeps failing also passes through these conditions in each attempt.
     is_running = status.condition in (Condition.STEPPING, Condition.DEGRADED)
@@ -83,6 +84,11 @@ def was_stopped_by_user(status: JobStatus) -> bool:
     """Return whether `everstep stop` or Ctrl-C has ended the job."""
     is_stopped = status.condition in (Condition.SAVED, Condition.INTERRUPTED)
     return is_stopped and status.is_ended_by_user
+
+
+def _launch(status: JobStatus) -> str:
+    how = f" with `{status.resume_command}`" if status.resume_command else ""
+    return f"launch the job again{how}"
 
 
 def _while_training(status: JobStatus) -> tuple[Urgency, str]:
@@ -129,9 +135,9 @@ def _while_not_training(status: JobStatus) -> tuple[Urgency, str]:
         )
     if status.condition is Condition.SILENT:
         return Urgency.NOW, (
-            f"Ask {_SCHEDULER} whether the job still runs. If not, {_LAUNCH}. If its log shows "
-            "a long evaluation or save, wait. Otherwise check its controllers, and the storage of "
-            "the run directory."
+            f"Ask {_SCHEDULER} whether the job still runs. If not, {_launch(status)}. If its log "
+            "shows a long evaluation or save, wait. Otherwise check its controllers, and the "
+            "storage of the run directory."
         )
     if status.waits_until is not None:
         waits = (
@@ -156,9 +162,9 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
         remedy = _AFTER_ENDING.get(status.condition) or _remedy(status)
         # The next launch would meet the broken hardware again.
         others = (repair for repair in _broken_hardware(status) if repair not in remedy)
-        return Urgency.NOW, " ".join((remedy, *others, f"Then {_LAUNCH}."))
+        return Urgency.NOW, " ".join((remedy, *others, f"Then {_launch(status)}."))
     if was_stopped_by_user(status):
-        return Urgency.NONE, f"A user has stopped the job. To continue, {_LAUNCH}."
+        return Urgency.NONE, f"A user has stopped the job. To continue, {_launch(status)}."
     chores = list(_lost_hardware(status))
     if status.failed_saves:
         chores.append(_REPAIR_STORAGE)
@@ -173,7 +179,7 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
         )
     restart = (
         "The job is unfinished, and has not been started again. "
-        f"Ask {_SCHEDULER} why. If it is not queued, {_LAUNCH}."
+        f"Ask {_SCHEDULER} why. If it is not queued, {_launch(status)}."
     )
     return Urgency.NOW if is_overdue else Urgency.SOON, " ".join((*chores, restart))
 

@@ -10,7 +10,7 @@ content of config.yaml.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any, Final
@@ -23,7 +23,11 @@ from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry
-from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry, UpdateCheckedEntry
+from everstep.elastic.protocol.journal.requests import (
+    SettingsChangedEntry,
+    UpdateAppliedEntry,
+    UpdateCheckedEntry,
+)
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.run_files.redaction import secrets_of_command, without_secrets
 
@@ -56,6 +60,8 @@ class FlagRecord:
     """The changes of a run's flags, by updates and by launches that have trained."""
 
     update: Mapping[str, Any] | None = None
+    operating: Mapping[str, Any] = field(default_factory=dict)
+    """The operating settings that updates override in the latest launch."""
     _changes: list[_Change] = field(default_factory=list)
     _first: dict[str, Any] = field(default_factory=dict)
     """The first launch's value of each setting that a later launch has changed."""
@@ -89,9 +95,12 @@ class FlagRecord:
                 self._checked_code = tuple(it for it in entry.changes if it.startswith(CODE_OF))
             case UpdateAppliedEntry():
                 self._apply(entry)
+            case SettingsChangedEntry():
+                self.operating = entry.operating
 
     def _restart(self, entry: RestartEntry) -> None:
         self._has_hooks = has_hooks(entry)
+        self.operating = entry.operating or {}
         self._checked_code = ()
         for name, (old, new) in (entry.changed or {}).items():
             self._first.setdefault(name, old)
@@ -180,6 +189,14 @@ class FlagRecord:
             elif name in now and now[name] == before[name]:
                 settings[name] = value
         return {name: value for name, value in settings.items() if value != now[name]}
+
+
+def operating_in(entries: Iterable[JournalEntry]) -> Mapping[str, Any]:
+    """Return the operating settings that updates override at the end of a journal."""
+    record = FlagRecord()
+    for entry in entries:
+        record.add(entry)
+    return record.operating
 
 
 def dotted(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -70,6 +70,7 @@ from everstep.elastic.protocol.journal.requests import (
     DrainedEntry,
     ScaleRequestedEntry,
     ScaleRevertedEntry,
+    SettingsChangedEntry,
     UpdateAppliedEntry,
     UpdateRefusedEntry,
     UpdateRevertedEntry,
@@ -451,7 +452,7 @@ class JobStats:
             case UpdateAppliedEntry():
                 self.update_problem = None
                 self._best_level = Level.RESTARTS
-            case UpdateSkippedEntry():
+            case UpdateSkippedEntry() | SettingsChangedEntry():
                 self.update_problem = None
             case UpdateRefusedEntry():
                 self.update_problem = f"refused: {entry.reason}"

@@ -27,6 +27,7 @@ class Event(StrEnum):
     INCIDENT = "incident"
     CHECKPOINT = "checkpoint"
     END = "end"
+    TRIAL = "trial"
 
 
 class Message(msgspec.Struct, frozen=True):

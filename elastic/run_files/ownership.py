@@ -145,6 +145,7 @@ RUN: Final[Files] = {
     r"faults\.yaml": _is_faults,
     r"model\.json": _has(rb'"layers":\d+,"tensors":\['),
     r"code\.zip": _is_code,
+    r"resume\.json": _has(rb'^\{\s*"resume_format":'),
     r"secret-[0-9a-f]{12}\.\d+": _by_name,
     r"summary\.json": _has(rb'"committed_steps":.*"lost_steps":|^\{"outcome": "\w+"\}$'),
     r"trained\.json": _has(rb'"event":"trained"'),

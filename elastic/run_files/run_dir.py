@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shlex
 import socket
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -37,6 +38,8 @@ CODE_FILE = "code.zip"
 """
 BATCHES = "batches"
 LOCK = "launcher.lock"
+RESUME_FILE = "resume.json"
+"""The command of the latest launch."""
 
 
 class RunDirTaken(ValueError):
@@ -113,6 +116,14 @@ def launcher_of(path: Path) -> Launcher:
             return Launcher(name, True)
         return Launcher(name, False if name.endswith(f" on {socket.gethostname()}") else None)
     return Launcher()
+
+
+def resume_command(path: Path, *, is_recorded: bool = False) -> str | None:
+    """Return the command that resumes a run, if its own `is_recorded` or is found there."""
+    with suppress(OSError):
+        if is_recorded or (path / RESUME_FILE).exists():
+            return f"everstep resume {shlex.quote(str(path))}"
+    return None
 
 
 def check_free(path: Path) -> None:
@@ -198,6 +209,12 @@ def put_secrets_aside(path: Path, entry: secret_files.Data) -> secret_files.Data
     secrets = secret_files.secrets_in(entry)
     write_missing(path, secret_files.files_of(secrets))
     return secret_files.concealed(entry, secrets)
+
+
+def put_command_aside(path: Path, command: str | None) -> str | None:
+    """Store a notify.command for this user, and return its placeholder. Raises OSError."""
+    put_secrets_aside(path, {"notify": {"command": command}})
+    return secret_files.placeholder_of(command)
 
 
 def _lock(path: Path) -> int:

@@ -77,12 +77,26 @@ def revealed(data: Data, run_dir: Path) -> Data:
 
     def secret_of(placeholder: re.Match[str]) -> str:
         for path in run_dir.glob(f"{placeholder[1]}.*[0-9]"):
-            with suppress(PermissionError, FileNotFoundError):
-                return os.fsdecode(path.read_bytes())
+            with suppress(PermissionError, FileNotFoundError), path.open("rb") as file:
+                secret = os.fsdecode(file.read())
+                # Whoever may add a file here must not choose what a placeholder stands for.
+                if os.fstat(file.fileno()).st_uid == os.getuid() or _name(secret) == placeholder[1]:
+                    return secret
         own = secrets_in(sys.argv) | secrets_of_environment()
         return next((secret for secret in own if _name(secret) == placeholder[1]), placeholder[0])
 
     return _replaced(data, PLACEHOLDER, secret_of)
+
+
+def placeholder_of(command: str | None) -> str | None:
+    """Return a notify.command as the run's shared files have it."""
+    return concealed([command], secrets_in({"notify": {"command": command}}))[0]
+
+
+def revealed_command(command: str, run_dir: Path) -> str | None:
+    """Return a notify.command in place of its placeholder, or None if this user lacks it."""
+    (found,) = revealed([command], run_dir)
+    return None if PLACEHOLDER.fullmatch(found) else found
 
 
 @cache

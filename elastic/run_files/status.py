@@ -207,6 +207,10 @@ class JobStatus(msgspec.Struct, frozen=True):
     """What the controllers have found wrong with the cluster, such as the places of etcd's pods."""
     flag_changes: tuple[FlagChange, ...] = ()
     """The changes of the script's flags, and of its code by updates, oldest first."""
+    updated_settings: dict[str, Any] = {}
+    """The operating settings that updates override, with a placeholder for notify.command."""
+    resume_command: str | None = None
+    """What launches the run again, if it has recorded its command."""
     first_layout: FirstLayout | None = None
     """Up to where the run can be expected to equal torchrun's bit for bit."""
     erring_gpus: tuple[str, ...] = ()
@@ -301,6 +305,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         wanted_replicas=stats.asked.wanted if stats.asked else None,
         wanted_reason=stats.asked.reason if stats.asked else None,
         update_problem=stats.update_problem,
+        updated_settings=dict(stats.flags.operating),
         failed_saves=failed.failures if failed else 0,
         save_error=failed.reason if failed else None,
         protection=stats.protection,

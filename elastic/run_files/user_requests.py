@@ -15,9 +15,10 @@ from everstep.elastic.protocol.messages import (
     StopRequested,
 )
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.elastic.protocol.updates import SettingsRequested, TrialRequested, UpdateRequested
 
 MAX_NAME_LENGTH: Final = 64
+TRIAL: Final = "status --notify"
 
 
 def entry_of_request(message: object, revision: int = 0) -> UserRequestEntry | None:
@@ -30,7 +31,9 @@ def entry_of_request(message: object, revision: int = 0) -> UserRequestEntry | N
             return _entry(message.user, command, f"node{message.node}", revision)
         case ScaleRequested():
             return _entry(message.user, "scale", message.id, revision)
-        case UpdateRequested():
+        case TrialRequested():
+            return _entry(message.user, TRIAL, message.id, revision)
+        case UpdateRequested() | SettingsRequested():
             return _entry(message.user, "update", message.id, revision)
         case RollbackRequested():
             return _entry(message.user, "rollback", message.id, revision)

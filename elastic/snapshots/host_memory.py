@@ -141,8 +141,8 @@ def shortage(needed: int, root: Path = Path("/")) -> str | None:
         f"The snapshots need {_size(needed)} more host memory, plus a reserve of "
         f"{_size(RESERVE_BYTES)}, but only {_size(max(least.bytes, 0))} are available "
         f"({least.source}). {least.remedy}, or run the job on more nodes to make each rank's "
-        "snapshot smaller. With --set megatron.snapshots=false, the job takes no snapshots and "
-        "recovers from Megatron's checkpoints."
+        "snapshot smaller. Launched with --set megatron.snapshots=false, the job takes no "
+        "snapshots and recovers from Megatron's checkpoints."
     )
 
 

@@ -176,8 +176,6 @@ class Restarts:
         self.stage = Stage.ABSENT
         self.needs_store = False
         """Whether the TCPStore of the last rank must live on, if it had one."""
-        self.pause_seconds = health.pause_timeout_seconds * 2 / 3
-        """The time for finishing a step. An evaluation may outlast the controller's patience."""
         self.why_cold = ""
         """Why the warm-up at the job's start has come to nothing, until a step is committed."""
         self._member = member
@@ -185,7 +183,7 @@ class Restarts:
         self._warm_up_seconds = warm_up_seconds if is_first else 0.0
         self._is_warm_up_unproven = False
         self._may_stay = may_stay
-        self._leave_seconds = health.leave_seconds
+        self._health = health
         self._grace_seconds = grace_seconds
         self._handler_seconds = min(HANDLER_SECONDS, health.quiesce_timeout_seconds / 2)
 
@@ -215,6 +213,11 @@ class Restarts:
     def deadline(self) -> float:
         """The time at which the next `Tick` matters."""
         return min(self._kill_at, self._late_at)
+
+    @property
+    def pause_seconds(self) -> float:
+        """The time for finishing a step. An evaluation may outlast the controller's patience."""
+        return self._health.pause_timeout_seconds * 2 / 3
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Handle one event, and return the actions to take, in order."""
@@ -261,7 +264,7 @@ class Restarts:
         if self.stage is Stage.WARMING and self._next is not None:
             return effects
         if not self._is_answered:
-            is_late = bool(self._why_new) and self._leave_took >= self._leave_seconds
+            is_late = bool(self._why_new) and self._leave_took >= self._health.leave_seconds
             process = self._origin, self._why_new, is_late, is_late and self._was_gpu_busy
             effects.append(
                 Quiesced(self._generation, self._member, now, *process, self._is_by_choice)
@@ -325,7 +328,7 @@ class Restarts:
             has_start_failed = not order.in_place and self._late_at < math.inf
             return self._kill(now, may_hang=may_hang or has_start_failed)
         if self.stage is not Stage.LEAVING:
-            self._enter(Stage.LEAVING, now, self._leave_seconds)
+            self._enter(Stage.LEAVING, now, self._health.leave_seconds)
         return []
 
     def _adopt(self, plan: Plan, now: float) -> list[Effect]:

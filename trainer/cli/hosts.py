@@ -184,6 +184,7 @@ def agent(
         from everstep.trainer.launch.allocation.node import run_node
         from everstep.trainer.launch.reading.early_settings import given_settings
         from everstep.trainer.launch.reading.read_job import read_job
+        from everstep.trainer.launch.recorded_command import remember
         from everstep.trainer.launch.starting.head_start import importing_ahead_for_file
 
         if (allocation := own_allocation(slurm=slurm, torchrun=torchrun)) is None:
@@ -194,6 +195,7 @@ def agent(
         if linger or drained_exit_code:
             refuse("--linger and --drained-exit-code work only with --node. Remove them.")
         allocation = replace(allocation, host=host or allocation.host)
+        remember("run", [str(config)], overrides, faults)
         given = partial(given_settings, overrides, config)
         ahead = ExitStack()
 

@@ -38,6 +38,7 @@ from everstep.trainer.cli.options import (
 from everstep.trainer.cli.overview import GroupedCommands
 from everstep.trainer.cli.plan import plan
 from everstep.trainer.cli.profile import profile
+from everstep.trainer.cli.resume import resume
 from everstep.trainer.cli.rollback import rollback
 from everstep.trainer.cli.run import run
 from everstep.trainer.cli.scale import scale
@@ -190,6 +191,7 @@ for command in (
     hosts.stop,
     hosts.drain,
     logs,
+    resume,
     update,
     upgrade,
     scale,

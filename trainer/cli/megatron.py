@@ -137,6 +137,7 @@ def megatron(
         run_dir=run_dir,
         is_dry_run=dry_run or "--dry-run" in (arguments or []),
     )
+    _remember(launch, nnodes)
     if launch.is_dry_run:
         _run_here(launch)
     elif allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators()):
@@ -148,6 +149,22 @@ def megatron(
     else:
         with importing_ahead(lambda: _likely_run_dir(launch)):
             _run_here(launch)
+
+
+def _remember(launch: Launch, nnodes: int | None) -> None:
+    """Note the command for `everstep resume`, without the options of this rendezvous."""
+    from everstep.trainer.launch.recorded_command import remember
+
+    form = launch.form
+    values = {
+        "nnodes": nnodes,
+        "nproc-per-node": launch.per_node,
+        "numa-binding": form.numa_binding,
+    }
+    options = [f"--{name}={value}" for name, value in values.items() if value]
+    options += ["-m"] * form.is_module + ["--no-python"] * form.is_program
+    target = str(launch.path), *launch.arguments
+    remember("megatron", target, launch.overrides, launch.faults, options)
 
 
 def _likely_run_dir(launch: Launch) -> Path | None:

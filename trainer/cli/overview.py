@@ -17,6 +17,7 @@ GROUPS: Final = {
         "emulate": "Try your own script without GPUs, on emulated ones.",
         "gpu-check": "Test everstep on these GPUs, and write a file of results.",
         "run": "Run a job file (YAML) on this machine.",
+        "resume": "Launch a stopped run again, with its recorded command.",
         "config": "List the settings for `--set` and job files.",
     },
     "Monitor a job": {

@@ -60,9 +60,11 @@ def run(
     from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.launch.reading.early_settings import given_settings, retry_seconds
     from everstep.trainer.launch.reading.read_job import read_job
+    from everstep.trainer.launch.recorded_command import remember
     from everstep.trainer.launch.starting.head_start import importing_ahead_for_file
 
     overrides = overrides or []
+    remember("run", [str(config)], overrides, faults)
     watch = StartWatch([run_dir or Path(), config.parent], retry_seconds(given_settings(overrides)))
     with refusing(ValueError, OSError):
         settings = watch.outlast(lambda: given_settings(overrides, config))

@@ -81,6 +81,15 @@ def status(
             "paths.",
         ),
     ] = False,
+    notify: Annotated[
+        bool,
+        typer.Option(
+            "--notify",
+            help="Have the running job send a trial message through its notify.command, with the "
+            "event `trial` and the urgency `now`, so that it pages. The exit code is then 0 if the "
+            "command succeeded, and 4 if not.",
+        ),
+    ] = False,
 ) -> None:
     """Show whether a job trains, whether anyone must act, and its incidents and progress.
 
@@ -126,6 +135,14 @@ def status(
     from everstep.trainer.operations.find_run import find_run_dir
 
     found = [find_run_dir(run) for run in runs]
+    if notify:
+        if found[1:] or since or overrides or watch or as_json:
+            refuse("--notify takes one run directory, and no other option.")
+        from everstep.trainer.operations.running_job import RunningJob
+        from everstep.trainer.operations.settings import try_notifying
+
+        with refusing(ValueError, OSError):
+            raise typer.Exit(try_notifying(RunningJob(found[0])))
     if since is None and len(found) == 1:
         raise typer.Exit(
             _show_job(found[0], overrides or [], watch=watch, verbose=verbose, as_json=as_json)

@@ -26,8 +26,7 @@ def update(
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="Change script.path, parallel.min_replicas, megatron.damaged_replicas, "
-            "megatron.max_snapshot_overhead, megatron.network_gbps and train.batch_tolerance.",
+            help="Change a setting. You can repeat this option.",
         ),
     ] = None,
     replace: Annotated[
@@ -46,8 +45,18 @@ def update(
 ) -> None:
     """Change the learning rate, data blend or other settings of a running job.
 
-    One worker checks the change while the job trains. If the first iterations with the change fail,
-    the job returns to its old settings. A run that is stopped and resumed keeps its updates.
+    Operating settings change without a pause, and leave the code alone: `notify.*`, `spike.*`,
+    `rerun.*` but for `enabled` and `transient_window_seconds`, every `*_timeout_seconds` but those
+    of probes and of the start, checkpoint.timeout_seconds, `health.progress_*`,
+    health.max_recoveries, health.max_fruitless_recoveries, cluster.least_gain,
+    cluster.device_memory_bytes, megatron.stateless_saves, and megatron.protection (`auto` or
+    `trusted`). The last two restart ranks that have given up their snapshots.
+
+    The ranks restart for flags, code, script.path, parallel.min_replicas, train.batch_tolerance,
+    megatron.damaged_replicas, megatron.max_snapshot_overhead, megatron.network_gbps and
+    megatron.warm_up. One worker checks such a change while the job trains. If the first iterations
+    with it fail, the job returns to its old command, and takes no other setting of that update.
+    Any other setting needs `everstep stop` and `everstep resume --set`. A resume keeps the updates.
 
     For example: `everstep update RUN_DIR -- --lr 1e-4`. The job also picks up edits to its script
     and modules, and the command names those files. The check runs the new command on a CPU up to
@@ -62,19 +71,27 @@ def update(
     the job reverted it or ended first.
     """
     from everstep.elastic.protocol.updates import UpdateRequested
+    from everstep.trainer.config.aliases import name_in
+    from everstep.trainer.launch.exit_codes import ExitCode
     from everstep.trainer.operations.running_job import RunningJob
+    from everstep.trainer.operations.settings import asked_settings, change_settings
     from everstep.trainer.operations.update import update_job
 
     id = uuid4().hex[:8]
-    settings = tuple(overrides or ())
+    code = ExitCode.COMPLETED
     with refusing(ValueError, OSError):
         job = RunningJob(run_dir)
-        if job.config.megatron.why_no_hooks:
-            # Only a committed step could show that an update works.
-            raise ValueError(
-                f"The job in {run_dir} cannot be updated, because everstep only restarts its "
-                "command. Stop the job, and start it with the new command."
-            )
-        request = UpdateRequested(id, tuple(arguments or ()), replace, settings, keep_code, dry_run)
-        code = update_job(job, request)
+        operating = asked_settings(job, overrides or ())
+        others = tuple(it for it in overrides or () if name_in(it) not in operating)
+        if arguments or replace or others or not operating:
+            if job.config.megatron.why_no_hooks:
+                # Only a committed step could show that an update works.
+                raise ValueError(
+                    f"The job in {run_dir} cannot be updated, because everstep only restarts its "
+                    "command. Stop the job, and start it with the new command."
+                )
+            flags = tuple(arguments or ())
+            code = update_job(job, UpdateRequested(id, flags, replace, others, keep_code, dry_run))
+        if operating and not code:
+            code = change_settings(job, operating, is_dry_run=dry_run)
     raise typer.Exit(code)

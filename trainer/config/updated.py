@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any, Final
 
 from everstep.elastic.config.log_names import renamed_logs, with_log_names
+from everstep.elastic.config.operating import of_section
 from everstep.elastic.protocol.updates import Update
 from everstep.trainer.config.run import RunConfig
 
@@ -15,10 +17,11 @@ BY_USER: Final = (
     "megatron.damaged_replicas",
     "megatron.max_snapshot_overhead",
     "megatron.network_gbps",
+    "megatron.warm_up",
     "train.batch_tolerance",
 )
-"""The settings that `update --set` accepts. Controllers and agents read all others only at start.
-"""
+"""The settings that `update --set` changes by restarting the ranks. Those in `OPERATING` need no
+restart, and all others are read only at a launch."""
 BY_FLAGS: Final = (
     "train.steps",
     "train.global_batch_size",
@@ -70,6 +73,16 @@ def updated(config: RunConfig, update: Update | None) -> RunConfig:
         of_node = set(renamed_logs(arguments, own)).difference(update.renamed_logs)
         settings["script.arguments"] = with_log_names(arguments, own, of_node)
     return with_settings(config, settings)
+
+
+def operated(config: RunConfig, operating: Mapping[str, Any]) -> RunConfig:
+    """Return `config` with operating settings that the job has accepted. This cannot fail."""
+    sections = {name.partition(".")[0] for name in operating}
+    changed = {
+        name: getattr(config, name).model_copy(update=of_section(name, operating))
+        for name in sections
+    }
+    return config.model_copy(update=changed)
 
 
 def changed_settings(before: RunConfig, after: RunConfig) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.elastic.run_files.notified import notify_problem
 from everstep.elastic.run_files.redaction import secrets_of_config, without_secrets
-from everstep.elastic.run_files.run_dir import JOURNAL
+from everstep.elastic.run_files.run_dir import JOURNAL, resume_command
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.job_clock import HostClocks
@@ -139,9 +139,10 @@ def _status_now(stats: JobStats, run_dir: Path, config: Mapping[str, Any]) -> Jo
     why = why_not_started(run_dir) if is_down else ""
     status = replace(status, fewest_replicas=groups * together, not_started=why or None)
     status = replace(status, name=run_name(status.job, run_dir, config))
-    if config.get("notify", {}).get("command"):
+    if status.updated_settings.get("notify.command", config.get("notify", {}).get("command")):
         status = replace(status, notify_problem=notify_problem(run_dir, HostClocks("").wall()))
     status = replace(status, warnings=read_warnings(run_dir, HostClocks("").wall()))
+    status = replace(status, resume_command=resume_command(run_dir))
     status = replace(status, flag_changes=tuple(stats.flags.changes(config)))
     return without_secrets(status, _secrets(stats, config))
 

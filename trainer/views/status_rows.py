@@ -168,6 +168,8 @@ def _metric_rows(status: JobStatus, now: float) -> Rows:
 
 
 def _flag_rows(status: JobStatus, *, verbose: bool) -> Rows:
+    if verbose and (settings := status.updated_settings):
+        yield "updated", ", ".join(f"{name}={value}" for name, value in settings.items())
     changes = status.flag_changes
     shown = changes if verbose else changes[-SHOWN_CHANGES:]
     for change in reversed(shown):

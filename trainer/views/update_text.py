@@ -6,6 +6,7 @@ from msgspec.structs import asdict
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.requests import (
+    SettingsChangedEntry,
     UpdateAppliedEntry,
     UpdateCheckedEntry,
     UpdateRefusedEntry,
@@ -31,6 +32,8 @@ def sentence_of(entry: JournalEntry) -> str | None:
     if isinstance(entry, UpdateCheckedEntry) and entry.changes:
         lines = [f"  {change}" for change in entry.changes]
         return "\n".join([f"Update {entry.id} changes:", *lines])
+    if isinstance(entry, SettingsChangedEntry):
+        return f"Update {entry.id} has set {', '.join(entry.changed)}."
     words = {}
     if isinstance(entry, UpdateAppliedEntry | UpdateRevertedEntry):
         # Megatron counts its iterations from 1.

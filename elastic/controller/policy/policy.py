@@ -509,6 +509,13 @@ class FailurePolicy:
         if plan is not None and plan.megatron.trial is not None:
             # The update may be the very remedy, such as smaller microbatches.
             self._forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
+            # A rank's refusal of guests names such a remedy, and is repeated if it still holds.
+            refused = Subject.REDUCED_TP, Source.RANK
+            self._forget(
+                lambda ban: (
+                    (ban.subject, ban.source) == refused and ban.generation < plan.generation
+                )
+            )
         timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
         due = (ban for ban in timed if (ban.until or now) <= now)
         if over := [ban for ban in due if not self._lacks_storage(ban)]:

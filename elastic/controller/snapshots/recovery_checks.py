@@ -133,6 +133,22 @@ class RecoveryChecks:
             return RecoveryVerdict(layout, CheckOutcome.RETRIED, verdict.reason)
         return verdict
 
+    def overrule(self) -> list[Effect]:
+        """Withdraw the mismatches that a job would not have found, had it been trusted sooner."""
+        entries: list[Effect] = []
+        for kind, found in self.mismatches.items():
+            if kind is not RecoveryKind.IN_PLACE:
+                reason = f"{found}; that is overruled, because megatron.protection is trusted"
+                outcome = CheckOutcome.NOT_VERIFIED
+                self._verdicts[kind] = RecoveryVerdict(kind, outcome, reason)
+                entries.append(
+                    RecoveryCheckedEntry(
+                        generation=max(self._job.plans), kind=kind, outcome=outcome, reason=reason
+                    )
+                )
+                self._job.members.reconsider()
+        return entries
+
     def record_step(self, trained: StepTrained) -> None:
         """Record the latest plan's report of a step between two snapshots."""
         self._trained = trained

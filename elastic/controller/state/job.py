@@ -34,6 +34,7 @@ from everstep.elastic.controller.base.journal_entries import (
 from everstep.elastic.controller.base.phases import Phase, Phases, Transition
 from everstep.elastic.controller.state.anomalies import Anomalies
 from everstep.elastic.controller.state.commits import Commits
+from everstep.elastic.controller.state.operating import Operating
 from everstep.elastic.controller.state.pending_reruns import PendingReruns
 from everstep.elastic.controller.state.rates import Rates
 from everstep.elastic.controller.state.saves import Saves
@@ -83,7 +84,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.protocol.updates import Update
+from everstep.elastic.protocol.updates import SettingsChanged, SettingsRequested, Update
 from everstep.health.classify import NodeGone, classify
 from everstep.health.events import DeviceId
 
@@ -96,7 +97,10 @@ JobReport = ScriptReport | SnapshotDamaged | SnapshotWritten | SnapshotsFound
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobInputs:
-    """A job's settings, and the progress that the store has recorded."""
+    """A job's settings, and the progress that the store has recorded.
+
+    `limits`, `checkpoints` and `reruns` are the job's own copies, which updates change.
+    """
 
     shape: JobShape
     devices: tuple[DeviceId, ...]
@@ -107,6 +111,7 @@ class JobInputs:
     plans: Mapping[int, Plan]
     committed: Mapping[Member, int]
     record: FailureRecord
+    operating: SettingsChanged | None = None
 
 
 class Job(ABC):
@@ -119,9 +124,13 @@ class Job(ABC):
     """
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
-        shape = inputs.shape
         devices = inputs.devices
         limits = inputs.limits
+        changed = inputs.operating or SettingsChanged(inputs.shape.megatron.operating)
+        self.operating = Operating(
+            changed, health=limits, checkpoint=inputs.checkpoints, rerun=inputs.reruns
+        )
+        shape = self.operating.shaped(inputs.shape)
         self.fabrics = Fabrics()
         self._shape = shape
         self.limits = limits
@@ -532,6 +541,8 @@ class Job(ABC):
         self.planned_at = now
         plan = self.pending_reruns.annotate_plan(plan, self.members.workers())
         plan = self.scaling.annotate_plan(plan, self.shape)
+        setup = structs.replace(plan.megatron, operating=self.operating.current)
+        plan = structs.replace(plan, megatron=setup)
         published = publication(self.plans, plan)
         lost_steps = max(0, self.committed + 1 - plan.resume_step)
         before = self.plan
@@ -724,6 +735,14 @@ class Job(ABC):
         if size != self.shape.replicas or self.scaling.is_resized(self.shape):
             self.shape = dataclasses.replace(self.shape, replicas=size)
             self.scaling.record_resize(self.shape, now)
+
+    def record_settings_request(self, request: SettingsRequested) -> list[Effect]:
+        """Accept or refuse the operating settings from `everstep update`."""
+        effects = self.operating.record_request(request)
+        if (shape := self.operating.shaped(self.shape)) != self.shape:
+            self.shape = shape
+            self.members.reconsider()
+        return effects
 
     def recall_updates(self, journaled: Journaled) -> list[Effect]:
         """Restore the state of `everstep update`, after a change of leader."""

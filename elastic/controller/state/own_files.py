@@ -30,6 +30,13 @@ class OwnFilesReports:
             return [entry]
         return [NoSnapshotsEntry(generation=report.generation, reason=why, saves=True), entry]
 
+    def overrule(self, generation: int, step: int) -> list[Effect]:
+        """Forget the doubts, which the ranks of this plan no longer report on."""
+        if not (self.latest.why_no_snapshots or self.latest.lacks_in_extra_saves):
+            return []
+        self.latest = OwnFiles(files=self.latest.files, reset_at=self.latest.reset_at)
+        return [OwnFilesEntry(generation=generation, step=step, own=self.latest)]
+
     def recall(self, journaled: Journaled, first_generation: int | None) -> None:
         """Restore what earlier leaders knew, given the first plan of this launch if it has one."""
         self._entries = journaled.of(OwnFilesEntry)

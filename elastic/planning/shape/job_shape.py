@@ -100,6 +100,8 @@ class ScriptRules:
     One factor covers all TP degrees, because a step does not show which guest was late."""
     update: Update | None = None
     """The `everstep update` from before the job's restart that still applies, if any."""
+    operating: str = "{}"
+    """The same for the operating settings, as in `SettingsChanged`."""
     modules: tuple[ModuleGrid, ...] = ()
     """The modules of a MIMO model, if each has its own GPUs (`placing.module_choice`)."""
     abandoned: int = 0

@@ -63,6 +63,8 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     update: Mapping[str, Any] | UnsetType = UNSET
     """What still applies of earlier updates: `id`, `settings` and `replaced`, as in
     `update_applied`."""
+    operating: Mapping[str, Any] | UnsetType = UNSET
+    """What still applies of the operating settings in `settings_changed`."""
     reason: str | UnsetType = UNSET
     """Why the nodes started the job again by themselves, as after losing its etcd."""
     command_digest: str | UnsetType = UNSET

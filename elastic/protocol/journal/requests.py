@@ -15,7 +15,7 @@ class UserRequestEntry(JournalEntry, frozen=True, kw_only=True, tag="user_reques
     """The user's name, as the command has reported it."""
     command: str
     """`stop`, `drain`, `drain --undo`, `scale`, `update`, `rollback`, `checkpoint save`, `profile`,
-    `inject` or `inject heal`."""
+    `inject`, `inject heal` or `status --notify`."""
     subject: str
     """The drained node, the number of the fault, or the identifier of the request, if any."""
     revision: int
@@ -108,6 +108,28 @@ class UpdateSkippedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_sk
     """The identifier of the `everstep update` request."""
     reason: str
     """The reason why the requested change was not applied."""
+
+
+class SettingsChangedEntry(JournalEntry, frozen=True, kw_only=True, tag="settings_changed"):
+    """`everstep update` has changed operating settings, while the job trained on."""
+
+    identified_by = ("id",)
+
+    id: str
+    """The identifier of the `everstep update` request."""
+    changed: Sequence[str]
+    """The names of the settings in that request."""
+    operating: Mapping[str, Any]
+    """All such settings that updates now override, with a placeholder for `notify.command`."""
+
+
+class NotifyTriedEntry(JournalEntry, frozen=True, kw_only=True, tag="notify_tried"):
+    """`notify.command` has got the trial message of `everstep status --notify`."""
+
+    request: str
+    """The identifier of the request."""
+    problem: str
+    """How the command has failed, or an empty string."""
 
 
 class ScaleRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="scale_requested"):

@@ -108,7 +108,13 @@ from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
 from everstep.elastic.protocol.proofs import ScrutinyChanged
-from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
+from everstep.elastic.protocol.updates import (
+    CheckUpdate,
+    SettingsChanged,
+    SettingsRequested,
+    TrialRequested,
+    UpdateRequested,
+)
 
 __all__ = [
     "FIRST_INJECTED",
@@ -238,6 +244,7 @@ AgentMessage = (
     | HealRequested
     | ProfileRequested
     | ScrutinyChanged
+    | SettingsChanged
 )
 Order = (
     Quiesce
@@ -256,6 +263,7 @@ Order = (
     | StorageHolds
     | RunPairTest
     | ScrutinyChanged
+    | SettingsChanged
     | ScaleState
     | FailureRecord
     | Stop
@@ -268,13 +276,14 @@ Requested = (
     | DrainRequested
     | ScaleRequested
     | UpdateRequested
+    | SettingsRequested
     | HealRequested
     | RollbackRequested
     | CheckpointRequested
     | TimeLimitNear
 )
 """The requests that users and other processes send to the controller."""
-HandedIn = Requested | ProfileRequested
+HandedIn = Requested | ProfileRequested | TrialRequested
 """The requests that a command may leave in the run directory for the leading controller to put in
 the store."""
 StoreMessage = Order | FaultFiredNotice | NewFault | HandedIn | Reported

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import math
 import os
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import pytest
 
 from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.controller.controller import Controller
+from everstep.elastic.launch.requests import for_store
 from everstep.elastic.leader import background_writes, candidate, news, notifier
 from everstep.elastic.leader.live_status import LiveStatus, read_history
 from everstep.elastic.leader.notifier import Notifier, NotifySpec, tell_of_failure
@@ -23,8 +25,10 @@ from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import StartEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice
 from everstep.elastic.protocol.journal.requests import UpdateRequestedEntry
+from everstep.elastic.protocol.keys import encode, key_of
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.protocol.messages.requests import StoppedBy
+from everstep.elastic.protocol.updates import SettingsRequested, TrialRequested
 from everstep.elastic.run_files import own_errors
 from everstep.elastic.run_files.notified import notify_problem
 from everstep.elastic.store.memory import MemoryStore
@@ -356,3 +360,55 @@ def test_checkpoints_behind_a_hanging_command_are_skipped_and_reported(tmp_path)
         f"the checkpoint event with iteration {n}" for n in (2, 3)
     ]
     assert "skipped" in reports[0].problem
+
+
+async def tried(folder):
+    await asyncio.to_thread(
+        until, lambda: "notify_tried" in "".join(lines(folder, "journal.jsonl"))
+    )
+
+
+async def hand_in(store, folder, request):
+    stored = for_store(request, folder)
+    await store.put(key_of("job", stored), encode(stored))
+
+
+@pytest.mark.parametrize("at_launch", [None, "echo old >> messages"])
+def test_an_updated_command_gets_the_trial_and_the_end_also_from_a_successor(tmp_path, at_launch):
+    async def main():
+        store = await store_of_running_job()
+        first, leading = await leader(store, tmp_path, at_launch)
+        await first.until("took_over")
+        await hand_in(store, tmp_path, SettingsRequested("a", {"notify.command": LOG}))
+        await first.until("settings_changed")
+        await hand_in(store, tmp_path, TrialRequested("b", "zoe"))
+        await tried(tmp_path)
+        leading.cancel()
+        await asyncio.gather(leading, return_exceptions=True)
+        second, leading = await leader(store, tmp_path, at_launch)
+        await second.until("took_over")
+        second.candidate.stop(StopRequested("enough", "failed"))
+        await asyncio.wait_for(leading, TIMEOUT_SECONDS)
+        assert not any(b"messages" in it for it in (await store.get_prefix("/")).values.values())
+
+    asyncio.run(main())
+    assert [it for it in lines(tmp_path) if it != "old"] == ["trial now ", "end now "]
+    assert lines(tmp_path)[-2:] == ["trial now ", "end now "]
+    # A launcher that has to tell of a failure by itself finds the command too.
+    tell_of_failure(spec(tmp_path, at_launch), "etcd is gone", math.inf)
+    assert lines(tmp_path).count("end now ") == 2
+
+
+def test_a_trial_reports_how_the_command_fails_and_raises_no_alarm(tmp_path):
+    async def main():
+        store = await store_of_running_job()
+        standby, leading = await leader(store, tmp_path, "echo no such channel; exit 7")
+        await standby.until("took_over")
+        await hand_in(store, tmp_path, TrialRequested("b", "zoe"))
+        await tried(tmp_path)
+        leading.cancel()
+        await asyncio.gather(leading, return_exceptions=True)
+
+    asyncio.run(main())
+    assert journal(tmp_path)[-1]["problem"] == "it exited with code 7: no such channel"
+    assert notify_problem(tmp_path, 0.0) is None

@@ -39,7 +39,7 @@ def spoil_leaving():
     def with_less_patience(restarts, member, *args, **kwargs):
         create(restarts, member, *args, **kwargs)
         if member.device.index == STUCK:
-            restarts._leave_seconds = 4.0
+            restarts._health = restarts._health.model_copy(update={"quiesce_timeout_seconds": 6.0})
 
     def stuck_abort():
         threading.Event().wait()

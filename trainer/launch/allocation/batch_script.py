@@ -45,7 +45,7 @@ trap : TERM USR1 USR2
 # does not make Slurm kill the tasks on all nodes.
 {variables} \\
   srun {srun} --ntasks-per-node=1 --cpu-bind=none --label \\
-  {command} --run-dir "$run_dir"
+  {command} --run-dir "$run_dir"{target}
 code=$? again= changes=
 # To replace a lost node, the job submits this script again for a single node, where it ends here.
 [ -z "${{EVERSTEP_SINGLE_NODE:-}}" ] || exit "$code"
@@ -91,9 +91,13 @@ def planned(path: Path, overrides: Sequence[str], options: Sequence[str]) -> Run
 
 
 def batch_script(
-    config: RunConfig, command: Sequence[str], run_dir: Path, options: Sequence[str]
+    config: RunConfig,
+    command: Sequence[str],
+    run_dir: Path,
+    options: Sequence[str],
+    target: Sequence[str] = (),
 ) -> str:
-    """Return the batch script that runs `command` on each node.
+    """Return the batch script that runs `command`, --run-dir and `target` on each node.
 
     The sbatch `options` override those of the script. Raises ValueError if they are not options.
     """
@@ -118,4 +122,5 @@ def batch_script(
         retries=RETRIES,
         srun=" ".join(SRUN_OPTIONS),
         command=shlex.join(command),
+        target="".join(f" {shlex.quote(word)}" for word in target),
     )

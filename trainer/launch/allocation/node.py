@@ -77,6 +77,7 @@ from everstep.trainer.launch.allocation.meeting import (
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
 from everstep.trainer.launch.reading.early_settings import retry_seconds, trust_store
+from everstep.trainer.launch.recorded_command import record
 from everstep.trainer.launch.resuming.stored_run import may_have_saved_after
 from everstep.trainer.launch.starting.local import PASSWORD
 from everstep.trainer.launch.starting.prepare import Prepared, all_settings
@@ -436,6 +437,8 @@ class _Participant:
             # A node that joins would otherwise find the code of an earlier launch.
             with raising_only_outages():
                 run.code.save(run.run_dir)
+        if node == membership.caller and not meeting.is_late:
+            record(run.run_dir, self._allocation.nodes, run.cluster.devices_per_node)
         launched = None
         if controller:
             slurm = self._slurm

@@ -20,6 +20,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.resuming.case import Case, edited
 from everstep.trainer.launch.resuming.evidence import read_case
 from everstep.trainer.launch.resuming.history import History
+from everstep.trainer.launch.resuming.kept_settings import with_operating
 from everstep.trainer.launch.resuming.kept_updates import with_updates
 from everstep.trainer.launch.resuming.start import (
     NothingSaved,
@@ -60,7 +61,8 @@ def look_at_save(
         last = case.run.last
         has_loaded = is_relaunch and bool(last and last.generation > history.earlier_generation)
         case = replace(case, is_checked=is_checked, requeued_job=job, has_loaded=has_loaded)
-        return _completed(decide(case), case, config, history, code)
+        found = with_operating(decide(case), config, history, run_dir)
+        return _completed(found, case, config, history, code)
 
     def may_pass(error: OSError) -> bool:
         # A controller must not give up on a job that is training while its mount is away.
@@ -110,11 +112,12 @@ def _completed(
     is_edited = before and code and (edited(before, code) or before.keys().isdisjoint(code))
     # A checkpoint may be from a launch with another run directory.
     has_trained = earlier and (earlier.committed_steps or earlier.may_have_trained)
+    protection = found.operating.get("megatron.protection", config.megatron.protection)
     found = replace(
         found,
         notes=(*found.notes, *(_unused_non_persistent(found, load) if case.run.is_own else ())),
         changed_code=tuple(changed_files(before, code)) if is_edited else (),
-        wrong_layouts=() if config.megatron.protection == "trusted" else history.wrong_layouts(),
+        wrong_layouts=() if protection == "trusted" else history.wrong_layouts(),
         could_not_save=history.could_not_save,
         is_alone_in_save=case.run.last is not None and not load.renumbers,
         is_new_run=not (has_trained or found.iteration or found.saved),

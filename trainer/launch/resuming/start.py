@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -63,6 +64,8 @@ class StartingPoint:
     """
     update: Update | None = None
     """The `everstep update` that stays in effect when the run resumes."""
+    operating: Mapping[str, Any] = field(default_factory=dict)
+    """The same for its operating settings."""
     skips: tuple[Range, ...] = ()
     """The steps that rollbacks have skipped."""
     abandoned: int = 0
@@ -111,6 +114,7 @@ class StartingPoint:
             saved=self.checkpoint,
             snapshot_on_disk=self.snapshot_on_disk,
             update=self.update,
+            operating=json.dumps(self.operating),
             wrong_layouts=self.wrong_layouts,
             could_not_save=self.could_not_save,
             abandoned=self.abandoned,
@@ -147,6 +151,7 @@ class StartingPoint:
             code=UNSET if code is None else code.digests,
             changed_code=UNSET if code is None else list(self.changed_code),
             update=self.update.as_journaled() if self.update else UNSET,
+            operating=self.operating or UNSET,
         )
         return Restart(self.earlier, entry)
 

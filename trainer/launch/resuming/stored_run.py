@@ -16,6 +16,7 @@ from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading.run_dirs import has_steps
 from everstep.trainer.launch.resuming.evidence import why_other_run
 from everstep.trainer.launch.resuming.history import History
+from everstep.trainer.launch.resuming.kept_settings import with_operating
 from everstep.trainer.launch.resuming.kept_updates import with_updates
 from everstep.trainer.launch.resuming.resume import earlier_run, look_at_save
 from everstep.trainer.launch.resuming.start import NotResumable, StartingPoint
@@ -74,8 +75,9 @@ def _start_without_hooks(config: RunConfig, run_dir: Path, role: Role) -> Starti
             f"restarted, because {megatron.why_no_hooks}. To accept that, give --set "
             "megatron.protection=restarts, and have the script load the run's checkpoint."
         )
-    found = StartingPoint(earlier, has_hooks=False)
-    return with_updates(found, config, History(run_dir if earlier else None), loads_schedule=False)
+    history = History(run_dir if earlier else None)
+    found = with_operating(StartingPoint(earlier, has_hooks=False), config, history, run_dir)
+    return with_updates(found, config, history, loads_schedule=False)
 
 
 def may_have_saved_after(step: int, config: RunConfig, run_dir: Path, code: int) -> bool:

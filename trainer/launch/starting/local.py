@@ -55,6 +55,7 @@ from everstep.trainer.launch.reading.run_dirs import (
     own_run_dir,
     run_dir_or_new,
 )
+from everstep.trainer.launch.recorded_command import record
 from everstep.trainer.launch.resuming.start import StartingPoint
 from everstep.trainer.launch.starting.prepare import RunRefused, prepare
 from everstep.trainer.script import code_archive
@@ -171,6 +172,7 @@ def _owner(run: RunSpec) -> Owner:
 def _write_inputs(run: RunSpec, config: RunConfig, found: StartingPoint) -> None:
     run_dir = run.run_dir
     reopen(run_dir) if found.earlier else claim(run_dir)
+    record(run_dir)
     try:
         write_missing(run_dir, run.inputs)
         if run.code is not None:

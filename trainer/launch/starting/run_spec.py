@@ -12,10 +12,14 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.leader.notifier import NotifySpec
+from everstep.elastic.run_files.attention import Attention
 from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_variables
+from everstep.elastic.run_files.run_dir import resume_command
+from everstep.elastic.run_files.status import JobStatus
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.worker_settings import for_workers
+from everstep.trainer.launch import recorded_command
 from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading import flags
@@ -29,6 +33,7 @@ from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.obstacles import obstacles_of
 from everstep.trainer.process.accelerators import absent_gpus, accelerator_of
 from everstep.trainer.script import code_archive
+from everstep.trainer.views.run_name import run_name
 
 
 def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> RunSpec:
@@ -67,13 +72,8 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: 
     )
 
 
-def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec | None:
-    if config.notify.command is None:
-        return None
-    # Other jobs do not wait for these imports.
-    from everstep.trainer.views.run_name import run_name
-    from everstep.trainer.views.status_text import status_text
-
+def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec:
+    # An update may give the job a command later.
     return NotifySpec(
         command=config.notify.command,
         timeout_seconds=config.notify.timeout_seconds,
@@ -82,9 +82,17 @@ def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec | No
         save=save,
         steps=None if config.megatron.why_no_hooks else config.train.steps,
         secrets=_secrets(config),
-        render=status_text,
+        render=_status_text,
         arguments=config.script.arguments,
+        resume_command=resume_command(run_dir.absolute(), is_recorded=bool(recorded_command.given)),
     )
+
+
+def _status_text(status: JobStatus, attention: Attention, now: float) -> str:
+    # A job that sends no message does not wait for this import.
+    from everstep.trainer.views.status_text import status_text
+
+    return status_text(status, attention, now)
 
 
 def _code(config: RunConfig, run_dir: Path, role: Role) -> Code | None:

@@ -48,8 +48,7 @@ class StepReports:
         self._waiting: dict[int, Future[StepDone]] = {}
         self._received: dict[int, tuple[StepMetrics, Reading]] = {}
         self._has_loss = assignment.rank == assignment.world_size - 1
-        rolls_back = assignment.config.rerun.on_correct_result == "rollback"
-        self._curve = LossCurve(assignment.config.spike, rolls_back=rolls_back)
+        self._curve = self._new_curve()
         self._unsent: dict[int, Reading] = {}
         self.newest: Reading | None = None
         """The latest reading that a vote has brought. `spike_since` is of the same step."""
@@ -83,6 +82,22 @@ class StepReports:
     @cached_property
     def _gpu_type(self) -> str:
         return torch.cuda.get_device_name(self._device)
+
+    def _new_curve(self) -> LossCurve:
+        config = self._assignment.config
+        rolls_back = config.rerun.on_correct_result == "rollback"
+        return LossCurve(config.spike.model_copy(), rolls_back=rolls_back)
+
+    def follow_settings(self) -> None:
+        """Judge the steps from now on by the settings that an update has changed."""
+        curve = self._new_curve()
+
+        def switch() -> None:
+            for point in self._curve.points:
+                curve.add(*point)
+            self._curve = curve
+
+        self._thread.submit(switch).result()
 
     def saved_curve(self) -> dict[str, str]:
         """Return what a snapshot's values must hold for `take_over`."""

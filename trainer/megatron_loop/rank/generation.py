@@ -17,9 +17,11 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 
 import torch
 
+from everstep.elastic.config.operating import adopt
 from everstep.elastic.faults.in_worker import InjectedFault
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.messages import ScriptEnded
+from everstep.elastic.protocol.updates import SettingsChanged
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.script_output import LEAVES, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
@@ -129,6 +131,9 @@ class Generation(ABC):
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         self._proofs.receive(message)
+        if isinstance(message, SettingsChanged):
+            # A rank that is about to miss a deadline takes part in no vote.
+            adopt(message.values, health=self._assignment.spec.health)
 
     def close(self) -> None:
         """Release all that belongs to the plan, once the GPU is idle. Raises CannotStay."""

@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
+from everstep.elastic.config.operating import adopt
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.messages import (
     OwnFilesObserved,
@@ -35,6 +36,7 @@ from everstep.elastic.protocol.messages import (
     SnapshotRequested,
 )
 from everstep.elastic.protocol.own_files import OwnFiles
+from everstep.elastic.protocol.updates import SettingsChanged
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
@@ -87,6 +89,7 @@ from everstep.trainer.megatron_loop.snapshots.resume import Resume
 from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
 from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.sums.flips import Flips
+from everstep.trainer.megatron_loop.votes.agreed_settings import AgreedSettings
 from everstep.trainer.megatron_loop.votes.step_end import (
     EXIT,
     ORDERS,
@@ -230,7 +233,7 @@ class StepCoordinator:
                 assignment, watch, votes, self._products, self._reruns, lambda: self._reports.newest
             )
             hooks.attach(TapedSteps(replays, self._reruns.evidence.local))
-        self._judges_losses = assignment.config.rerun.judges_losses
+        self._settings = AgreedSettings(assignment.megatron.operating)
         self._gate = RerunGate(assignment, self._reruns, self)
         self._first_iteration = FirstIterationTimer(assignment)
         # The ranks look for a sign of trouble themselves, before the first snapshot.
@@ -241,6 +244,8 @@ class StepCoordinator:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         if isinstance(message, SnapshotRequested):
             self._schedule.receive(message)
+        elif isinstance(message, SettingsChanged):
+            self._settings.receive(message)
         elif isinstance(message, Quiesce):
             self._wants_pause = True
         # This comes last, because it may wake the main thread from `_heed_exit_signal`.
@@ -543,7 +548,7 @@ class StepCoordinator:
             if end.then is Then.PAUSE:
                 self._pause(end)
             if end.then in (Then.EXIT, Then.FINISH):
-                if self._judges_losses:
+                if self._assignment.config.rerun.judges_losses:
                     self.exchange_metrics("last step")
                 self._watch.show(Activity.SAVING)
                 return end.then is Then.EXIT
@@ -677,7 +682,7 @@ class StepCoordinator:
     def _proof(self) -> Future[Any] | None:
         """Return what must succeed before the agent gets the snapshot that is being taken."""
         # Without a pending vote, one has just been counted.
-        if (vote := self._vote) is None or not self._judges_losses:
+        if (vote := self._vote) is None or not self._assignment.config.rerun.judges_losses:
             return vote if self._may_stay else None
         return self._gate.proof(vote)
 
@@ -714,6 +719,7 @@ class StepCoordinator:
         if self._wants_pause:
             flags.append(PAUSE)
         flags += self._files.ballot()
+        flags += self._settings.ballot()
         if self._schedule.wants_checkpoint(self._saver.newest):
             flags.append(SAVE)
         self.votes_cast += 1
@@ -733,7 +739,17 @@ class StepCoordinator:
         self._receive_metrics(metrics)
         if (committed := self._schedule.count(flags)) is not None:
             self.report(committed)
+        if changed := self._settings.count(flags):
+            self._adopt(changed)
         return flags
+
+    def _adopt(self, changed: SettingsChanged) -> None:
+        # The votes' thread may still be judging the last step, and must do so by the old policy.
+        self.votes.then(lambda: None).result()
+        config = self._assignment.config
+        sections = "checkpoint", "rerun", "spike", "megatron"
+        adopt(changed.values, **{name: getattr(config, name) for name in sections})
+        self._reports.follow_settings()
 
     def report(self, committed: int, *, is_saved: bool = False) -> None:
         """Report the steps up to `committed` as final."""

@@ -79,12 +79,20 @@ class Reruns:
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config
         listed = merged(Range(step, step + 1) for step in config.data.leave_out)
-        skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
-        self._policy = Policy(config.rerun, config.spike.patience, skipped)
-        self._judges_losses = config.rerun.judges_losses
+        self._skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
         self.evidence = ReplicaEvidence(assignment, guest_results)
         self._replayed: dict[int, RerunVerdict] = {}
         """What replays have found about the steps that are kept, until these are committed."""
+
+    @property
+    def _policy(self) -> Policy:
+        """The user's choices, which an update may change between two steps."""
+        config = self._assignment.config
+        return Policy(config.rerun, config.spike.patience, self._skipped)
+
+    @property
+    def _judges_losses(self) -> bool:
+        return self._assignment.config.rerun.judges_losses
 
     def _pending_at(self, step: int) -> PendingRerun | None:
         pending_rerun = self._assignment.plan.pending_rerun

@@ -57,5 +57,5 @@ def note(node: int, rate: CopyRate, step_seconds: float, every: int) -> str:
     return (
         f"WARNING: {text} A snapshot of every step needs "
         f"{rate.size * 8e-9 / step_seconds:.3g} Gbit/s. If the nodes have a faster network, name "
-        "it in cluster.snapshot_network."
+        "it in cluster.snapshot_network at the next launch."
     )

@@ -52,13 +52,11 @@ class SnapshotMemory:
         self._has_warned = False
         self._next_look = 0.0
         self.problem = ""
-
-    @property
-    def older_every(self) -> int:
-        """The number of steps that a rollback must reach back, or 0 if the job makes none."""
         rerun = self._config.rerun
         reach = rerun.rollback_steps + self._config.spike.patience + LATE_STEPS
-        return reach if rerun.on_correct_result == "rollback" else 0
+        self.older_every = reach if rerun.on_correct_result == "rollback" else 0
+        """The number of steps that a rollback must reach back, or 0 if the job makes none. The
+        buffers depend on it, so an update changes it only for the next plan."""
 
     @property
     def _save_bytes(self) -> int:

@@ -55,7 +55,7 @@ class Peers:
         if not self._isolation.is_active:
             raise RuntimeError(
                 "A library still uses a process group of this spare's warm-up. Let it ask Megatron "
-                "for the group each time, or pass --set megatron.recovery=restart."
+                "for the group each time, or launch the job with megatron.recovery=restart."
             )
 
     def broadcast_from_rank_0(self, tensor: Tensor) -> None:

@@ -31,7 +31,7 @@ class StandIn:
 
     def __init__(self, interval: float, patience: float = 0.0) -> None:
         self._interval = interval
-        self._patience = patience
+        self.patience = patience
         self._heard: tuple[Heartbeat, float] | None = None
         self._looked_at = self._cpu_seconds = 0.0
 
@@ -63,7 +63,7 @@ class StandIn:
             last,
             waiting_seconds=waited + now - heard_at,
             finished=(),
-            patience_seconds=max(last.patience_seconds, self._patience),
-            timeout_seconds=max(last.timeout_seconds, waited + self._patience),
+            patience_seconds=max(last.patience_seconds, self.patience),
+            timeout_seconds=max(last.timeout_seconds, waited + self.patience),
             stack_snapshot=replace(where, unfinished={}, is_waiting=True, exceeded_timeout=0.0),
         )

@@ -30,6 +30,7 @@ import psutil
 from setproctitle import setproctitle
 
 from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.config.operating import adopt
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, without_fired
 from everstep.elastic.linux.spool import own_output_size
@@ -68,7 +69,7 @@ from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE
-from everstep.elastic.protocol.updates import CheckUpdate
+from everstep.elastic.protocol.updates import CheckUpdate, SettingsChanged
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
@@ -78,7 +79,7 @@ from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.health.probes.process import read_error
 from everstep.trainer.burn_in.admission import in_training
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.updated import updated
+from everstep.trainer.config.updated import operated, updated
 from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
 from everstep.trainer.megatron_loop.base.children import (
     WAIT_SECONDS,
@@ -143,6 +144,7 @@ class Supervisor:
         self._assignment: RankContext
         self._pause: bytes | None = None
         """The order to stop that the present rank was sent, if any."""
+        self._operating: SettingsChanged | None = None
         self._plans = PlanHistory()
         self._faults = list(in_training(spec.faults))
         self._lasting_faults: tuple[Fault, ...] = ()
@@ -296,6 +298,8 @@ class Supervisor:
                 return True
             case SaveRequested():
                 self._save_request = message
+            case SettingsChanged():
+                self._adopt(message)
             case FaultFiredNotice(fired):
                 self._faults = without_fired(self._faults, [fired])
             case HealRequested(healed):
@@ -307,6 +311,14 @@ class Supervisor:
         if self._is_running:
             self._tell_rank(data)
         return True
+
+    def _adopt(self, changed: SettingsChanged) -> None:
+        self._operating = changed
+        health = self._spec.health
+        adopt(changed.values, health=health)
+        self._stand_in.patience = health.heartbeat_timeout_seconds
+        if self._watch is not None:
+            self._watch.set_limits(health.stopped_timeout_seconds, health.silent_seconds)
 
     def _read_rank(self, rank: Child) -> None:
         while not rank.connection.closed and rank.connection.poll():
@@ -444,6 +456,7 @@ class Supervisor:
 
     def _context_of(self, start: restarts.StartRank) -> RankContext:
         config = updated(self._config, start.plan.megatron.command)
+        config = operated(config, start.plan.megatron.operating.values)
         why_cold = self._restarts.why_cold
         return RankContext(self._spec, config, start.plan, start.place, why_cold=why_cold)
 
@@ -482,6 +495,9 @@ class Supervisor:
             self._wake_standby(start)
         else:
             self._tell_rank(msgspec.msgpack.encode(Assigned(start)))
+        if self._operating is not None:
+            # It may be newer than the plan.
+            self._tell_rank(msgspec.msgpack.encode(self._operating))
         if self._pause is not None:
             self._tell_rank(self._pause)
 

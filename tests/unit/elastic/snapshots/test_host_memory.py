@@ -33,7 +33,8 @@ def test_a_buddy_doubles_what_is_needed(tmp_path: Path) -> None:
         "copies from another node. The snapshots need 96.0 GiB more host memory, plus a reserve of "
         "512.0 MiB, but only 90.0 GiB are available (MemAvailable in /proc/meminfo). Free some "
         "memory on the node, or run the job on more nodes to make each rank's snapshot smaller. "
-        "With --set megatron.snapshots=false, the job takes no snapshots and recovers from "
+        "Launched with --set megatron.snapshots=false, the job takes no snapshots and "
+        "recovers from "
         "Megatron's checkpoints."
     )
 

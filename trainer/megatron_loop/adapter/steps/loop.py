@@ -196,7 +196,8 @@ class TrainingLoop(ABC):
         self._train_arguments = dict(call.arguments)
         # The launcher has asked that too, but the script may have changed the loop since.
         if hooks.is_changed_by_script("train") and (why := why_not_followed()):
-            self._listener.do_without_snapshots(f"{why}, or set megatron.protection=restarts")
+            remedy = "launch the job with megatron.protection=restarts"
+            self._listener.do_without_snapshots(f"{why}, or {remedy}")
         self._begin_training()
         try:
             result = call()

@@ -22,6 +22,6 @@ def stock_results(results: Sequence[Any]) -> Sequence[Any]:
     kinds = ", ".join(type(it).__name__ for it in results)
     raise AssertionError(
         f"setup_model_and_optimizer returned ({kinds}), but the hooks need any value beyond the "
-        "model, the optimizer and the scheduler to be None. Switch it off, or set "
+        "model, the optimizer and the scheduler to be None. Switch it off, or launch the job with "
         "megatron.protection=restarts"
     )

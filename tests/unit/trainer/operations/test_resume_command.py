@@ -1,0 +1,229 @@
+"""`everstep resume`, up to the command that it starts."""
+
+import json
+import os
+import shlex
+import shutil
+import struct
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from journals import complete
+from typer.testing import CliRunner
+
+from everstep.elastic.run_files.run_dir import JOURNAL, RESUME_FILE
+from everstep.trainer.cli import megatron
+from everstep.trainer.cli.main import app
+from everstep.trainer.launch import recorded_command
+from everstep.trainer.operations.resume import Place, place_in
+from tests.run_settings import write_settings
+
+SETTINGS = {
+    "script": {"path": "train.py", "world_size": 1},
+    "train": {"steps": 10, "global_batch_size": 2, "micro_batch_size": 1, "seq_length": 8},
+}
+EVERSTEP = [sys.executable, "-m", "everstep"]
+STRANGER = 1
+"""The user and the group `daemon`."""
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+
+class Run:
+    def __init__(self, folder, monkeypatch):
+        self.folder, self.dir, self._patch = folder, folder / "run", monkeypatch
+        self.started = self.environment = None
+
+    def launch(self, line, hosts=1, **variables):
+        """Record `everstep megatron LINE`, and leave for another folder."""
+        with self._patch.context() as patch:
+            patch.chdir(self.folder)
+            for name, value in variables.items():
+                patch.setenv(name, value)
+            patch.setattr(megatron, "_run_here", lambda _: None)
+            result = CliRunner().invoke(app, ["megatron", "--dry-run", *shlex.split(line)])
+            assert result.exit_code == 0, result.output
+            recorded_command.record(Path("run"), hosts, 8)
+
+    def forget_secrets(self):
+        for path in self.dir.glob("secret-*"):
+            path.unlink()
+
+    def resume(self, *options, run_dir=None, **variables):
+        def execute(_program, words, environment):
+            self.started, self.environment = words, environment
+            raise SystemExit
+
+        self.started = None
+        with self._patch.context() as patch:
+            patch.chdir("/")
+            patch.setattr(os, "execve", execute)
+            patch.setattr(os, "execvpe", execute)
+            words = ["resume", str(run_dir or self.dir), *options]
+            result = CliRunner().invoke(app, words, env=variables)
+            assert not self.started or Path.cwd() == self.folder
+        assert result.exit_code == (0 if self.started or "--dry-run" in options else 2), result
+        return result.output
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    before = os.umask(0o002)
+    monkeypatch.setattr(recorded_command, "given", None)
+    for name in [name for name in os.environ if name.startswith("SLURM")]:
+        monkeypatch.delenv(name)
+    (tmp_path / "run").mkdir()
+    (tmp_path / "train.py").write_text("import os; os.environ['DATA_ROOT']")
+    write_settings(tmp_path / "run/config.yaml", yaml.safe_dump(SETTINGS))
+    entries = {"event": "start", "at": 1.0}, {"event": "finish", "at": 2.0, "outcome": "halted"}
+    (tmp_path / "run" / JOURNAL).write_text(
+        "".join(f"{json.dumps(complete(it))}\n" for it in entries)
+    )
+    yield Run(tmp_path, monkeypatch)
+    os.umask(before)
+
+
+def test_the_command_returns_with_its_variables_and_umask_but_not_its_rendezvous(run):
+    options = "--nproc-per-node 2 --standalone --max-restarts 3 --set spike.window=9"
+    run.launch(f"{options} train.py --lr '1 2'", NCCL_DEBUG="WARN", CUDA_VISIBLE_DEVICES="6,7")
+    os.umask(0o077)
+    said = run.resume("--set", "spike.window=8")
+
+    settings = "--set=health.max_restarts=3", "--set=spike.window=8"
+    words = "megatron", "--nproc-per-node=2", *settings, "--run-dir", str(run.dir), "train.py"
+    assert run.started == [*EVERSTEP, *words, "--lr", "1 2"]
+    assert f"NCCL_DEBUG=WARN everstep {shlex.join(run.started[3:])}" in said
+    assert run.environment["NCCL_DEBUG"] == "WARN" and os.umask(0o002) == 0o002
+    assert run.environment.get("CUDA_VISIBLE_DEVICES") != "6,7"
+    run.resume(NCCL_DEBUG="INFO")
+    assert run.environment["NCCL_DEBUG"] == "INFO"
+    assert "train.py" in run.resume("--dry-run") and not run.started
+
+
+def test_the_status_names_the_command_only_for_a_run_that_has_recorded_one(run):
+    def advice():
+        status = CliRunner().invoke(app, ["status", str(run.dir), "--json"]).output
+        return json.loads(status)["attention"]["advice"]
+
+    assert advice().endswith("Then launch the job again.")
+    assert "Launch the job as before" in run.resume()
+    run.launch("train.py")
+    assert advice().endswith(f"Then launch the job again with `everstep resume {run.dir}`.")
+
+
+def test_secrets_are_never_shown_and_a_colleague_is_told_how_to_give_their_own(run):
+    pager = "--set 'notify.command=curl made-up-1'"
+    run.launch(f"{pager} --no-python env HF_TOKEN=made-up-2 python train.py --hub-token made-up-3")
+    assert "made-up" not in run.resume() + (run.dir / RESUME_FILE).read_text()
+    assert {"--set=notify.command=curl made-up-1", "HF_TOKEN=made-up-2"} <= {*run.started}
+
+    run.forget_secrets()
+    said = run.resume(HF_TOKEN=None)
+    assert "into HF_TOKEN" in said and "into HUB_TOKEN" in said and "notify.command=null" in said
+    said = run.resume("--set=notify.command=mail mine-1", HF_TOKEN="mine-2", HUB_TOKEN="mine-3")
+    assert "mine-" not in said and run.started[-1] == "mine-3"
+    assert {"--set=notify.command=mail mine-1", "HF_TOKEN=mine-2"} <= {*run.started}
+
+
+def test_variables_that_may_matter_are_named_and_their_values_never_stored(run):
+    names = "DATA_ROOT", "WANDB_API_KEY", "APPRISE_URLS", "EDITOR_OF_CHOICE", "SSH_AUTH_SOCK"
+    run.launch("train.py", **dict.fromkeys(names, "made-up-value"))
+    assert "made-up-value" not in (run.dir / RESUME_FILE).read_text()
+    assert "had APPRISE_URLS, DATA_ROOT, WANDB_API_KEY, which" in run.resume()
+
+
+def test_the_printed_command_can_hide_nothing_from_a_terminal(run):
+    run.launch("train.py --note 'x\r\x1b[2K\u202e\ny'")
+    assert r"x\r\x1b[2K\u202e\ny" in run.resume()
+
+
+@pytest.mark.parametrize("name", ["run", f"run/{RESUME_FILE}", f"run/{JOURNAL}", "train.py", "."])
+def test_a_command_that_any_user_could_have_changed_is_shown_but_not_run(run, name):
+    run.launch("train.py")
+    (path := run.folder / name).chmod(path.stat().st_mode | 0o002)
+    said = run.resume()
+    assert "everstep megatron" in said and f"Every user may write {path}." in said
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("owner", "mode", "doubt"),
+    [
+        ((STRANGER, 0), 0o644, "belongs to daemon"),
+        ((0, 4), 0o664, "The group adm may write"),
+        ((0, 4), 0o644, ""),
+        ((54321, 0), 0o664, ""),
+    ],
+    ids=["a stranger's", "another group's", "read by another group", "a deleted account's"],
+)
+@pytest.mark.parametrize("name", [f"run/{RESUME_FILE}", "job.yaml"])
+def test_the_record_and_the_job_file_must_be_the_groups(run, monkeypatch, name, owner, mode, doubt):
+    monkeypatch.chdir(run.folder)
+    Path("job.yaml").touch()
+    recorded_command.remember("run", ["job.yaml"], [], None)
+    recorded_command.record(run.dir)
+    os.chown(name, *owner)
+    Path(name).chmod(mode)
+    assert doubt in run.resume() and bool(run.started) != bool(doubt)
+
+
+@as_root
+def test_a_run_of_another_group_is_refused_even_to_root(run):
+    run.launch("train.py")
+    os.chown(run.dir, STRANGER, STRANGER)
+    assert "You are not in the run's group, daemon." in run.resume()
+
+
+def test_an_acl_that_lets_a_stranger_write_is_seen(run):
+    run.launch("train.py")
+    nobody = 0xFFFFFFFF
+    entries = (1, 6, nobody), (2, 6, STRANGER), (4, 4, nobody), (16, 6, nobody), (32, 4, nobody)
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    try:
+        os.setxattr(run.dir / RESUME_FILE, "system.posix_acl_access", acl)
+    except OSError:
+        pytest.skip("needs a file system with ACLs")
+    assert "daemon may write" in run.resume()
+
+
+def test_a_copy_of_a_run_does_not_launch_the_original(run):
+    run.launch("train.py")
+    copy = shutil.copytree(run.dir, run.folder / "copy")
+    assert "from which this run was copied" in run.resume(run_dir=copy)
+
+
+@pytest.mark.parametrize("text", ['{"resume_format": 1, "command": "rm"}', "{", ""])
+def test_a_damaged_record_is_refused(run, text):
+    (run.dir / RESUME_FILE).write_text(text)
+    assert "is damaged" in run.resume()
+
+
+def test_a_users_file_of_the_records_name_is_kept(run):
+    (run.dir / RESUME_FILE).write_text('{"mine": 1}')
+    run.launch("train.py")
+    assert (run.dir / RESUME_FILE).read_text() == '{"mine": 1}'
+
+
+def test_a_run_of_several_hosts_needs_an_allocation_and_then_starts_under_srun(run):
+    run.launch("--nnodes 4 train.py --lr 1", hosts=4)
+    assert "sbatch -N 4 --gpus-per-node 8" in run.resume()
+    run.resume(SLURM_JOB_ID="7", SLURM_STEP_ID="0")
+    assert run.started[3:6] == ["megatron", "--slurm", "--nnodes=4"]
+    run.resume(SLURM_JOB_ID="7")
+    assert 'megatron --slurm --nnodes=4 --run-dir "$run_dir" train.py --lr 1\n' in run.started[2]
+
+
+@pytest.mark.parametrize(
+    ("variables", "place"),
+    [
+        ("STEP_ID=4294967290 PTY_PORT=9", Place.ALLOCATION),
+        ("STEP_ID=0 PTY_PORT=9 JOB_NUM_NODES=2", Place.ALLOCATION),
+        ("STEP_ID=0 PTY_PORT=9 JOB_NUM_NODES=1", Place.MACHINE),
+        ("STEP_ID=0 PTY_PORT=0", Place.SRUN),
+    ],
+    ids=["salloc", "a shell on several nodes", "a shell on one node", "a task"],
+)
+def test_an_interactive_shell_is_not_taken_for_a_task_of_srun(variables, place):
+    pairs = (f"SLURM_{word}".split("=") for word in ("JOB_ID=7", *variables.split()))
+    assert place_in(dict(pairs)) is place
