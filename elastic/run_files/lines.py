@@ -25,6 +25,7 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from types import NoneType
@@ -77,6 +78,12 @@ def lines_forward(file: BinaryIO) -> Iterator[bytes]:
             return
 
 
+@cache
+def decoder_of(kind: type) -> msgspec.json.Decoder[Any]:
+    """Return the fast decoder of ordinary lines, which skips the fields that `kind` lacks."""
+    return ENTRY_DECODER if kind is JournalEntry else msgspec.json.Decoder(kind)
+
+
 def read_lines(
     path: Path,
     kind: type[Record],
@@ -94,11 +101,20 @@ def read_lines(
         file = path.open("rb")
     except FileNotFoundError:
         return
+    decode = decoder_of(kind).decode
     with file:
         offset = file.seek(start) if start else 0
         for number, line in enumerate(lines_forward(file), start=1):
             if offset >= stop:
                 return
+            try:
+                record = decode(line)
+            except (ValueError, RecursionError):
+                pass  # `parse` accepts more, and says what is wrong.
+            else:
+                offset += len(line)
+                yield number, record
+                continue
             where = f"{path}, byte {offset}" if start else f"{path}, line {number}"
             if len(line) == MAX_LINE_BYTES and not line.endswith(b"\n"):
                 on_damage(too_long(where))

@@ -13,15 +13,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
-import msgspec
-
-from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FaultInjectedEntry
 from everstep.elastic.run_files.lines import (
     MAX_LINE_BYTES,
     RECENT_LINES,
     DamagedFile,
+    decoder_of,
     lines_backward,
     parse,
     read_backward,
@@ -72,9 +70,7 @@ class Tail:
         self._skips_to_end = False
         self._path = path
         self._kind = kind
-        self._decoder: msgspec.json.Decoder[Any] = (
-            ENTRY_DECODER if kind is JournalEntry else msgspec.json.Decoder(kind)
-        )
+        self._decoder = decoder_of(kind)
         self._is_in_long_line = False
         self.has_more = False
         """Whether the last part that was read has stopped short of the file's end."""

@@ -141,7 +141,7 @@ def compare(
     from everstep.trainer.views.compare import compare as compare_paths
     from everstep.trainer.views.compare import render
 
-    with refusing(ValueError):
+    with refusing(ValueError, OSError), reading(run_a), reading(run_b):
         comparison = compare_paths(run_a, run_b, tolerance)
     console().print(render(comparison))
     raise typer.Exit(ExitCode.COMPLETED if comparison.equal else ExitCode.DIFFERENT)

@@ -157,9 +157,11 @@ def compare_curves(a: Curve, b: Curve, tolerance: float) -> Comparison:
     pairs = _loss_pairs(a, b)
     losses: dict[int, float] = {}
     for before, iteration in pairwise([0, *common]):
-        found = (difference_at(x, y, iteration, before + 1) for x, y in pairs)
-        if known := [difference for difference in found if difference is not None]:
-            losses[iteration - 1] = max(known, key=lambda it: (math.isnan(it), it))
+        for x, y in pairs:
+            found = difference_at(x, y, iteration, before + 1)
+            # The largest difference counts, and NaN is the largest.
+            if found is not None and (math.isnan(found) or found > losses.get(iteration - 1, -1)):
+                losses[iteration - 1] = found
     if not losses:
         raise ValueError(_why_incomparable(a, b, has_common=bool(common)))
     counts = {it - 1: (a.readings[it].consumed, b.readings[it].consumed) for it in common}
@@ -261,8 +263,8 @@ def _loss_fields(losses: Mapping[int, float], tolerance: float) -> dict[str, Any
     return {
         "max_loss_difference": 0.0 if worst is None else finite[worst],
         "max_loss_step": worst,
-        "first_loss_step": _first({step: value <= tolerance for step, value in finite.items()}),
-        "first_nan_step": _first({step: not math.isnan(value) for step, value in losses.items()}),
+        "first_loss_step": next((step for step, it in finite.items() if it > tolerance), None),
+        "first_nan_step": min(losses.keys() - finite.keys(), default=None),
     }
 
 

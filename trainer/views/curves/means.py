@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Final, NamedTuple
 
+import msgspec
+
 from everstep.trainer.views.curves.curve import Curve, Reading
 
 FLOAT32_ERROR: Final = 2.0**-24
@@ -21,14 +23,14 @@ class Loss(NamedTuple):
     name: str
 
 
-class _Window(NamedTuple):
+class _Window(msgspec.Struct, frozen=True, gc=False):
     """The readings that cover some iterations, oldest first, each with its number of iterations."""
 
     parts: Sequence[tuple[Reading, int]]
     is_sure: bool
 
 
-class _Mean(NamedTuple):
+class _Mean(msgspec.Struct, frozen=True, gc=False):
     value: float
     error: float
     """The most that rounding may have changed it."""
@@ -47,6 +49,10 @@ def difference_at(a: Loss, b: Loss, iteration: int, since: int) -> float | None:
     theirs = b.curve.readings[iteration]
     if not (a.curve.is_log or b.curve.is_log):
         return loss_difference(ours.loss(a.name), theirs.loss(b.name))
+    # A log of every iteration has a million lines, which need no search for their windows.
+    is_alone = ours.firsts == theirs.firsts == (iteration,) and not (ours.skipped or theirs.skipped)
+    if is_alone and f"{ours.loss(a.name):.6E}" == f"{theirs.loss(b.name):.6E}":
+        return 0.0
     sure = []
     for x, y in _windows_of_both(a.curve, b.curve, iteration, since):
         difference = _difference(a, _mean(a, x), b, _mean(b, y))
@@ -65,7 +71,8 @@ def loss_difference(a: float | None, b: float | None) -> float:
 
     The result is 0 for two NaNs or equal infinities, and NaN if only one loss is NaN.
     """
-    a, b = (math.nan if loss is None else loss for loss in (a, b))
+    a = math.nan if a is None else a
+    b = math.nan if b is None else b
     if a == b or (math.isnan(a) and math.isnan(b)):
         return 0.0
     return abs(a - b)

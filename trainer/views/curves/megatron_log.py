@@ -8,21 +8,23 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from sys import intern
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from everstep.trainer.views.curves.curve import Curve, Reading, put_last
 
 LONGEST_LINE: Final = 1 << 20
-_NOISE: Final = re.compile(rb"\x1b\[[\d;?]*[A-Za-z]|[\x00-\x08\x0e-\x1f\x7f-\xff]")
+_ESCAPE: Final = re.compile(rb"\x1b\[[\d;?]*[A-Za-z]")
+_NOISE: Final = bytes([*range(0x09), *range(0x0E, 0x20), *range(0x7F, 0x100)])
 # Ranks may write into each other's lines, so a record can begin anywhere, and can be cut off.
-_ITERATION: Final = re.compile(
-    rb"iteration +(\d{1,12})/ *\d+ \| consumed samples: +(\d{1,18}) \|"
-    rb"(?:(?!consumed samples).)*?global batch size: +\d+ (\|(?:(?!consumed samples).)*?)"
-    rb" number of skipped iterations: +(\d{1,12}) \|"
+_HEAD: Final = re.compile(rb"iteration +(\d{1,12})/ *\d+ \| consumed samples: +(\d{1,18}) \|")
+_REST: Final = re.compile(
+    rb"global batch size: +\d+ (\|.*?) number of skipped iterations: +(\d{1,12}) \|"
 )
 _LOSS: Final = re.compile(rb"\| ([^|:]+): (\d\.\d{6}E[+-]\d+|INF) (?=\|)")
 _OF_MEGATRON: Final = re.compile(rb"using world size|-- arguments --|validation loss at")
@@ -30,7 +32,7 @@ _START: Final = b"[before the start of training step]"
 _LOADED: Final = re.compile(rb"successfully loaded checkpoint from .* at iteration +(\d{1,12})")
 
 
-class _Line(NamedTuple):
+class _Line(msgspec.Struct, frozen=True, gc=False):
     losses: dict[str, float]
     consumed: int
     skipped: int
@@ -67,35 +69,32 @@ def _lines_in(texts: Iterable[bytes], path: Path) -> dict[int, _Line]:
     is_of_megatron = False
     for text in texts:
         is_empty = False
-        is_of_megatron = is_of_megatron or bool(_OF_MEGATRON.search(text))
+        is_of_megatron = is_of_megatron or (not lines and bool(_OF_MEGATRON.search(text)))
         if _START in text:
             earlier = ()
             newest = None
         if b"iteration" not in text:
             continue
-        clean = _NOISE.sub(b"", text)
+        clean = _ESCAPE.sub(b"", text).translate(None, _NOISE)
         if load := _LOADED.search(clean):
             loaded = int(load[1])
-        for found in _ITERATION.finditer(clean):
+        for head in _HEAD.finditer(clean):
+            of_next = clean.find(b"consumed samples", head.end())
+            rest = _REST.search(clean, head.end(), len(clean) if of_next < 0 else of_next)
             # A launcher may show a line twice, as with `tee` into the file that has its output.
-            if found[0] == newest:
+            if rest is None or (record := clean[head.start() : rest.end()]) == newest:
                 continue
-            newest = found[0]
-            number = int(found[1])
+            newest = record
+            number = int(head[1])
             if earlier and number <= earlier[0]:
                 earlier = ()
-            losses = dict(_losses_in(found[3]))
-            put_last(lines, number, _Line(losses, int(found[2]), int(found[4]), earlier, loaded))
+            losses = {intern(name.decode()): float(it) for name, it in _LOSS.findall(rest[1])}
+            put_last(lines, number, _Line(losses, int(head[2]), int(rest[2]), earlier, loaded))
             loaded = None if earlier else loaded
             earlier = number, *earlier[:1]
     if not lines:
         raise ValueError(_why_no_iterations(path, is_empty=is_empty, is_of_megatron=is_of_megatron))
     return lines
-
-
-def _losses_in(fields: bytes) -> Iterator[tuple[str, float]]:
-    for name, value in _LOSS.findall(fields):
-        yield intern(name.decode()), float(value)
 
 
 def _reading(number: int, line: _Line, interval: int) -> Reading:

@@ -15,7 +15,7 @@ from everstep.trainer.views.curves.event_files import EVENT_FILES, event_files_i
 from everstep.trainer.views.curves.megatron_log import read_log
 
 
-class Step(msgspec.Struct, frozen=True):
+class Step(msgspec.Struct, frozen=True, gc=False):
     """The compared fields of a line of steps.jsonl. Null stands for NaN, which JSON lacks."""
 
     step: int
@@ -72,8 +72,9 @@ def _curve_of(steps: dict[int, Step]) -> Curve:
 
 
 def _reading_of(line: Step) -> Reading:
-    values = {UNNAMED: line.loss, **(line.metrics or {})}
-    losses = {name: math.nan if value is None else value for name, value in values.items()}
+    losses = {UNNAMED: math.nan if line.loss is None else line.loss}
+    if line.metrics:
+        losses |= {name: math.nan if it is None else it for name, it in line.metrics.items()}
     _, is_range, last_sample = str(line.sample_digest).partition("-")
     consumed = int(last_sample) + 1 if is_range and last_sample.isdecimal() else None
     return Reading(losses, (line.step + 1,), consumed, skipped=int(line.grad_norm is None))
