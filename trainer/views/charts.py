@@ -99,19 +99,17 @@ class Series:
     steps: array[int] = field(default_factory=lambda: array("q"))
     values: array[float] = field(default_factory=lambda: array("d"))
 
-    def add(self, step: int, value: float | None) -> None:
-        """Add a step, and discard earlier values of this and later steps, which were rolled
-        back."""
-        self.add_known(step, math.nan if value is None else value)
+    def add(self, first: int, *values: float | None) -> None:
+        """Add consecutive steps, and discard earlier values of these and later steps, which were
+        rolled back."""
+        self.add_known(first, *[math.nan if value is None else value for value in values])
 
-    def add_known(self, step: int, value: float | None) -> None:
+    def add_known(self, first: int, *values: float | None) -> None:
         """Like `add`, for a metric that only some steps have. The others get no point."""
-        while self.steps and self.steps[-1] >= step:
-            self.steps.pop()
-            self.values.pop()
-        if value is not None:
-            self.steps.append(step)
-            self.values.append(value)
+        kept = bisect_left(self.steps, first)
+        del self.steps[kept:], self.values[kept:]
+        self.steps.fromlist([step for step, it in enumerate(values, first) if it is not None])
+        self.values.fromlist([value for value in values if value is not None])
 
     def thinned(self, kept: frozenset[int], most: int = MAX_POINTS) -> list[Point]:
         """Return the series downsampled to about `most` points.
@@ -126,15 +124,12 @@ class Series:
         chosen = {0, number - 1}
         not_finite: list[int] = []
         for start in range(0, number, length):
-            indices = range(start, min(start + length, number))
-            finite = [index for index in indices if math.isfinite(self.values[index])]
+            finite = part = self.values[start : start + length].tolist()
+            if not math.isfinite(sum(part)):
+                finite = [*filter(math.isfinite, part)]
+                not_finite += [n for n, value in enumerate(part, start) if not math.isfinite(value)]
             if finite:
-                chosen |= {
-                    min(finite, key=self.values.__getitem__),
-                    max(finite, key=self.values.__getitem__),
-                }
-            if len(finite) < len(indices):
-                not_finite += [index for index in indices if not math.isfinite(self.values[index])]
+                chosen |= {start + part.index(min(finite)), start + part.index(max(finite))}
         chosen.update(not_finite[:: math.ceil(len(not_finite) / most) or 1])
         for step in kept:
             index = bisect_left(self.steps, step)

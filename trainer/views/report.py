@@ -41,7 +41,7 @@ from everstep.elastic.run_files.redaction import (
 )
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.status import JobStatus
-from everstep.elastic.run_files.time_breakdown import State, StepLine
+from everstep.elastic.run_files.time_breakdown import State
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.health.formatting import (
     counted,
@@ -196,29 +196,30 @@ class _Run:
             case RollbackEntry() | AnomalyEntry():
                 self.anomalies.append(entry)
 
-    def add_step(self, line: StepLine) -> None:
-        """Add a line of steps.jsonl to the curves and totals."""
-        number = line["step"] + 1
-        self.losses.add(number, line["loss"])
-        self.grad_norms.add(number, line["grad_norm"])
-        self.learning_rates.add_known(number, line["learning_rate"])
-        # A line has the validation that preceded its step.
-        self.valid_losses.add_known(number - 1, line["valid_loss"])
-        if line["spike_since"] is not None:
-            self.spikes[line["spike_since"]] = line["step"]
-        if (seconds := training_seconds(line)) <= 0 or not line["tokens"]:
-            return
-        self.rates.add(number, line["tokens"] / seconds)
-        # Steps that an older version wrote lack the GPUs and FLOPs, so they are summed separately.
-        gpus = line["gpus"]
-        peak = line["peak_flops"]
-        key = gpus, peak
-        if key not in self.sums:
-            self.sums[key] = defaultdict(float, gpus=gpus, peak_flops=peak)
-        total = self.sums[key]
-        total["seconds"] += seconds
-        total["tokens"] += line["tokens"]
-        total["flops"] += line["flops"] or 0.0
+    def add_steps(self, lines: Sequence[Any]) -> None:
+        """Add a batch of `RunReader.batches` to the curves and totals."""
+        first = lines[0].step + 1
+        self.losses.add(first, *[line.loss for line in lines])
+        self.grad_norms.add(first, *[line.grad_norm for line in lines])
+        self.learning_rates.add_known(first, *[line.learning_rate for line in lines])
+        # A line has the validation that preceded its step, and only a batch's first can have one.
+        self.valid_losses.add_known(first - 1, lines[0].valid_loss)
+        self.spikes |= {it.spike_since: it.step for it in lines if it.spike_since is not None}
+        took = [training_seconds(lines[0]), *[line.seconds for line in lines[1:]]]
+        rates: list[float | None] = []
+        for line, seconds in zip(lines, took, strict=True):
+            if seconds <= 0 or not line.tokens:
+                rates.append(None)
+                continue
+            rates.append(line.tokens / seconds)
+            # Steps of an older version lack the GPUs and FLOPs, so they are summed separately.
+            key = line.gpus, line.peak_flops
+            if (total := self.sums.get(key)) is None:
+                total = self.sums[key] = defaultdict(float, gpus=key[0], peak_flops=key[1])
+            total["seconds"] += seconds
+            total["tokens"] += line.tokens
+            total["flops"] += line.flops or 0.0
+        self.rates.add_known(first, *rates)
 
 
 def report(run_dir: Path, other: Path | None = None) -> str:
@@ -312,8 +313,7 @@ def _read(run_dir: Path) -> _Run:
     run.commands.append(config.get("script", {}).get("arguments", ()))
     for batch in reader.batches():
         if isinstance(batch, list):
-            for line in batch:
-                run.add_step(line)
+            run.add_steps(batch)
         else:
             run.add_entry(batch)
         # The report has no statistics of the last hour, so none are kept.

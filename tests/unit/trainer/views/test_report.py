@@ -237,3 +237,10 @@ def test_report_hides_the_secrets_of_earlier_commands_and_updates(tmp_path: Path
     write(tmp_path, journal, [])
     page = report(tmp_path)
     assert "[redacted] or [redacted]" in page and "hush" not in page
+
+
+def test_a_batch_of_values_replaces_the_steps_from_its_first_on() -> None:
+    series = Series()
+    series.add(1, 1.0, 2.0, 3.0, 4.0, 5.0)
+    series.add_known(2, None, 7.0, None)
+    assert series.thinned(frozenset()) == [Point(1, 1.0), Point(3, 7.0)]
