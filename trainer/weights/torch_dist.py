@@ -94,7 +94,8 @@ class TorchDistReader:
     def read(self, name: str) -> Tensor:
         """Return one of the tensors in `shapes`, in the dtype in which it is stored."""
         key, layer = self._keys[name]
-        whole = torch.zeros(self.shapes[name], dtype=torch.bool)
+        shape = self.shapes[name]
+        whole = None
         for chunk in self._metadata.state_dict_metadata[key].chunks:
             bounds = [slice(at, at + n) for at, n in zip(chunk.offsets, chunk.sizes, strict=True)]
             if layer and not bounds[0].start <= layer[0] < bounds[0].stop:
@@ -103,13 +104,17 @@ class TorchDistReader:
             with (self._folder / place.relative_path).open("rb") as file:
                 file.seek(place.offset)
                 data = BytesIO(file.read(place.length))
-            values = torch.load(data, "cpu", weights_only=True).detach().reshape(chunk.sizes)
+            values: Tensor = torch.load(data, "cpu", weights_only=True)
+            values = values.detach().reshape(chunk.sizes)
             if layer:
                 values = values[layer[0] - bounds.pop(0).start]
-            # Only the chunks tell the dtype, because `read_records` imports no classes.
-            whole = whole.to(values.dtype)
+            if values.shape == shape:
+                return values.contiguous()
+            if whole is None:
+                # Only the chunks tell the dtype, because `read_records` imports no classes.
+                whole = values.new_zeros(shape)
             whole[tuple(bounds)] = values
-        return whole
+        return torch.zeros(shape) if whole is None else whole
 
 
 class TorchDistWriter:
