@@ -200,6 +200,7 @@ bench: conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run
 	$(if $(and $(PRETRAIN_GPT),$(DRIVER)),$(call path,$(MEGATRON)) $(BIN)/python -m benchmarks.one_gpu --megatron-lm $(MEGATRON_LM), \
 		@echo "benchmarks.one_gpu is skipped. It needs a GPU, Transformer Engine and a checkout in MEGATRON_LM.")
 	$(BIN)/python -m benchmarks.age
+	$(BIN)/python -m benchmarks.commands
 	$(call path) $(CONDA)/bin/python -m benchmarks.host_time
 	$(BIN)/python -m benchmarks.scale
 	$(SUDO) env $(call path,$(MEGATRON)) $(BIN)/python -m benchmarks.measured_goodput --folder $$(mktemp -d)

@@ -109,7 +109,11 @@ def measure(name: str, size: Size, folder: Path) -> float:
 def _everstep(*words: str) -> float:
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     command = [sys.executable, "-m", "everstep", *words]
-    ended = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False)
+    # On a busy machine, torch's threads would spin for longer than they compute.
+    variables = os.environ | {"OMP_WAIT_POLICY": "PASSIVE"}
+    ended = subprocess.run(
+        command, env=variables, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False
+    )
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     # The status of a run that has stopped asks for action.
     if ended.returncode not in ((0, 1, 3) if words[0] == "status" else (0,)):
