@@ -71,7 +71,7 @@ def validated(settings: Mapping[str, Any], **present: Settings) -> dict[str, Any
     """
     if fixed := [name for name in settings if name not in OPERATING]:
         raise ValueError(f"{', '.join(fixed)} cannot change while the ranks train")
-    result = {}
+    result: dict[str, Any] = {}
     for section, (kind, _) in _SECTIONS.items():
         if not (values := of_section(section, settings)):
             continue

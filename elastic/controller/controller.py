@@ -127,8 +127,15 @@ class Controller:
     ) -> None:
         self._recorded = recorded
         progress = recorded.generation, recorded.plans, recorded.committed, recorded.record
-        own = limits.model_copy(), checkpoints.model_copy(), reruns.model_copy()
-        inputs = JobInputs(shape, devices, *own, *progress, recorded.operating)
+        inputs = JobInputs(
+            shape,
+            devices,
+            limits.model_copy(),
+            checkpoints.model_copy(),
+            reruns.model_copy(),
+            *progress,
+            recorded.operating,
+        )
         self._job = create_job(inputs, now)
         self._draining = Draining(self._job)
         self._burn_in = BurnInJudge(self._job, recorded.burn_in)

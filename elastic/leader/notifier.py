@@ -200,7 +200,8 @@ def tell_of_failure(spec: NotifySpec | None, reason: str, began_at: float) -> No
 async def _tell_alone(spec: NotifySpec, finish: Finish, began_at: float) -> None:
     reading = in_thread(read_notified, spec.run_dir)
     journal = in_thread(read_brief_journal, spec.run_dir)
-    await asyncio.wait([reading, journal], timeout=FILE_SECONDS)
+    both: list[asyncio.Future[Any]] = [reading, journal]
+    await asyncio.wait(both, timeout=FILE_SECONDS)
     if journal.done() and not journal.exception():
         spec = spec.updated(operating_in(journal.result().entries))
     if reading.done() and (record := reading.result()) and (record.ended_at or 0.0) >= began_at:

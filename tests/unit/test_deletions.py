@@ -50,7 +50,7 @@ MAY_DELETE = {
     "checkpoints, trackers and data indexes": """
         elastic/checkpoint/megatron_tracker.py
         elastic/checkpoint/skipped.py
-        trainer/megatron_loop/adapter/steps/data_indexes.py
+        trainer/megatron_loop/adapter/data_indexes.py
         trainer/megatron_loop/state/exclusive_files.py
         trainer/megatron_loop/state/kept_checkpoints.py
         trainer/megatron_loop/state/repeated_saves.py

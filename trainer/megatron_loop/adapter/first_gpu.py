@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from multiprocessing.connection import Connection
@@ -55,7 +55,7 @@ class FirstGpu:
         There the current GPU is the first. Only functions below the public ones are replaced,
         because libraries keep those, and torch.compile knows them by their identity.
         """
-        start_cuda = torch.cuda._lazy_init
+        start_cuda: Callable[[], None] = torch.cuda._lazy_init
         questions = torch.cuda.current_device.__code__, torch.cuda.get_device_properties.__code__
 
         def start_unless_asking() -> None:

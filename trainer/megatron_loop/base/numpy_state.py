@@ -28,7 +28,7 @@ def numpy_state() -> Any:
 
 
 def _words() -> bytes:
-    return _memory_of(np.random.get_bit_generator()).raw
+    return _memory_of(np.random.get_bit_generator()).raw  # type: ignore[attr-defined]
 
 
 @lru_cache(1)

@@ -16,8 +16,7 @@ from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps import data_indexes
+from everstep.trainer.megatron_loop.adapter import data_indexes, hooks
 from everstep.trainer.megatron_loop.adapter.steps.feature import DATA_INDEXES
 
 

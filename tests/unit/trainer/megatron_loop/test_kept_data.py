@@ -14,10 +14,9 @@ from megatron.core.datasets.indexed_dataset import IndexedDataset, IndexedDatase
 from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
 from megatron.training import argument_utils
 
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter import data_indexes, hooks
 from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
 from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
-from everstep.trainer.megatron_loop.adapter.steps import data_indexes
 from everstep.trainer.megatron_loop.adapter.steps.feature import DATA_INDEXES
 
 

@@ -10,8 +10,8 @@ from everstep.elastic.linux.threads import Threads
 from everstep.elastic.run_files.output import say
 from everstep.trainer.data.batch_log import Position, Source, TrainingData, write_position
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.data_indexes import cache_of
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
-from everstep.trainer.megatron_loop.adapter.steps.data_indexes import cache_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.assignment import RankContext
 

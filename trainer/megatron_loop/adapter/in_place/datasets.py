@@ -43,7 +43,7 @@ class KeptData:
 
     def files(self) -> DataFiles:
         """Return what another process can open in the same way."""
-        from everstep.trainer.megatron_loop.adapter.steps import data_indexes
+        from everstep.trainer.megatron_loop.adapter import data_indexes
 
         known = data_indexes.files_of(it for each in self._indexes.values() for it in each)
         return DataFiles(
@@ -59,7 +59,7 @@ class KeptData:
         """Open another process's `files`, while this object is attached. This writes nothing."""
         from megatron.core.datasets.indexed_dataset import IndexedDataset
 
-        from everstep.trainer.megatron_loop.adapter.steps import data_indexes
+        from everstep.trainer.megatron_loop.adapter import data_indexes
 
         try:
             for given in files.tokens:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
+from everstep.trainer.megatron_loop.adapter import data_indexes, torch_names
 from everstep.trainer.megatron_loop.adapter.hooks import Feature, enter_loop, watch_for_copies
 from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps import arguments, data_indexes, workarounds
+from everstep.trainer.megatron_loop.adapter.steps import arguments, workarounds
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters

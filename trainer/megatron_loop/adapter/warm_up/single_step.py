@@ -9,10 +9,10 @@ from typing import Any, Final, NoReturn
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import data_indexes, library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
-from everstep.trainer.megatron_loop.adapter.steps import arguments, data_indexes
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.errors import Interrupted
