@@ -167,12 +167,12 @@ def _in_float32(value: float) -> float:
 
 def _write_text(folder: Path, size: Size) -> None:
     """Write documents from the lines of Python's own source, and a tokenizer for them."""
-    from tokenizers.implementations import ByteLevelBPETokenizer
+    from tokenizers.implementations.byte_level_bpe import ByteLevelBPETokenizer
 
     sources = sorted(Path(os.__file__).parent.glob("*.py"))
     lines = [line for path in sources for line in path.read_text().splitlines(keepends=True)]
     tokenizer = ByteLevelBPETokenizer()
-    tokenizer.train_from_iterator(lines, vocab_size=8000, show_progress=False)
+    tokenizer.train_from_iterator(iter(lines), vocab_size=8000, show_progress=False)
     folder.mkdir()
     tokenizer.save(str(folder / "tokenizer.json"))
     drawn = random.Random(0)

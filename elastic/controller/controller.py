@@ -164,7 +164,7 @@ class Controller:
     @property
     def operating(self) -> SettingsChanged:
         """The operating settings that updates have changed."""
-        return self._job.operating.current
+        return self._job.operating.changed
 
     def begin(self, journaled: Journaled, now: float) -> list[Effect]:
         """Continue from the job's state in the store. Call this before the first event.

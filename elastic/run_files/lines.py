@@ -101,7 +101,7 @@ def read_lines(
         file = path.open("rb")
     except FileNotFoundError:
         return
-    decode = decoder_of(kind).decode
+    decode = decoder_of(cast(type, kind)).decode
     with file:
         offset = file.seek(start) if start else 0
         for number, line in enumerate(lines_forward(file), start=1):

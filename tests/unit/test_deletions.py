@@ -34,6 +34,7 @@ MAY_DELETE = {
         elastic/checkpoint/owner.py
         elastic/faults/injection.py
         elastic/launch/requests.py
+        trainer/launch/recorded_command.py
         trainer/megatron_loop/metrics/logged_steps.py
     """,
     "paths that only everstep would choose, such as those in SAVE/everstep": """

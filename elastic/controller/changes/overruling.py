@@ -28,13 +28,13 @@ class Overruling:
     def lift_bans(self) -> list[Effect]:
         """Withdraw the findings of ranks that were not trusted yet. This works in any phase."""
         job = self._job
-        if (plan := job.plan) is None or not job.operating.current.requests:
+        if (plan := job.plan) is None or not job.operating.changed.requests:
             return []
         if plan.megatron.operating.trusts_saves:
             effects = self._states.own_files.overrule(plan.generation, plan.resume_step - 1)
         else:
             effects = []
-        if job.operating.current.is_trusted and not plan.megatron.operating.is_trusted:
+        if job.operating.changed.is_trusted and not plan.megatron.operating.is_trusted:
             ban = self._policy.ban_of(Subject.REDUCED_TP)
             if ban is not None and ban.source is Source.RANK:
                 self._policy.lift(ban)
@@ -46,7 +46,7 @@ class Overruling:
         job = self._job
         if (plan := job.plan) is None or not self._states.why_no_snapshots:
             return []
-        present = job.operating.current
+        present = job.operating.changed
         before = plan.megatron.operating
         if (present.trusts_saves, present.is_trusted) <= (before.trusts_saves, before.is_trusted):
             return []

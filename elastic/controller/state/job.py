@@ -541,7 +541,7 @@ class Job(ABC):
         self.planned_at = now
         plan = self.pending_reruns.annotate_plan(plan, self.members.workers())
         plan = self.scaling.annotate_plan(plan, self.shape)
-        setup = structs.replace(plan.megatron, operating=self.operating.current)
+        setup = structs.replace(plan.megatron, operating=self.operating.changed)
         plan = structs.replace(plan, megatron=setup)
         published = publication(self.plans, plan)
         lost_steps = max(0, self.committed + 1 - plan.resume_step)

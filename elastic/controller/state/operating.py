@@ -22,21 +22,21 @@ class Operating:
     """The `current` changes, which this writes into the controller's own `sections`."""
 
     def __init__(self, current: SettingsChanged, **sections: Settings) -> None:
-        self.current = current
+        self.changed = current
         self._sections = sections
         self._refused: set[str] = set()
         adopt(current.values, **sections)
 
     def shaped(self, shape: JobShape) -> JobShape:
         """Return `shape` with the changes that the planner needs."""
-        if not (cluster := of_section("cluster", self.current.values)):
+        if not (cluster := of_section("cluster", self.changed.values)):
             return shape
         seconds = cluster.pop("return_timeout_seconds", shape.return_seconds)
         return replace(shape, rules=replace(shape.rules, **cluster), return_seconds=seconds)
 
     def record_request(self, request: SettingsRequested) -> list[Effect]:
         """Apply or refuse a request, unless that has been done."""
-        if request.id in self.current.requests or request.id in self._refused:
+        if request.id in self.changed.requests or request.id in self._refused:
             return []
         try:
             if request.problem:
@@ -45,20 +45,20 @@ class Operating:
         except ValueError as error:
             self._refused.add(request.id)
             return [UpdateRefusedEntry(id=request.id, reason=str(error))]
-        settings = json.dumps(self.current.values | asked)
-        self.current = SettingsChanged(settings, (*self.current.requests, request.id), tuple(asked))
+        settings = json.dumps(self.changed.values | asked)
+        self.changed = SettingsChanged(settings, (*self.changed.requests, request.id), tuple(asked))
         adopt(asked, **self._sections)
-        return [Send(self.current), self._entry()]
+        return [Send(self.changed), self._entry()]
 
     def recall(self, journaled: Journaled, *, is_stored: bool) -> list[Effect]:
         """Publish what a launch has kept, or else return the entry that the journal may lack."""
         self._refused = {entry.id for entry in journaled.of(UpdateRefusedEntry)}
         if not is_stored:
-            return [Send(self.current)] if self.current.values else []
-        return [self._entry()] if self.current.requests else []
+            return [Send(self.changed)] if self.changed.values else []
+        return [self._entry()] if self.changed.requests else []
 
     def _entry(self) -> SettingsChangedEntry:
-        current = self.current
+        current = self.changed
         return SettingsChangedEntry(
             id=current.requests[-1], changed=current.newest, operating=current.values
         )

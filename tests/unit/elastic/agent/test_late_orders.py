@@ -18,7 +18,12 @@ from everstep.elastic.protocol.plan_history import PlanHistory, publication
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.proofs import Scrutiny, ScrutinyChanged
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
+from everstep.elastic.protocol.updates import (
+    CheckUpdate,
+    SettingsChanged,
+    UpdateChecked,
+    UpdateRequested,
+)
 from everstep.elastic.worker.restarts import KillRank, RankEnded, Restarts
 from everstep.health.events import FaultKind
 
@@ -56,6 +61,7 @@ def story():
         )
         yield from (m.WarmSpares(number, WORKERS, 10.0), m.SnapshotRequested(number))
         yield ScrutinyChanged(number, Scrutiny(), number)
+        yield SettingsChanged(requests=tuple(map(str, range(number))))
         yield CheckUpdate(FIRST, UpdateRequested(str(number)), None)
         yield ProfileRequested(number, number, (0,), 0, 1)
         yield events.WorkerWrote(FIRST, UpdateChecked(str(number)))
@@ -106,6 +112,8 @@ def may_be_carried_out(copy, past):
     match copy:
         case RunPairTest() | ScrutinyChanged():
             return True  # The agent passes it on, and the worker or its rank ignores it.
+        case SettingsChanged():
+            return True  # The agent drops an old one before its state machine sees it.
         case m.Fence():
             return copy == past[last] and m.Quiesce not in since
         case CheckUpdate():

@@ -1,6 +1,7 @@
 """The variables that a script sets before its imports reach standbys, but no file."""
 
 import zlib
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -42,7 +43,7 @@ def join(stored, read, monkeypatch):
     monkeypatch.setattr(flags, "read_flags", read)
     code_archive.hold(stored)
     config = SimpleNamespace(script=ScriptConfig(path="/a.py"), megatron=MegatronConfig())
-    return code_archive.read_archive(_code(config, Role(range(1))).archive)
+    return code_archive.read_archive(_code(config, Path("run"), Role(range(1))).archive)
 
 
 def test_workers_get_all_values_and_the_run_directory_only_harmless_ones(tmp_path):
