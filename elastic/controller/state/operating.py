@@ -19,7 +19,7 @@ from everstep.elastic.protocol.updates import SettingsChanged, SettingsRequested
 
 
 class Operating:
-    """The `current` changes, which this writes into the controller's own `sections`."""
+    """The `changed` settings, which this writes into the controller's own `sections`."""
 
     def __init__(self, current: SettingsChanged, **sections: Settings) -> None:
         self.changed = current
