@@ -30,8 +30,13 @@ _SYNTAX: Final = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _IN_DOUBLE_QUOTES: Final = re.compile(rf"\\.|{_EXPANSION}", re.DOTALL)
-_UNEXPANDED: Final = re.compile(r"(?:--[\w.-]+=)?(~/|\$\(|\$(?:[A-Za-z_]\w*|\{\w+\})(?=/|$)|\\$)")
-"""The beginning of a word that is no regular expression, and no template of the script's own."""
+_UNEXPANDED: Final = re.compile(
+    r"""(?:--[\w.-]+=)? ( ~/ | \$\( | \$(?:[A-Za-z_]\w*|\{\w+\})(?=/|$) | \\$ )
+    | [\w./:=+-]* ( (?<=/)\$\( | \$(?:[A-Z_][A-Z\d_]*\b|\{[A-Z_][A-Z\d_]*(?![\w.])\}?)(?=\S*$) )""",
+    re.VERBOSE,
+)
+"""A word that is no regular expression, no template of the script's own and no line for `bash -c`.
+Further into a word, only capitals tell a shell's variable from a template's."""
 NumaBinding = Literal["node", "socket", "exclusive", "core-complex"]
 
 
@@ -114,7 +119,7 @@ def check_paths(section: Mapping[str, Any]) -> None:
         # Arguments in one text have quotes to say what is meant.
         for word in [value] if name == "path" else value if isinstance(value, list) else ():
             if isinstance(word, str) and (found := _UNEXPANDED.match(word)):
-                raise _needs_shell(name, found[1])
+                raise _needs_shell(name, found[1] or found[2])
 
 
 def _needs_shell(setting: str, text: str) -> ValueError:
@@ -144,8 +149,8 @@ class ScriptConfig(Settings):
     on every node."""
     arguments: tuple[str, ...] = ()
     """Command-line arguments of the script. You can also write them as one string, which is split
-    as in a shell. Nothing is expanded, so `$NAME`, `$(...)`, `~/` and redirections are refused
-    unless they are in single quotes."""
+    as in a shell. Nothing is expanded, so `$NAME`, `$(...)`, `~/` and redirections are refused.
+    To pass them literally, write one string and put them in single quotes there."""
     module: Text | None = None
     """Name of the module to run, as with `torchrun -m`. script.path is then its file."""
     wrapper: tuple[str, ...] = ()

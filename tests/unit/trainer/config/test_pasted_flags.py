@@ -74,7 +74,19 @@ def test_what_a_shell_would_expand_or_run_is_refused(read, tmp_path, flags, name
     assert not (tmp_path / "ran").exists()
 
 
-@pytest.mark.parametrize("word", ["$SCRATCH/x", "--save=${SCRATCH}/x", "~/x", "$(cat flags)"])
+@pytest.mark.parametrize(
+    "word",
+    [
+        "$SCRATCH/x",
+        "--save=${SCRATCH}/x",
+        "~/x",
+        "$(cat flags)",
+        "/scratch/$USER/run",
+        "${SCRATCH:-/tmp}/x",
+        "checkpoint.save=/x/run-${ID}",
+        "/x/$(date +%s)",
+    ],
+)
 def test_a_list_or_a_path_that_counts_on_a_shell_is_refused(read, word):
     with pytest.raises(ConfigError, match=r"script\.arguments: .* means something to a shell"):
         read(f"- --save\n- {word}", style="")
@@ -83,5 +95,6 @@ def test_a_list_or_a_path_that_counts_on_a_shell_is_refused(read, word):
 
 
 def test_a_list_keeps_patterns_and_the_scripts_own_templates(read):
-    words = ["^mlp$", "logger.name=${model.name}", "~model.hook"]
+    words = ["^mlp$", "logger.name=${model.name}", "~model.hook", "a=${root}/x", "a=${A.b}"]
+    words += "a=${oc.env:HOME}/x", "GPU=$LOCAL_RANK exec train"
     assert read("\n".join(f"- {word}" for word in words), style="") == words
