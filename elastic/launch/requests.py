@@ -90,8 +90,10 @@ def _read(path: Path, run_dir: Path) -> HandedIn:
     if not isinstance(request, UpdateRequested | SettingsRequested):
         return request
     # Otherwise the folders' permissions have already let the sender in.
-    is_open = is_open_to_all(run_dir) or is_open_to_all(path.parent)
-    if not is_open or is_insider(sender, run_dir.stat().st_gid):
+    group = run_dir.stat().st_gid
+    is_outsiders = is_insider(path.parent.stat().st_uid, group) is False
+    is_open = is_outsiders or is_open_to_all(run_dir) or is_open_to_all(path.parent)
+    if not is_open or is_insider(sender, group):
         return request
     problem = f"{name_of_user(sender)} has sent it, and is not in the group of the run directory"
     if isinstance(request, UpdateRequested):

@@ -68,6 +68,20 @@ def outsider_of(path: Path, group: int, found: os.stat_result | None = None) -> 
     return ""
 
 
+def squatter_of(path: Path, group: int) -> str:
+    """Return a sentence on who outside `group` owns a part of `path` in a folder like /tmp, or "".
+
+    Anybody can take such a name once it is free. Raises OSError.
+    """
+    for part in filter(os.path.exists, (*reversed(path.parents), path)):
+        owner = part.lstat().st_uid
+        if is_open_to_all(part.parent) and not is_insider(owner, group):
+            return f"{part} belongs to {name_of_user(owner)}, in a folder that all may write."
+        if part.is_symlink() and (doubt := squatter_of(part.parent / part.readlink(), group)):
+            return doubt
+    return ""
+
+
 def _is_private(gid: int, group: int) -> bool:
     """Return whether `gid` is the group that a member of `group` has alone, under their name."""
     with suppress(KeyError):

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
 import msgspec
 
@@ -293,11 +294,22 @@ def encode(message: StoreMessage) -> bytes:
 def decode(job: str, key: str, value: bytes) -> StoreMessage | None:
     """Decode the value of a key, or return None if the key does not hold a message.
 
-    Raises msgspec.ValidationError or zlib.error for a value that everstep did not write.
+    Raises msgspec.ValidationError or zlib.error for a value that everstep did not write, except
+    under `requests/`.
     """
     kind = key.removeprefix(job_prefix(job)).partition("/")[0]
     if kind not in _MESSAGES:
         return None
+    if kind != "requests":
+        return _decoded(value)
+    # More users may write here, and must not get another key's message past etcd's roles.
+    with suppress(Exception):
+        if key == key_of(job, message := _decoded(value)):
+            return message
+    return None
+
+
+def _decoded(value: bytes) -> StoreMessage:
     if value[:1] == _COMPRESSED:
         value = zlib.decompress(value)
     elif value[:1] == compression.MARK:

@@ -77,10 +77,10 @@ def revealed(data: Data, run_dir: Path) -> Data:
 
     def secret_of(placeholder: re.Match[str]) -> str:
         for path in run_dir.glob(f"{placeholder[1]}.*[0-9]"):
-            with suppress(PermissionError, FileNotFoundError), path.open("rb") as file:
-                secret = os.fsdecode(file.read())
-                # Whoever may add a file here must not choose what a placeholder stands for.
-                if os.fstat(file.fileno()).st_uid == os.getuid() or _name(secret) == placeholder[1]:
+            with suppress(PermissionError, FileNotFoundError):
+                secret = os.fsdecode(path.read_bytes())
+                # Whoever may add or rename a file here must not choose what this stands for.
+                if _name(secret) == placeholder[1]:
                     return secret
         own = secrets_in(sys.argv) | secrets_of_environment()
         return next((secret for secret in own if _name(secret) == placeholder[1]), placeholder[0])
