@@ -34,8 +34,9 @@ def resume(
     last launch had and you lack, if they look secret or the job's code names them.
 
     You must own the run directory or be in its group. The command is refused if anybody outside
-    that group could have written the directory, its records or the job file, or if every user may
-    write the script or its folders.
+    that group could have written the directory, its records, its requests or the job file. It is
+    also refused if every user may write the script, its folders or those of PYTHONPATH, or if an
+    outsider owns one in a place like /tmp.
 
     The exit codes are those of `everstep run`.
     """

@@ -47,6 +47,8 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     """Those that configure libraries, and are known to hold no secret."""
     other_variables: tuple[str, ...]
     """The names of the rest."""
+    imports_from_folder: bool = False
+    """Whether `folder` was on `sys.path`, as with `python -m everstep`."""
     run_dir: str = ""
     hosts: int = 1
     gpus_per_host: int = 0
@@ -96,6 +98,7 @@ def remember(
             python=sys.executable,
             variables=variables,
             other_variables=tuple(sorted(os.environ.keys() - variables.keys())),
+            imports_from_folder=str(Path.cwd()) in map(os.path.abspath, sys.path),
         )
 
 

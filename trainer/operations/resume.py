@@ -17,12 +17,19 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from everstep.elastic.config.operating import COMMAND
+from everstep.elastic.config.operating import COMMAND, OPERATING
+from everstep.elastic.launch import requests
 from everstep.elastic.leader.notify_command import without_place_in_job
-from everstep.elastic.linux.writers import is_open_to_all, name_of_group, name_of_user, outsider_of
+from everstep.elastic.linux.writers import (
+    is_open_to_all,
+    name_of_group,
+    name_of_user,
+    outsider_of,
+    squatter_of,
+)
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.elastic.run_files.flag_record import operating_in
+from everstep.elastic.run_files.flag_record import dotted, operating_in
 from everstep.elastic.run_files.redaction import names_secret
 from everstep.elastic.run_files.run_dir import CODE_FILE, INPUTS, JOURNAL, RESUME_FILE
 from everstep.elastic.run_files.secret_files import (
@@ -32,8 +39,10 @@ from everstep.elastic.run_files.secret_files import (
     revealed_command,
 )
 from everstep.trainer.config.aliases import name_in
+from everstep.trainer.config.file import overridden
 from everstep.trainer.launch.allocation.batch_script import batch_script
 from everstep.trainer.launch.recorded_command import FORMAT, Command, sets_notify_command
+from everstep.trainer.launch.resuming.kept_settings import SET_ANEW
 from everstep.trainer.operations.running_job import config_of_run
 from everstep.trainer.views.status import open_run
 
@@ -79,9 +88,9 @@ class Resume:
         self, run_dir: Path, overrides: Sequence[str], environment: Mapping[str, str]
     ) -> None:
         self._run_dir = run_dir = run_dir.resolve()
-        self._environment = environment
+        self._environment = {name: it for name, it in environment.items() if name != SET_ANEW}
         self._place = place_in(environment)
-        self._given = {name_in(it) for it in overrides}
+        self._given = {*map(name_in, overrides), *dotted(overridden(overrides))}
         if any(map(sets_notify_command, overrides)):
             self._given |= {"notify", COMMAND}
         recorded, self._file = _read(run_dir)
@@ -111,7 +120,7 @@ class Resume:
 
     @property
     def _variables(self) -> dict[str, str]:
-        """The recorded variables that this user has not set. Search paths are joined."""
+        """`SET_ANEW`, and the recorded variables that this user lacks. Search paths are joined."""
         own = self._environment
         recorded = self._command.variables
         added = {name: value for name, value in recorded.items() if name not in own}
@@ -119,6 +128,10 @@ class Resume:
             folders = recorded.get("PYTHONPATH", "").split(os.pathsep)
             if lacking := [it for it in folders if it and it not in path.split(os.pathsep)]:
                 added["PYTHONPATH"] = os.pathsep.join(filter(None, (*lacking, path)))
+        # A requeue repeats this command, which is then older than the job's updates.
+        is_requeue = own.get("SLURM_RESTART_COUNT", "0") != "0"
+        if not is_requeue and (names := self._given.intersection(OPERATING)):
+            added = {SET_ANEW: ",".join(sorted(names)), **added}
         return added
 
     # Who could have written it.
@@ -136,18 +149,30 @@ class Resume:
         files = [run_dir / JOURNAL, *run_dir.glob("journal.*.cache"), *run_dir.glob(INPUTS[0])]
         if command.command == "run":
             files += (Path(command.folder, name) for name in command.target)
+        recorded = command.variables.get("PYTHONPATH", "").split(os.pathsep)
+        code = [*self._code(), *(Path(command.folder, it) for it in recorded)]
         doubts = (
             outsider_of(run_dir, group),
             outsider_of(run_dir / RESUME_FILE, group, self._file),
             *(outsider_of(path, group) for path in files),
             # Code may be an administrator's, and Python imports from the folders too.
-            *(f"Every user may write {it}." for it in self._code() if is_open_to_all(it)),
+            *(
+                f"Every user may write {it}."
+                for it in filter(os.path.exists, code)
+                if is_open_to_all(it)
+            ),
+            *(squatter_of(path, group) for path in code),
         )
         if doubt := next(filter(None, doubts), ""):
             return (
                 f"{doubt} So somebody outside the run's group, {name_of_group(group)}, could have "
                 "chosen what runs."
             )
+        inbox = run_dir / requests.FOLDER
+        for path in inbox, *inbox.glob(f"*{requests.WAITS}"):
+            with suppress(FileNotFoundError):
+                if doubt := outsider_of(path, group):
+                    return f"{doubt} The job runs the updates that wait there, so delete {path}."
         original = Path(command.run_dir)
         if not (original.exists() and original.samefile(run_dir)):
             return f"The command is that of {original}, from which this run was copied or moved."
@@ -260,7 +285,8 @@ class Resume:
         os.umask(command.umask)
         environment = {**self._environment, **self._variables, "PWD": command.folder}
         words, target = self._words(command)
-        line = [sys.executable, "-m", "everstep", *words]
+        safe_path = [] if command.imports_from_folder else ["-P"]
+        line = [sys.executable, *safe_path, "-m", "everstep", *words]
         if self._place is Place.ALLOCATION:
             script = batch_script(config_of_run(self._run_dir), line, self._run_dir, (), target)
             # The shell of `srun --pty` holds the nodes itself.

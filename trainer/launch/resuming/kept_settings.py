@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from everstep.elastic.config.operating import COMMAND
 from everstep.elastic.run_files.flag_record import dotted
@@ -14,9 +15,12 @@ from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.resuming.history import History
 from everstep.trainer.launch.resuming.start import StartingPoint
 
+SET_ANEW: Final = "EVERSTEP_SET_ANEW"
+"""The variable with the names in `everstep resume --set`, whose values may be the last launch's."""
+
 
 def with_operating(
-    found: StartingPoint, config: RunConfig, history: History, run_dir: Path
+    found: StartingPoint, config: RunConfig, history: History, run_dir: Path, is_relaunch: bool
 ) -> StartingPoint:
     """Add the settings that the user has not edited since, and notes. None costs the launch."""
     if found.earlier is None or not history.flags.operating:
@@ -26,10 +30,12 @@ def with_operating(
     for settings in before, now:
         # A teammate cannot read the earlier command, but can tell whether it is the same.
         settings[COMMAND] = placeholder_of(settings.get(COMMAND))
+    # Once the nodes have met again, the updates are newer than the command.
+    set_anew = () if is_relaunch else os.environ.get(SET_ANEW, "").split(",")
     kept = {
         name: value
         for name, value in history.flags.operating.items()
-        if name in now and before.get(name, now[name]) == now[name]
+        if name in now and name not in set_anew and before.get(name, now[name]) == now[name]
     }
     notes = []
     if kept.get(COMMAND) and revealed_command(kept[COMMAND], run_dir) is None:

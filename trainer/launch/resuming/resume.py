@@ -61,7 +61,7 @@ def look_at_save(
         last = case.run.last
         has_loaded = is_relaunch and bool(last and last.generation > history.earlier_generation)
         case = replace(case, is_checked=is_checked, requeued_job=job, has_loaded=has_loaded)
-        found = with_operating(decide(case), config, history, run_dir)
+        found = with_operating(decide(case), config, history, run_dir, is_relaunch)
         return _completed(found, case, config, history, code)
 
     def may_pass(error: OSError) -> bool:

@@ -76,7 +76,8 @@ def _start_without_hooks(config: RunConfig, run_dir: Path, role: Role) -> Starti
             "megatron.protection=restarts, and have the script load the run's checkpoint."
         )
     history = History(run_dir if earlier else None)
-    found = with_operating(StartingPoint(earlier, has_hooks=False), config, history, run_dir)
+    found = StartingPoint(earlier, has_hooks=False)
+    found = with_operating(found, config, history, run_dir, role.is_relaunch)
     return with_updates(found, config, history, loads_schedule=False)
 
 

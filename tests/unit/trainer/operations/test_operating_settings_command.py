@@ -11,8 +11,9 @@ import pytest
 
 from everstep.elastic.config.operating import COMMAND, OPERATING
 from everstep.elastic.launch import requests
-from everstep.elastic.protocol.keys import job_prefix, key_of
-from everstep.elastic.protocol.updates import SettingsRequested, UpdateRequested
+from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
+from everstep.elastic.protocol.messages import DrainRequested, StopRequested
+from everstep.elastic.protocol.updates import SettingsChanged, SettingsRequested, UpdateRequested
 from everstep.elastic.run_files.earlier_run import EarlierRun
 from everstep.elastic.run_files.run_dir import put_command_aside
 from everstep.elastic.run_files.secret_files import placeholder_of, revealed_command
@@ -20,7 +21,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings
 from everstep.trainer.config.updated import BY_USER, with_settings
 from everstep.trainer.launch.resuming.history import History
-from everstep.trainer.launch.resuming.kept_settings import with_operating
+from everstep.trainer.launch.resuming.kept_settings import SET_ANEW, with_operating
 from everstep.trainer.launch.resuming.start import StartingPoint
 from everstep.trainer.operations.settings import asked_settings
 
@@ -111,6 +112,17 @@ def test_the_store_gets_no_command_and_keeps_updates_from_those_who_may_only_sto
         assert not key_of("job", update).startswith(f"{job_prefix('job')}requests/")
 
 
+def test_a_key_of_those_who_may_only_stop_holds_no_message_but_its_own():
+    prefix = f"{job_prefix('job')}requests/"
+    update = SettingsRequested("a", {COMMAND: PAGER})
+    changed = SettingsChanged()
+    values = *map(encode, (update, UpdateRequested("a"), changed)), b"no message", b"x"
+    for name in "x", "stop", "update/a":
+        assert [decode("job", prefix + name, value) for value in values] == [None] * 5
+    for message in update, changed, StopRequested("asked"), DrainRequested(1, "repair"):
+        assert decode("job", key_of("job", message), encode(message)) == message
+
+
 def test_only_the_group_may_read_a_command_on_its_way_to_another_users_job(tmp_path):
     tmp_path.chmod(0o2775)
     waits = requests.hand_in(tmp_path, SettingsRequested("a", {COMMAND: PAGER}))
@@ -130,6 +142,25 @@ def test_a_directory_that_all_may_write_lets_no_stranger_update(tmp_path, update
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_folder_of_requests_that_a_stranger_owns_lets_only_the_group_update(tmp_path):
+    waits = requests.hand_in(tmp_path, update := UpdateRequested("a"))
+    os.chown(waits.parent, 1, 1)
+    assert requests.waiting(tmp_path) == [(waits, update)]
+    os.chown(waits, 1, 1)
+    assert "daemon has sent it" in requests.waiting(tmp_path)[0][1].problem
+
+
+@pytest.mark.parametrize("put", [os.symlink, os.link, os.rename])
+def test_this_users_other_files_cannot_stand_for_a_placeholder(tmp_path, put):
+    placeholder = put_command_aside(tmp_path, PAGER)
+    (file,) = tmp_path.iterdir()
+    file.unlink()
+    (tmp_path / "log").write_text("something else")
+    put(tmp_path / "log", file)
+    assert revealed_command(placeholder, tmp_path) is None
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_another_users_file_cannot_change_what_a_placeholder_stands_for(tmp_path):
     placeholder = put_command_aside(tmp_path, PAGER)
     (file,) = tmp_path.iterdir()
@@ -142,12 +173,12 @@ def test_another_users_file_cannot_change_what_a_placeholder_stands_for(tmp_path
 # The next launch.
 
 
-def kept(run_dir, operating, before=(), now=()):
+def kept(run_dir, operating, before=(), now=(), is_relaunch=False):
     history = History()
     history.flags.operating = operating
     earlier = EarlierRun(config=with_settings(CONFIG, dict(before)).model_dump(mode="json"))
     return with_operating(
-        StartingPoint(earlier), with_settings(CONFIG, dict(now)), history, run_dir
+        StartingPoint(earlier), with_settings(CONFIG, dict(now)), history, run_dir, is_relaunch
     )
 
 
@@ -162,6 +193,16 @@ def test_a_launch_keeps_the_settings_that_were_not_edited_since(tmp_path):
     found = kept(tmp_path, operating, unreadable, theirs | {"spike.patience": 5})
     assert found.operating == {"spike.window": 8, COMMAND: operating[COMMAND]}
     assert found.notes == ("The run keeps its settings (spike.window=8; notify.command).",)
+
+
+def test_the_settings_of_a_resume_win_over_earlier_updates_but_not_later_ones(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setenv(SET_ANEW, f"megatron.protection,{COMMAND}")
+    pager = put_command_aside(tmp_path, PAGER)
+    operating = {"megatron.protection": "trusted", COMMAND: pager, "spike.window": 8}
+    assert kept(tmp_path, operating).operating == {"spike.window": 8}
+    assert kept(tmp_path, operating, is_relaunch=True).operating == operating
 
 
 def test_a_launch_does_without_settings_that_it_cannot_read_or_use(tmp_path):

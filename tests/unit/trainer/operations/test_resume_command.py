@@ -13,10 +13,13 @@ import yaml
 from journals import complete
 from typer.testing import CliRunner
 
+from everstep.elastic.launch import requests
+from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.elastic.run_files.run_dir import JOURNAL, RESUME_FILE
 from everstep.trainer.cli import megatron
 from everstep.trainer.cli.main import app
 from everstep.trainer.launch import recorded_command
+from everstep.trainer.launch.resuming.kept_settings import SET_ANEW
 from everstep.trainer.operations.resume import Place, place_in
 from tests.run_settings import write_settings
 
@@ -24,7 +27,7 @@ SETTINGS = {
     "script": {"path": "train.py", "world_size": 1},
     "train": {"steps": 10, "global_batch_size": 2, "micro_batch_size": 1, "seq_length": 8},
 }
-EVERSTEP = [sys.executable, "-m", "everstep"]
+EVERSTEP = [sys.executable, "-P", "-m", "everstep"]
 STRANGER = 1
 """The user and the group `daemon`."""
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -93,12 +96,28 @@ def test_the_command_returns_with_its_variables_and_umask_but_not_its_rendezvous
     settings = "--set=health.max_restarts=3", "--set=spike.window=8"
     words = "megatron", "--nproc-per-node=2", *settings, "--run-dir", str(run.dir), "train.py"
     assert run.started == [*EVERSTEP, *words, "--lr", "1 2"]
-    assert f"NCCL_DEBUG=WARN everstep {shlex.join(run.started[3:])}" in said
+    assert f"NCCL_DEBUG=WARN everstep {shlex.join(run.started[4:])}" in said
     assert run.environment["NCCL_DEBUG"] == "WARN" and os.umask(0o002) == 0o002
     assert run.environment.get("CUDA_VISIBLE_DEVICES") != "6,7"
     run.resume(NCCL_DEBUG="INFO")
     assert run.environment["NCCL_DEBUG"] == "INFO"
     assert "train.py" in run.resume("--dry-run") and not run.started
+
+
+def test_the_launch_learns_which_settings_were_given_except_after_a_requeue(run):
+    run.launch("--set spike.patience=3 train.py")
+    given = "--set=megatron.protection=auto", "--set=notify.command=null", "--set=spike={window: 9}"
+    names = "megatron.protection,notify.command,spike.window"
+    assert f"{SET_ANEW}={names} " in run.resume(*given) and run.environment[SET_ANEW] == names
+    run.resume(*given, SLURM_RESTART_COUNT="1", **{SET_ANEW: names})
+    assert SET_ANEW not in run.environment
+
+
+def test_python_imports_from_the_folder_only_if_the_launch_did(run, monkeypatch):
+    monkeypatch.syspath_prepend(run.folder)
+    run.launch("train.py")
+    run.resume()
+    assert run.started[:3] == [sys.executable, "-m", "everstep"]
 
 
 def test_the_status_names_the_command_only_for_a_run_that_has_recorded_one(run):
@@ -169,6 +188,47 @@ def test_the_record_and_the_job_file_must_be_the_groups(run, monkeypatch, name, 
 
 
 @as_root
+@pytest.mark.parametrize("is_folder", [False, True])
+def test_a_strangers_request_or_folder_of_requests_must_be_deleted_first(run, is_folder):
+    run.launch("train.py")
+    waits = requests.hand_in(run.dir, UpdateRequested("a"))
+    assert run.resume() and run.started
+    os.chown(path := waits.parent if is_folder else waits, STRANGER, 0)
+    assert f"so delete {path}." in run.resume() and not run.started
+
+
+def test_a_folder_of_pythonpath_that_all_may_write_is_refused(run):
+    run.launch("train.py", PYTHONPATH="absent:lib")
+    (lib := run.folder / "lib").mkdir()
+    assert run.resume() and run.started
+    lib.chmod(0o777)
+    assert f"Every user may write {lib}." in run.resume()
+
+
+@as_root
+@pytest.mark.parametrize("entry", ["tmp/x", "tmp/x/lib", "link"])
+def test_code_may_be_an_outsiders_unless_anybody_could_have_taken_its_name(run, entry):
+    (theirs := run.folder / "tmp/x").mkdir(0o755, parents=True)
+    os.chown(theirs, STRANGER, STRANGER)
+    (run.folder / "link").symlink_to("tmp/x")
+    run.launch("train.py", PYTHONPATH=entry)
+    assert run.resume() and run.started
+    theirs.parent.chmod(0o1777)
+    assert f"{theirs} belongs to daemon" in run.resume() and not run.started
+
+
+@as_root
+def test_a_working_folder_that_a_stranger_has_made_again_is_refused(run):
+    (theirs := run.folder / "tmp/x").mkdir(0o755, parents=True)
+    run.launch("train.py")
+    record = json.loads((run.dir / RESUME_FILE).read_text())
+    (run.dir / RESUME_FILE).write_text(json.dumps(record | {"folder": str(theirs)}))
+    theirs.parent.chmod(0o1777)
+    os.chown(theirs, STRANGER, STRANGER)
+    assert f"{theirs} belongs to daemon" in run.resume()
+
+
+@as_root
 def test_a_run_of_another_group_is_refused_even_to_root(run):
     run.launch("train.py")
     os.chown(run.dir, STRANGER, STRANGER)
@@ -209,7 +269,7 @@ def test_a_run_of_several_hosts_needs_an_allocation_and_then_starts_under_srun(r
     run.launch("--nnodes 4 train.py --lr 1", hosts=4)
     assert "sbatch -N 4 --gpus-per-node 8" in run.resume()
     run.resume(SLURM_JOB_ID="7", SLURM_STEP_ID="0")
-    assert run.started[3:6] == ["megatron", "--slurm", "--nnodes=4"]
+    assert run.started[4:7] == ["megatron", "--slurm", "--nnodes=4"]
     run.resume(SLURM_JOB_ID="7")
     assert 'megatron --slurm --nnodes=4 --run-dir "$run_dir" train.py --lr 1\n' in run.started[2]
 
