@@ -14,7 +14,7 @@ from unittest.mock import patch
 import torch
 
 from everstep.health.formatting import gist
-from everstep.trainer.megatron_loop.adapter import preloading
+from everstep.trainer.megatron_loop.adapter import preloading, torch_names
 from everstep.trainer.megatron_loop.base.children import Child
 
 _DRIVER_SECONDS: Final = 60.0
@@ -55,6 +55,8 @@ class FirstGpu:
         There the current GPU is the first. Only functions below the public ones are replaced,
         because libraries keep those, and torch.compile knows them by their identity.
         """
+        if why := torch_names.lacking(torch_names.FOR_SHARED_IMPORTS):
+            raise RuntimeError(why)
         start_cuda: Callable[[], None] = torch.cuda._lazy_init
         questions = torch.cuda.current_device.__code__, torch.cuda.get_device_properties.__code__
 

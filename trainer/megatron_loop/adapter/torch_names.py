@@ -72,6 +72,7 @@ FOR_REPLAYS: Final = (
     ),
     "torch.nn.modules.module:_global_forward_hooks",
 )
+FOR_SHARED_IMPORTS: Final = ("torch.cuda:_lazy_init",)
 FOR_SUMS: Final = ("torch:Tensor._version",)
 FOR_FAULT_INJECTION: Final = ("torch.cuda:_sleep",)
 FOR_RECOVERY_IN_PLACE: Final = (

@@ -61,7 +61,9 @@ class Rank:
             (vote := Future()).set_result(SimpleNamespace(flags=flags))
             self.schedule.take_if_due(vote)
             self.schedule.take_local_copy()
-        self.snapshots._copier.submit(int).result()
+        # The sender releases what a commit has made needless.
+        for thread in self.snapshots._copier, self.snapshots._sender:
+            thread.submit(int).result()
 
     @property
     def buffers(self):
