@@ -2,6 +2,7 @@
 
 import os
 import pickle
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy
@@ -12,7 +13,6 @@ from megatron.core.datasets.blended_megatron_dataset_builder import BlendedMegat
 from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 from megatron.core.datasets.indexed_dataset import IndexedDataset, IndexedDatasetBuilder
 from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
-from megatron.training import argument_utils
 
 from everstep.trainer.megatron_loop.adapter import data_indexes, hooks
 from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
@@ -29,12 +29,13 @@ def hooked_in_folder(tmp_path, monkeypatch):
         (GPTDataset, "_build_document_sample_shuffle_indices"),
         (BlendedDataset, "_build_indices"),
         (MaskedWordPieceDataset, "_build_sample_index"),
-        (argument_utils.ArgumentGroupFactory, "_get_field_docstrings"),
     ):
         monkeypatch.setattr(owner, name, vars(owner)[name])
     for name, empty in {"_installed": set(), "_patches": {}, "_attached": {}, "_known": []}.items():
         monkeypatch.setattr(hooks, name, empty)
-    hooks.install([DATA_INDEXES, KEPT_DATA])
+    # The unit tests have only megatron.core.
+    of_core = {name: it for name, it in KEPT_DATA.inner_hooks[KeptData].items() if ".core." in name}
+    hooks.install([DATA_INDEXES, replace(KEPT_DATA, inner_hooks={KeptData: of_core})])
     monkeypatch.chdir(tmp_path)
     write_tokens(tmp_path)
 
@@ -75,15 +76,34 @@ def train_as_rank_0():
 
 
 @pytest.mark.parametrize("is_cached", [False, True])
-def test_no_file_is_left_to_open_whether_rank_0_has_built_or_loaded(tmp_path, is_cached):
+def test_no_file_is_left_to_open_whether_rank_0_has_built_or_loaded(monkeypatch, is_cached):
     if is_cached:
         train_as_rank_0()
     expected, files = train_as_rank_0()
     new_process().open_ahead(files)
-    for path in *tmp_path.glob("[ab].*"), *tmp_path.glob("cache/*"):
-        path.unlink()
+    for name in "memmap", "load", "save":
+        monkeypatch.setattr(numpy, name, lambda path, *_, **__: pytest.fail(f"{path} is opened"))
     assert samples() == expected
-    assert not [*tmp_path.glob("cache/*")]
+
+
+@pytest.mark.parametrize("warm_ups", [1, 2])
+@pytest.mark.parametrize("replaced", ["tokens", "indexes"])
+def test_files_that_the_script_replaces_after_a_warm_up_are_reopened(tmp_path, replaced, warm_ups):
+    old, files = train_as_rank_0()
+    data = new_process()
+    for _ in range(warm_ups):
+        data.open_ahead(files)
+    (staged := tmp_path / "staged").mkdir()
+    if replaced == "tokens":
+        write_tokens(staged, first=5000)
+    else:
+        for path in tmp_path.glob("cache/*shuffle_index.npy"):
+            numpy.save(staged / path.name, numpy.load(path)[::-1].copy())
+    for path in staged.iterdir():
+        path.replace(path.name if replaced == "tokens" else f"cache/{path.name}")
+    found = samples()
+    new_process()
+    assert old != found == samples()
 
 
 def test_other_settings_get_their_own_indexes():

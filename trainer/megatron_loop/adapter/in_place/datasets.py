@@ -7,6 +7,7 @@ A process that warms up opens the files that rank 0 has, and so joins as if it h
 large blend, that is most of a loader's start ("Fast DataLoader initialization" in Megatron's
 megatron/core/datasets/readme.md). The loader itself cannot start ahead, because it runs the
 script's code from a sample that only the plan names. Nor can data sets of the script's own.
+The script has not run on that node yet, and may still replace the files, which are then reopened.
 
 Importing this module does not load torch.
 """
@@ -14,6 +15,8 @@ Importing this module does not load torch.
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -39,6 +42,8 @@ class KeptData:
     def __init__(self) -> None:
         self._files: dict[tuple[Path, str], dict[str, Any]] = {}
         self._indexes: dict[tuple[str, str], Any] = {}
+        self._ahead: dict[object, dict[Path, object]] = {}
+        """The stamps of the files behind each entry that the script has not asked for yet."""
         self._help: dict[tuple[str, str], dict[str, str]] = {}
 
     def files(self) -> DataFiles:
@@ -63,14 +68,20 @@ class KeptData:
 
         try:
             for given in files.tokens:
-                IndexedDataset(**ast.literal_eval(given))
+                arguments = ast.literal_eval(given)
+                prefix = arguments["path_prefix"]
+                stamps = _stamps(Path(f"{prefix}.{it}").absolute() for it in ("idx", "bin"))
+                IndexedDataset(**arguments)
+                self._ahead[_key_of(arguments)] = stamps
             for key, paths in files.indexes.items():
                 if key not in self._indexes:
+                    self._ahead[key] = _stamps(paths)
                     self._indexes[key] = tuple(map(data_indexes.load, paths))
         # If the error lasts, the script will meet it. The files may have used up all descriptors.
         except Exception as error:
             self._files.clear()
             self._indexes.clear()
+            self._ahead.clear()
             debug_log.debug("the data files are left to the script: %r", error)
 
     def open_files(self, call: Call) -> None:
@@ -79,9 +90,7 @@ class KeptData:
         if not (given["mmap"] and _is_megatrons(dataset)):
             call()
             return
-        # A warm-up does not follow the script to another working directory.
-        key = Path(given["path_prefix"]).absolute(), repr(given)
-        if key in self._files:
+        if self._has(self._files, key := _key_of(given)):
             attributes.update(self._files[key])
         else:
             call()
@@ -93,7 +102,7 @@ class KeptData:
             return call()
         # Megatron's cache on disk has the same key.
         key = str(dataset.config.path_to_cache), dataset.unique_description_hash
-        if key in self._indexes:
+        if self._has(self._indexes, key):
             return self._indexes[key]
         attributes = Names("", vars(dataset))
         indexes = call()
@@ -108,6 +117,27 @@ class KeptData:
         if (key := (kind.__module__, kind.__qualname__)) not in self._help:
             self._help[key] = call()
         return dict(self._help[key])
+
+    def _has(self, kept: dict[Any, Any], key: object) -> bool:
+        """Return whether `key` is kept, after dropping it if its files changed since a warm-up."""
+        stamps = self._ahead.pop(key, {})
+        if stamps != _stamps(stamps):
+            kept.pop(key, None)
+        return key in kept
+
+
+def _key_of(arguments: dict[str, Any]) -> tuple[Path, str]:
+    # A warm-up does not follow the script to another working directory.
+    return Path(arguments["path_prefix"]).absolute(), repr(arguments)
+
+
+def _stamps(paths: Iterable[Path]) -> dict[Path, object]:
+    stamps: dict[Path, object] = dict.fromkeys(paths)
+    for path in stamps:
+        with suppress(OSError):
+            found = path.stat()
+            stamps[path] = found.st_ino, found.st_size, found.st_mtime_ns
+    return stamps
 
 
 def _is_megatrons(dataset: object) -> bool:
