@@ -253,6 +253,20 @@ def test_an_unwatched_tensor_is_not_read_once_its_memory_may_be_unmapped(many, m
     assert many.sums.again() is None
 
 
+@pytest.mark.parametrize("summing", [OptimizerSums.again, OptimizerSums.renew])
+def test_a_tensor_is_not_read_if_making_room_for_the_sums_unmaps_it(many, monkeypatch, summing):
+    def empty(*shape, plain=torch.empty, **options):
+        monkeypatch.setattr(feature, "unmappings", lambda: 1)
+        return plain(*shape, **options)
+
+    launched, stale = [], many.sums._layout
+    many.tensors[0].untyped_storage().resize_(0)
+    monkeypatch.setattr(torch, "empty", empty)
+    monkeypatch.setattr(Layout, "launch", lambda layout, *_: launched.append(layout))
+    summing(many.sums)
+    assert stale not in launched and len(launched) == (summing is OptimizerSums.renew)
+
+
 def test_a_replaced_tensor_is_checked_after_the_next_update_and_a_new_one_within_a_round(many):
     many.tensors[0] = many.tensors[0].clone()
     many.sums.renew()

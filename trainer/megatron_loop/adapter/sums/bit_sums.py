@@ -103,9 +103,16 @@ class Layout:
             return False
         return (tensor.data_ptr(), tensor._version) == (self.places[0][number], version)
 
-    def sum(self) -> Tensor:
-        """Launch the sums of the chunks, whose memory must still be mapped."""
-        values = torch.empty(len(self.chunks), 2, dtype=torch.int64, device=self._device)
+    def allocate(self) -> Tensor:
+        """Return room for the sums. On a full GPU, this may unmap the memory of freed tensors."""
+        return torch.empty(len(self.chunks), 2, dtype=torch.int64, device=self._device)
+
+    def sum(self, room: Tensor | None = None) -> Tensor:
+        """Launch the sums of the chunks, whose memory must still be mapped.
+
+        Unless all tensors are known to be in place, `allocate` the `room` before checking that.
+        """
+        values = self.allocate() if room is None else room
         self.launch(self._tensors, values)
         return values
 
