@@ -21,10 +21,17 @@ def numpy_state() -> Any:
     if words and words == _last[0]:
         return _last[1]
     state: Any = np.random.get_state()
-    # A draw may use up a kept Gaussian and leave the words alone. A loader's thread may draw too.
-    is_lasting = words and not state[3] and words == _words()
+    # The words do not show a kept Gaussian, which a draw may use up and any code may restore. But
+    # there is none before the first draw. A loader's thread may draw meanwhile.
+    is_lasting = words and _is_just_seeded(state[1], state[2]) and words == _words()
     _last = (words if is_lasting else b""), state
     return state
+
+
+def _is_just_seeded(keys: Any, position: int) -> bool:
+    """Return whether the words are as an integer seeds them, each made from the one before."""
+    first, second = map(int, keys[:2])
+    return position == len(keys) and second == (1812433253 * (first ^ first >> 30) + 1) % 2**32
 
 
 def _words() -> bytes:
