@@ -258,6 +258,7 @@ def _megatron_part(
         saves_first=restart.saves_first,
         adjacent_replicas=shape.megatron.adjacent_replicas,
         fallback=fallback.snapshot if fallback else None,
+        awaits_backup=len(needed) > 1 and state.lacks_backup and state.step > restart.committed,
         guests=choice.guests,
         why_no_guests=refused,
         microbatch_group=usual.group,

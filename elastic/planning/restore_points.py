@@ -33,6 +33,11 @@ class RestorePoint:
         return bool(self.folder) or self.checkpoint is not None
 
     @property
+    def lacks_backup(self) -> bool:
+        """Whether this training state is in memory, and has a shard that is on only one node."""
+        return any(len(nodes) == 1 for nodes in self.holders)
+
+    @property
     def source(self) -> StateSource:
         """The origin of this training state, as a plan's `state_source` records it."""
         if self.checkpoint is not None:
@@ -93,7 +98,7 @@ def fallback_for(
     safe on two nodes. `committed` is the last such step. The fallback is kept until the new ranks
     commit a snapshot.
     """
-    if not state.holders or _copied_fraction(state) == 1.0:
+    if not state.lacks_backup:
         return None
     older = [s for s in states if s.holders and s != state and s.step >= committed]
 

@@ -94,6 +94,8 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The number of replicas whose ranks of one pipeline stage are consecutive, or 0 for all."""
     fallback: SnapshotId | None = None
     """An older snapshot that the agents also keep, because `restore` lacks some backup copies."""
+    awaits_backup: bool = False
+    """Whether `restore` has steps that are not committed, and a shard on only one of many nodes."""
     guests: tuple[Guest, ...] = ()
     """The reduced-TP guest replicas, which run outside Megatron's process groups. They hold no
     optimizer state, and take no snapshots."""
@@ -182,12 +184,14 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return self.microbatch_group, self.recomputed
 
     @property
-    def commits_on_load(self) -> bool:
-        """Whether the steps in `restore` are final as soon as all ranks have loaded it.
+    def may_go_back(self) -> bool:
+        """Whether a lost node could take the job back to `fallback`, or to a state on disk."""
+        return self.fallback is not None or self.awaits_backup
 
-        They are not while the loss of a node could still take the job back to `fallback`.
-        """
-        return self.trial is None and (self.fallback is None or len(self.servers) == 1)
+    @property
+    def commits_on_load(self) -> bool:
+        """Whether the steps in `restore` are final as soon as all ranks have loaded it."""
+        return self.trial is None and (not self.may_go_back or len(self.servers) == 1)
 
     @property
     def command(self) -> Update | None:

@@ -615,7 +615,7 @@ class Job(ABC):
         if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
             # While the job depends on a fallback, the next plan must keep that too.
             setup = plan.megatron
-            if setup.commits_on_load or setup.fallback is None:
+            if setup.commits_on_load or not setup.may_go_back:
                 self.commits.record_commit(done.member, plan.resume_step - 1)
         result: list[Effect] = []
         for phase, done_at in self.adoption.record_phase(done):

@@ -15,12 +15,15 @@ from outage_run import OutageRun
 from outage_world import OutageWorld, PacedRank
 from random_faults import Kind, SimFault
 from scaling_world import ScaledWorld
+from sim_ranks import SimRank
 from spike_world import SpikeWorld
 from update_world import UpdateWorld
 from world import NO_SAVES, World
 
+from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.controller.snapshots.snapshot_requests import SnapshotRequests
+from everstep.elastic.snapshots.commits import LOCAL_SLOTS, Commits
 from everstep.elastic.snapshots.pace import Pace
 from everstep.health.events import DeviceId
 
@@ -109,6 +112,43 @@ def test_the_backup_outlasts_a_second_failure_just_after_a_local_copy_was_loaded
             loaded_twice += 1
             assert first.fallback is not None and second.fallback == first.fallback, seed
     assert loaded_twice
+
+
+class SavesAmongRareBackups(RareBackups):
+    def draw_checkpoints(self):
+        return CheckpointConfig(location="/save", every_steps=9, every_seconds=None)
+
+
+def test_a_local_copy_after_a_checkpoint_is_not_committed_without_a_backup(monkeypatch):
+    def take_slot(commits, step, most, plain=Commits.take_slot):
+        # No buffer is free around the save of step 8, until step 11 gets a local copy.
+        is_busy = 5 < step < (11 if commits._numbers == LOCAL_SLOTS else 12)
+        return None if is_busy else plain(commits, step, most)
+
+    def report(rank, committed, *, is_saved=False, plain=SimRank._report):
+        if rank.plan.generation == 2 and rank._unreported:
+            reported.append(committed)
+        plain(rank, committed, is_saved=is_saved)
+
+    monkeypatch.setattr(Commits, "take_slot", take_slot)
+    monkeypatch.setattr(SimRank, "_report", report)
+    went_back = 0
+    for seed in range(6):
+        reported = []
+        world = SavesAmongRareBackups(seed)
+        world.script.trouble = ""
+        world.injector._faults = [
+            SimFault("computing", 13, Kind.KILL, 1, 0.0, 5.0),
+            SimFault(Phase.RUNNING, 2, Kind.AGENT_KILL, 1, 0.0, 5.0),
+        ]
+        world.run()
+        _, first, *later = world.oracle.plans.values()
+        is_alone = first.resume_step == 12 and first.megatron.fallback is None
+        # The lost node may have been idle.
+        for second in later[:1]:
+            assert max(reported, default=-1) < second.resume_step, seed
+            went_back += is_alone and second.resume_step == 9
+    assert went_back
 
 
 @pytest.mark.parametrize("has_store", [True, False], ids=["with a leader", "without etcd"])
