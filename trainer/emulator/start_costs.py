@@ -9,9 +9,10 @@ Whatever a process does without NCCL as its default group is a warm-up. It pays 
 first step there too. In the job it pays for each again, in full, unless the warm-up had all the
 same parameters, or made all the same calls of modules.
 
-The same goes for the data loader, whose time is that of opening and mapping files (Megatron's
-megatron/core/datasets/readme.md). The job pays for it unless a warm-up has opened files of
-Megatron's data sets, and the job opens none. So it always pays for a script's own data sets.
+The same goes for the data loader, whose time is mostly that of opening and mapping files
+(Megatron's megatron/core/datasets/readme.md). The job pays for that part unless a warm-up has
+opened files of Megatron's data sets, and the job opens none. So it always pays for a script's own
+data sets.
 """
 
 from __future__ import annotations
@@ -45,6 +46,10 @@ BARE_CONTEXT_SECONDS = 8 * 1.4
 DATA_LOADER_SECONDS = (CONTEXT_SECONDS - BARE_CONTEXT_SECONDS) / 4
 """This is assumed, as no figure is published. In a dozen public logs of smaller jobs, Megatron's
 timer of the data iterators shows at most 13 s, and at most a sixth of any set-up over 30 s."""
+FIRST_BATCH_SECONDS = DATA_LOADER_SECONDS / 4
+"""The part that no warm-up saves: the builder, its barriers, the workers and the first batch. This
+is assumed too."""
+DATA_FILES_SECONDS = DATA_LOADER_SECONDS - FIRST_BATCH_SECONDS
 SET_UP_SECONDS = CONTEXT_SECONDS - BARE_CONTEXT_SECONDS - DATA_LOADER_SECONDS
 
 _DATA_FILE = re.compile(r"\.idx$|_index\.npy")
@@ -88,7 +93,7 @@ def _add_hooks() -> None:
 def _charge_data_file(event: str, arguments: tuple[object, ...]) -> None:
     is_data = event == "open" and _DATA_FILE.search(str(arguments[0]))
     if is_data and "context" in _process(os.getpid()).paid:
-        _charge_once("data-loader" if _is_in_job() else "warm-data-loader", DATA_LOADER_SECONDS)
+        _charge_once("data-loader" if _is_in_job() else "warm-data-loader", DATA_FILES_SECONDS)
 
 
 def _charge_set_up(module: object, name: str, parameter: Tensor) -> None:
@@ -101,8 +106,9 @@ def _charge_set_up(module: object, name: str, parameter: Tensor) -> None:
         _charge_once("warm-set-up", SET_UP_SECONDS)
         process.parameters[kind] += 1
         return
+    _charge_once("first-batch", FIRST_BATCH_SECONDS)
     if "warm-data-loader" not in process.paid:
-        _charge_once("data-loader", DATA_LOADER_SECONDS)
+        _charge_once("data-loader", DATA_FILES_SECONDS)
     if process.parameters[kind]:
         process.parameters[kind] -= 1
     else:

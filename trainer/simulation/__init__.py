@@ -30,8 +30,9 @@ The model has these limits:
   cannot see, they take too many, and the results approach those for
   `megatron.max_snapshot_overhead=null`.
 - A local copy is charged its measured time on the host and its whole transfer, and the rest of a
-  snapshot's cost counts as the backup's. Real ranks hide the transfer, so smaller jobs than here
-  take local copies too. Host memory is assumed to suffice, and the agent to outlive a failed GPU.
+  snapshot's cost counts as the backup's. Where the copy is cheap, the ranks measure only that, and
+  pace the backups by it. Real ranks hide the transfer, so smaller jobs than here take local copies
+  too. Host memory is assumed to suffice, and the agent to outlive a failed GPU.
 - Every load from shared storage is cold. If a requeued job finds its files in its nodes' caches,
   every launcher starts sooner, and reading ahead gains less.
 - TrainMover, whose patched NCCL reconnects only the new node, is not simulated.

@@ -13,14 +13,14 @@ again:
 
     A replica is dropped                                        10
     A replica continues at reduced TP                           51
-    A repaired node or a successor joins after its warm-up      19
-    A warm spare joins a job that has never shrunk              28
+    A repaired node or a successor joins after its warm-up      23
+    A warm spare joins a job that has never shrunk              32
     A spare joins cold                                         136
     A rank is killed, and the job waits for its successor      126
     All ranks are killed                                       168
 
 The last two take 11 s more if the GPUs are too full for a standby's CUDA context. A warm-up takes
-97 s. Data sets of the script's own move 16 of these into the pause that follows it.
+93 s. Data sets of the script's own move 12 of these into the pause that follows it.
 
 A start takes 4.4 s more for the launcher, and 12.2 s for the test of a node's eight GPUs. At
 that test's upper bound of 76 s, everstep would be behind NVRx under Slurm below 2,048 GPUs.
@@ -81,6 +81,8 @@ CONTEXT = _GPUS_PER_NODE * CONTEXT_SECONDS / _SET_UP
 """That of the bare CUDA context."""
 DATA_LOADER = (1 - COMPILING - CONTEXT) / 4
 """That of the data loader. It is assumed, as no figure is published."""
+FIRST_BATCH = DATA_LOADER / 4
+"""The assumed part of that for the builder, its barriers, the workers and the first batch."""
 
 
 class Costs(NamedTuple):
@@ -122,7 +124,7 @@ class Costs(NamedTuple):
     later_stages: float = 0.0
     read_ahead: float = 0.0
     job_wide: float = 0.0
-    own_dataset: float = 0.0
+    warm_loader: float = 0.0
 
     @property
     def own_start(self) -> float:
@@ -150,8 +152,9 @@ SOURCES = {
     "in_place": "a recovery at full size among ranks that have trained; script_rerun, job_wide, "
     "and a communicator for each group of a rank",
     "cold_rank": "what a cold process adds to that; TrainMover, 2.3 and 4.1",
-    "own_dataset": "what is left of that after a warm-up; nothing with Megatron's data sets. A "
-    f"script's own are assumed to take {DATA_LOADER:.0%} of cold_rank",
+    "warm_loader": "what is left of that after a warm-up; assumed to be "
+    f"{FIRST_BATCH:.0%} of cold_rank with Megatron's data sets, and {DATA_LOADER:.0%} with a "
+    "script's own",
     "fallback": "the share of those attempts that end in a restart of all ranks; assumed",
     "failed_attempt": "the time that such an attempt wastes; assumed to equal a restart, between "
     "the deadlines for an abort and for a start",
@@ -235,7 +238,7 @@ def costs_at(
         local_restart=scale * (_IMPORTS + start + _LOAD_LOCAL),
         rank_restart=rank_restart,
         in_place=in_place,
-        cold_rank=rank_scale * _SET_UP,
+        cold_rank=(cold_rank := overrides.get("cold_rank", rank_scale * _SET_UP)),
         fallback=0.1,
         failed_attempt=rank_restart,
         regroup=3.2 + 0.0025 * shape.replicas,
@@ -258,6 +261,7 @@ def costs_at(
         later_stages=rank_scale * later_stages,
         read_ahead=scale * _HIDDEN_LOAD * (_LOAD_SHARED * growth - _LOAD_LOCAL),
         job_wide=parts_scale * job_wide,
+        warm_loader=FIRST_BATCH * cold_rank,
     )._replace(**overrides)
 
 

@@ -50,7 +50,7 @@ class Pauses:
         """What a standby adds to a pause."""
         self._gpu_test = max(0.0, costs.burn_in - context)
         """After a kill, the standby tests the GPU with the context in which it will train."""
-        self._warmed = costs.own_dataset
+        self._warmed = costs.warm_loader
         self._spare = self._warmed if scenario.warms_up else costs.cold_rank
         self._known_pause = cache(self._mean_pause)
         self._trained = 0

@@ -131,7 +131,7 @@ class Everstep(Strategy):
         self.interval = scenario.job_interval
         self._pauses = Pauses(scenario)
         if scenario.warms_up:
-            cold = (1 - CONTEXT) * costs.cold_rank - costs.own_dataset
+            cold = (1 - CONTEXT) * costs.cold_rank - costs.warm_loader
             self.warm_up = costs.own_start + costs.imports + cold + costs.step
         self._may_train_on = shape.megatron.may_train_on and scenario.warms_up
         self._left_out = 0

@@ -257,10 +257,13 @@ class Scenario:
 
     @property
     def snapshot_interval(self) -> int:
-        """The steps from one snapshot to the next, as the ranks would choose them."""
-        limit = self.snapshot_limit
+        """The steps from one snapshot to the next, as the ranks would choose them.
+
+        They measure a single cost. If it is that of a cheap local copy, they do not see the rest.
+        """
+        measured = self.local_copy_cost or self.snapshot_cost
         step = self.all_costs.step
-        return snapshot_interval(limit, self.snapshot_cost, step, self.between_failures)
+        return snapshot_interval(self.snapshot_limit, measured, step, self.between_failures)
 
     @property
     def local_copy_cost(self) -> float | None:

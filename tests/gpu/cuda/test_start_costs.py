@@ -42,7 +42,10 @@ def charges(folder, warm_up=None, later=()):
 
 
 def in_the_job(charged):
-    return [*charged][[*charged].index("job") + 1 :]
+    """The job's charges, besides the first batch, which no warm-up saves."""
+    first, *others = [*charged][[*charged].index("job") + 1 :]
+    assert (first, charged[first]) == ("first-batch", pytest.approx(4.07, abs=0.01))
+    return others
 
 
 def test_cold_start_pays_the_published_total_once(tmp_path):

@@ -96,7 +96,7 @@ def longest_chain(lines):
 def simulated(job, *failures):
     """The seconds by cause that the simulator gives the job's own file for these failures."""
     config = load(job.run.directory / "config.yaml")
-    costs = UNCHARGED | {"own_dataset": start_costs.DATA_LOADER_SECONDS}
+    costs = UNCHARGED | {"warm_loader": start_costs.DATA_LOADER_SECONDS}
     scenario = scenario_of(config, costs=costs, days=1, live_repairs=True)
     # The real job has measured a start without costs, so it may wait where others would not.
     if not any("so the job trains on" in plan["reason"] for plan in job.entries("plan")):

@@ -51,7 +51,7 @@ def check_spare_paid_in_advance(job, ledger, degree=1, loader="data-loader"):
     (spare,) = {*job.processes[-1].values()} - {*job.processes[0].values()}
     names = [line.split()[1] for line in ledger.read_text().splitlines()]
     paid = {name.removesuffix(f"-of-{spare}") for name in names if name.endswith(f"-of-{spare}")}
-    assert paid == {"context", "warm-set-up", f"warm-tp{degree}", loader}
+    assert paid == {"context", "warm-set-up", f"warm-tp{degree}", loader, "first-batch"}
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import pytest
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
+from everstep.elastic.snapshots.pace import Pace
 from everstep.trainer.emulator import start_costs
 from everstep.trainer.simulation.costs import (
     COMPILING,
@@ -88,7 +89,7 @@ def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause,
 
 PAUSES = FREE | {"in_place": 70, "communicator": 10, "cold_rank": 150, "rank_restart": 300}
 LOADER = 20
-OWN_DATASET = PAUSES | {"own_dataset": LOADER}
+OWN_DATASET = PAUSES | {"warm_loader": LOADER}
 COLD = {"warm_up": "imports"}
 
 
@@ -129,8 +130,9 @@ def test_standby_has_its_imports_and_a_context_if_that_fits(failure, seconds, fr
 def test_parts_of_a_cold_start_are_those_that_the_emulator_charges():
     costs = Scenario(job(8)).all_costs
     parts = [share * costs.cold_rank for share in (CONTEXT, DATA_LOADER, COMPILING)]
-    assert [costs.communicator, *parts] == pytest.approx(
+    assert [costs.warm_loader, costs.communicator, *parts] == pytest.approx(
         [
+            start_costs.FIRST_BATCH_SECONDS,
             start_costs.COMMUNICATOR_SECONDS,
             start_costs.BARE_CONTEXT_SECONDS,
             start_costs.DATA_LOADER_SECONDS,
@@ -145,7 +147,7 @@ QUICK = FREE | {"in_place": 30, "cold_rank": 150, "rank_restart": 300}
 
 @pytest.mark.parametrize("loader", [0, LOADER])
 def test_job_trains_without_a_killed_ranks_replica_until_its_successor_is_warm(loader):
-    scenario = replace(JOB, shape=TRAINS_ON, costs=QUICK | {"own_dataset": loader})
+    scenario = replace(JOB, shape=TRAINS_ON, costs=QUICK | {"warm_loader": loader})
     result = simulate(scenario, [ONE_KILLED], [Policy.MEGATRON], timeline=True)[Policy.MEGATRON]
     times, layouts = zip(*result.timeline[1:], strict=True)
     assert times == pytest.approx((1000, 1000 + 150 - loader))
@@ -311,7 +313,7 @@ def test_rarer_snapshots_slow_steps_less_but_a_failure_repeats_more(limit, every
     [
         (ONE_KILLED, 50e6, HANDOVER_SECONDS),
         (NODE_OUT._replace(drains=True), 50e6, HANDOVER_SECONDS),
-        (NODE_OUT, 50e6, 55),
+        (NODE_OUT, 50e6, 45),
         (ONE_KILLED, 100e6, 55),
     ],
     ids=["a rank", "a GPU", "a node", "too large to be cheap"],
@@ -325,9 +327,21 @@ def test_local_copies_cost_every_step_and_help_unless_a_host_is_lost(
     seconds = pauses(failure, costs=FREE | {"step": 10, "megatron_ratio": 1.02}, spares=8)
     local = COPY_SECONDS + 0.002 if shard_bytes == 50e6 else 0.0
     backup = 0.2 - HOST_SECONDS - local
+    # Ranks that measure only a cheap copy back up more often.
+    every = 8 if local else 10
     added = 10 * seconds["overhead"] / seconds["training"]
-    assert added == pytest.approx(HOST_SECONDS + local + backup / 10)
-    assert seconds["recovery"] == pytest.approx(repeated + 18 * backup)
+    assert added == pytest.approx(HOST_SECONDS + local + backup / every)
+    assert seconds["recovery"] == pytest.approx(repeated + (20 - 20 / every) * backup)
+
+
+@pytest.mark.parametrize("limit", ["auto", 0.001, None])
+@pytest.mark.parametrize("gpus", [512, 4096, 16_384])
+def test_backups_among_cheap_copies_have_the_pace_that_ranks_choose(monkeypatch, gpus, limit):
+    monkeypatch.setattr("everstep.trainer.simulation.scenario.snapshot_bytes", lambda _: 50e6)
+    scenario = Scenario(job(gpus), costs={"step": 10}, snapshot_limit=limit)
+    pace = Pace(limit, between_failures=scenario.between_failures)
+    pace.adopt(scenario.local_copy_cost, step_seconds=10)
+    assert scenario.snapshot_interval == pace.planned
 
 
 @pytest.mark.parametrize(("spares", "speed"), [(8, 1), (0, 16 / 17 / 1.25)])

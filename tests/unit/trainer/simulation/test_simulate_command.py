@@ -155,7 +155,8 @@ def test_script_saves_at_its_own_interval_under_everstep_and_torchrun(job, steps
 @pytest.mark.parametrize(
     ("option", "label", "words"),
     [
-        ("--set=megatron.max_snapshot_overhead=0.001", "settings", "10 steps apart"),
+        ("--set=megatron.max_snapshot_overhead=0.0001", "settings", "95 steps apart"),
+        ("--set=megatron.max_snapshot_overhead=0.001", "settings", "1 step apart"),
         ("--set=megatron.max_snapshot_overhead=null", "settings", "1 step apart"),
         ("--set=megatron.warm_up=imports", "settings", "compile only when they join"),
         ("--time-limit=4", "scheduler", "everstep gets a single node"),
@@ -191,7 +192,7 @@ def test_setting_and_option_both_let_a_slurm_job_requeue_to_grow(job):
     )
     assert by_option == by_setting
     assert by_option["degraded"] < plain["degraded"] / 10
-    pause = 68 + 30 + 287 + 21 - 44.5  # the save, requeue, restart, own start and read-ahead
+    pause = 68 + 30 + 287 + 8.6 - 44.5  # the save, requeue, restart, own start and read-ahead
     assert plain["limit"] == pytest.approx(pause / (168 * 3600), rel=0.05)
 
 
