@@ -22,7 +22,7 @@ again:
 The last two take 11 s more if the GPUs are too full for a standby's CUDA context. A warm-up takes
 93 s. Data sets of the script's own move 12 of these into the pause that follows it.
 
-A start takes 4.4 s more for the launcher, and 12.2 s for the test of a node's eight GPUs. At
+A start takes 4.4 s more for the launcher, and 4.2 of the 12.2 s that test a node's GPUs. At
 that test's upper bound of 76 s, everstep would be behind NVRx under Slurm below 2,048 GPUs.
 """
 
