@@ -186,12 +186,12 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     @property
     def may_go_back(self) -> bool:
         """Whether a lost node could take the job back to `fallback`, or to a state on disk."""
-        return self.fallback is not None or self.awaits_backup
+        return len(self.servers) > 1 and (self.fallback is not None or self.awaits_backup)
 
     @property
     def commits_on_load(self) -> bool:
         """Whether the steps in `restore` are final as soon as all ranks have loaded it."""
-        return self.trial is None and (not self.may_go_back or len(self.servers) == 1)
+        return self.trial is None and not self.may_go_back
 
     @property
     def command(self) -> Update | None:

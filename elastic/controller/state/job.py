@@ -612,11 +612,14 @@ class Job(ABC):
         """Record that a worker finished a recovery phase (rebuild, reshard or resume)."""
         plan = self.plan
         # A guest may be ready before the full replicas have committed the state that they loaded.
-        if done.phase is RecoveryPhase.RESUME and plan and done.member not in plan.guest_members:
-            # While the job depends on a fallback, the next plan must keep that too.
-            setup = plan.megatron
-            if setup.commits_on_load or not setup.may_go_back:
-                self.commits.record_commit(done.member, plan.resume_step - 1)
+        # While the job depends on a fallback, the next plan must keep that too.
+        is_loaded = done.phase is RecoveryPhase.RESUME
+        if (
+            is_loaded
+            and plan
+            and not (done.member in plan.guest_members or plan.megatron.may_go_back)
+        ):
+            self.commits.record_commit(done.member, plan.resume_step - 1)
         result: list[Effect] = []
         for phase, done_at in self.adoption.record_phase(done):
             self.phases.move(Transition(phase))
