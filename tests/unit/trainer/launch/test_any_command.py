@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from everstep.elastic.faults.parsing import fault_of
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.launch.reading.command_form import as_python_file, script_of
@@ -153,7 +154,7 @@ def test_the_dry_run_writes_a_job_file_for_restarts_without_running_anything(tar
 def test_updates_and_faults_at_a_step_are_refused(monkeypatch):
     config = Launch("train.py", [], 2).job().config
     running = "everstep.trainer.operations.running_job.RunningJob"
-    monkeypatch.setattr(running, lambda _: SimpleNamespace(config=config))
+    monkeypatch.setattr(running, lambda _: SimpleNamespace(config=config, stats=JobStats()))
     assert "only restarts" in CliRunner().invoke(app, ["update", "run"]).stderr
     kill = {"kind": "sigkill", "target": {"replica": 1, "slot": 0}}
     with pytest.raises(ValueError, match="does not see its steps"):
