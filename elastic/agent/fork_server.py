@@ -113,7 +113,7 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
             if request == CALL:
                 _call(descriptor)
             else:
-                move_output(descriptor)
+                _move_output(descriptor)
             requests.sendall(b"\0")
         status = 0
     except SystemExit:
@@ -135,7 +135,7 @@ def _call(descriptor: int) -> None:
     gc.freeze()
 
 
-def move_output(output: int) -> None:
+def _move_output(output: int) -> None:
     """Print to `output` from now on, and add what this process has printed to memory so far."""
     # An import may have put a pipe there, whose read would never end.
     earlier = path_of(1).read_bytes() if path_of(1).is_file() else b""

@@ -103,7 +103,7 @@ def remember(
 
 
 def record(run_dir: Path, hosts: int = 1, gpus_per_host: int = 0) -> None:
-    """Write the command into the run directory. A launch that cannot do so goes on without."""
+    """Write the command into the run directory. If that fails, the launch continues."""
     if given is None:
         return
     secrets = given.secrets

@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 import sys
-import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -44,6 +43,7 @@ from everstep.trainer.launch.allocation.batch_script import batch_script
 from everstep.trainer.launch.recorded_command import FORMAT, Command, sets_notify_command
 from everstep.trainer.launch.resuming.kept_settings import SET_ANEW
 from everstep.trainer.operations.running_job import config_of_run
+from everstep.trainer.script.code_archive import read_archive
 from everstep.trainer.views.status import open_run
 
 _OF_A_LOGIN: Final = re.compile(
@@ -269,11 +269,8 @@ class Resume:
         with suppress(OSError):
             texts += (path.read_bytes() for path in self._code() if path.is_file())
         # The copy of private code is private too.
-        with (
-            suppress(OSError, zipfile.BadZipFile),
-            zipfile.ZipFile(self._run_dir / CODE_FILE) as code,
-        ):
-            texts += (code.read(name) for name in code.namelist() if name.startswith("files"))
+        with suppress(OSError):
+            texts += read_archive(self._run_dir / CODE_FILE).files.values()
         quoted = re.compile(rb"""(?:["']|\$\{?)([A-Z][A-Z0-9_]+)\b""")
         return {name.decode() for text in texts for name in quoted.findall(text)}
 

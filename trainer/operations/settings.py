@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 from uuid import uuid4
@@ -69,21 +69,34 @@ def change_settings(job: RunningJob, values: dict[str, Any], *, is_dry_run: bool
     # The job's own copy may be another user's, and this user may be the one who resumes the run.
     with suppress(OSError):
         put_command_aside(job.run_dir, values.get(COMMAND))
-    answers = list[SettingsChangedEntry | UpdateRefusedEntry]()
-
-    def listen(entry: object) -> None:
-        if isinstance(entry, SettingsChangedEntry | UpdateRefusedEntry) and entry.id == request.id:
-            answers.append(entry)
-
-    job.listener = listen
-    job.request(request)
-    if not job.wait(lambda: answers, TAKE_SECONDS):
+    answer = _ask(
+        job,
+        request,
+        TAKE_SECONDS,
+        lambda it: (
+            isinstance(it, SettingsChangedEntry | UpdateRefusedEntry) and it.id == request.id
+        ),
+    )
+    if answer is None:
         typer.echo(f"The job has not confirmed it. See `everstep status {job.run_dir}`.", err=True)
         return ExitCode.FAILED
-    if isinstance(answers[0], UpdateRefusedEntry):
-        raise ValueError(f"{answers[0].reason}.")
+    if isinstance(answer, UpdateRefusedEntry):
+        raise ValueError(f"{answer.reason}.")
     typer.echo("The job has taken these settings, and keeps them when it resumes.")
     return ExitCode.COMPLETED
+
+
+def _ask(
+    job: RunningJob,
+    request: SettingsRequested | TrialRequested,
+    seconds: float,
+    is_answer: Callable[[object], bool],
+) -> Any:
+    """Send a request, and return the journal's first answer within `seconds`, or None."""
+    answers: list[object] = []
+    job.listener = lambda entry: answers.append(entry) if is_answer(entry) else None
+    job.request(request)
+    return answers[0] if job.wait(lambda: answers, seconds) else None
 
 
 def _change(name: str, old: Any, new: Any) -> str:
@@ -104,18 +117,16 @@ def try_notifying(job: RunningJob) -> ExitCode:
             f"{COMMAND}=...`."
         )
     request = TrialRequested(uuid4().hex[:8])
-    answers = list[NotifyTriedEntry]()
-
-    def listen(entry: object) -> None:
-        if isinstance(entry, NotifyTriedEntry) and entry.request == request.id:
-            answers.append(entry)
-
-    job.listener = listen
-    job.request(request)
-    if not job.wait(lambda: answers, notify.timeout_seconds + TAKE_SECONDS):
+    answer = _ask(
+        job,
+        request,
+        notify.timeout_seconds + TAKE_SECONDS,
+        lambda it: isinstance(it, NotifyTriedEntry) and it.request == request.id,
+    )
+    if answer is None:
         typer.echo("The job has not said whether it sent the trial message.", err=True)
         return ExitCode.FAILED
-    if problem := answers[0].problem:
+    if problem := answer.problem:
         typer.echo(f"{COMMAND} failed for the trial message: {problem}", err=True)
         return ExitCode.FAILED
     typer.echo(f"{COMMAND} has taken the trial message, and exited with 0.")

@@ -89,12 +89,12 @@ def _known(script: Script, run_dir: Path | None) -> Flags | None:
     if run_dir is None or (code := last_code(lambda: run_dir)) is None:
         return None
     with suppress(OSError, ValueError, msgspec.DecodeError):
-        # A completed run may start no ranks, which would notice what the inputs have missed.
-        if (earlier := read_earlier(run_dir)) is not None and earlier.completed:
-            return None
         last = msgspec.json.decode(code.read, type=_LastRead)
         inputs = Inputs({*last.variables}, {path: stamp_of(path) for path in last.paths})
-        if last.digest == _digest(script, inputs):
+        if last.digest != _digest(script, inputs):
+            return None
+        # A completed run may start no ranks, which would notice what the inputs have missed.
+        if (earlier := read_earlier(run_dir)) is None or not earlier.completed:
             files = tuple(code.imported.values())
             return replace(last.flags, files=files, imports=code.imports, record=code.read)
     return None

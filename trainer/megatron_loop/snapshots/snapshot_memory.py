@@ -131,9 +131,9 @@ class SnapshotMemory:
         """Return whether they fit on every node, beside all buffers that snapshots may yet take."""
         needed = (MAX_SLOTS if self.older_every else SLOTS) * self._slot_bytes
         needed += len(LOCAL_SLOTS) * self._own_bytes
-        fits = not self._checks or (room := self._room()) >= needed
+        fits = not self._checks or (free := self._room()) >= needed
         if not fits:
-            fits = room + sum(allocated(self._assignment.megatron.servers[self._node])) >= needed
+            fits = free + sum(allocated(self._assignment.megatron.servers[self._node])) >= needed
         return bool(self._fewest([int(fits)])[0])
 
     def is_needed_back(self) -> bool:

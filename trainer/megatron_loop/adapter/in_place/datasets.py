@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.trainer.megatron_loop.adapter.in_place.records import Names
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.script.code_archive import Stamp
 
 READERS: Final = "megatron.core.datasets.indexed_dataset"
 """The module whose objects hold the opened files."""
@@ -135,8 +136,7 @@ def _stamps(paths: Iterable[Path]) -> dict[Path, object]:
     stamps: dict[Path, object] = dict.fromkeys(paths)
     for path in stamps:
         with suppress(OSError):
-            found = path.stat()
-            stamps[path] = found.st_ino, found.st_size, found.st_mtime_ns
+            stamps[path] = Stamp.of(str(path))
     return stamps
 
 

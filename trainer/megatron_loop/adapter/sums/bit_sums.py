@@ -104,15 +104,15 @@ class Layout:
         return (tensor.data_ptr(), tensor._version) == (self.places[0][number], version)
 
     def allocate(self) -> Tensor:
-        """Return room for the sums. On a full GPU, this may unmap the memory of freed tensors."""
+        """Return a buffer for the sums. On a full GPU, this may unmap freed tensors' memory."""
         return torch.empty(len(self.chunks), 2, dtype=torch.int64, device=self._device)
 
-    def sum(self, room: Tensor | None = None) -> Tensor:
+    def sum(self, buffer: Tensor | None = None) -> Tensor:
         """Launch the sums of the chunks, whose memory must still be mapped.
 
-        Unless all tensors are known to be in place, `allocate` the `room` before checking that.
+        Unless all tensors are known to be in place, `allocate` the `buffer` before checking that.
         """
-        values = self.allocate() if room is None else room
+        values = self.allocate() if buffer is None else buffer
         self.launch(self._tensors, values)
         return values
 

@@ -66,12 +66,12 @@ class OptimizerSums:
             self._renewals += 1
             # The optimizer makes its state in the first update, which overflows may postpone.
             is_due = self._turn >= self._layout.turns or self._renewals.bit_count() == 1
-            room = None if is_due else self._layout.allocate()
+            buffer = None if is_due else self._layout.allocate()
             if is_due or (watched := self._watch()) is None:
-                room = None
+                buffer = None
                 watched = self._begin_round()
             if self._layout.chunks:
-                self._newest = Sums(self._layout, self._layout.sum(room), watched, self._versions)
+                self._newest = Sums(self._layout, self._layout.sum(buffer), watched, self._versions)
 
     def again(self) -> tuple[Tensor, Sums, Sums] | None:
         """Sum the state again, and return the difference with the earlier sums and the new ones.
@@ -82,12 +82,12 @@ class OptimizerSums:
         if before is None:
             return None
         with self._or_do_without():
-            room = self._layout.allocate()
+            buffer = self._layout.allocate()
             if (watched := self._watch()) is None:
                 self._note_move()
                 return None
             self._moves = 0
-            after = Sums(self._layout, self._layout.sum(room), watched, self._versions)
+            after = Sums(self._layout, self._layout.sum(buffer), watched, self._versions)
             self._newest = after
             return after.values - before.values, before, after
         return None
