@@ -40,7 +40,7 @@ KillWait=90
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 GresTypes=gpu
-NodeName={nodes} CPUs=2 RealMemory=1000 {gres}
+NodeName={nodes} CPUs=2 {gres}
 PartitionName=main Nodes=ALL Default=YES
 PartitionName=urgent Nodes=ALL PriorityTier=2
 """
@@ -208,7 +208,7 @@ def local_slurm(folder, node_count, has_gpus, storage=None):
     # slurmctld finds srun by its host's name, to tell it of a lost node.
     names = f"n[0-{node_count - 1}]" if storage else host
     places = f"NodeHostname={names} NodeAddr={addresses} Port=[{','.join(ports)}]"
-    nodes = f"n[0-{node_count - 1}] {places}"
+    nodes = f"n[0-{node_count - 1}] {places} RealMemory=1000"
     configure(folder, has_gpus, controller=f"{host}({network.host})", port=port, nodes=nodes)
     slurm = Slurm(folder, storage)
     try:
