@@ -15,7 +15,7 @@ from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.container import View
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.steps.feature import PARSE, VALIDATE
+from everstep.trainer.megatron_loop.adapter.steps.arguments import PARSE, VALIDATE
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _API: Final = "megatron.training.api:pretrain(config)?"

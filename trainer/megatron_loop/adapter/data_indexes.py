@@ -19,13 +19,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 import numpy
 import torch.distributed as dist
 
 from everstep.elastic.run_files.output import say
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
@@ -126,3 +127,20 @@ def _is_truncated(path: Path) -> bool:
     except OSError:
         return False
     return False
+
+
+_DATASETS = "megatron.core.datasets"
+INDEX_BUILDERS: Final = (
+    f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices",
+    f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices",
+    f"{_DATASETS}.masked_dataset:MaskedWordPieceDataset._build_sample_index from 0.13",
+)
+DATA_INDEXES: Final = Feature(
+    "atomic data indexes",
+    without="If rank 0 dies while it writes a data index, delete that file.",
+    permanent={
+        # This also covers the data sets of forks, if they name their files as Megatron does.
+        "numpy:save(file)": save,
+        **dict.fromkeys(INDEX_BUILDERS, build),
+    },
+)

@@ -20,6 +20,7 @@ from everstep.trainer.megatron_loop.adapter.batches.feature import BATCHES
 from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.config_only import CONFIG_ONLY
+from everstep.trainer.megatron_loop.adapter.data_indexes import DATA_INDEXES
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
     DUMMY_MTP,
@@ -34,6 +35,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
 from everstep.trainer.megatron_loop.adapter.inputs import feature as inputs
 from everstep.trainer.megatron_loop.adapter.installation import MISSING_KERNELS
 from everstep.trainer.megatron_loop.adapter.layer_patterns import pattern_of
+from everstep.trainer.megatron_loop.adapter.megatron_lm import MEGATRON_LM, SEEN_CALLS
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
 from everstep.trainer.megatron_loop.adapter.products.products import PRODUCTS
 from everstep.trainer.megatron_loop.adapter.recomputation.feature import RECOMPUTATION
@@ -50,7 +52,11 @@ from everstep.trainer.megatron_loop.adapter.reruns.local_norms import LOCAL_NORM
 from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.steps import feature as steps
+from everstep.trainer.megatron_loop.adapter.steps import hangs_feature as hangs
 from everstep.trainer.megatron_loop.adapter.steps import order
+from everstep.trainer.megatron_loop.adapter.steps import saves_feature as saves
+from everstep.trainer.megatron_loop.adapter.steps.loggers_feature import TENSORBOARD
+from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
 from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS
 from everstep.trainer.megatron_loop.adapter.warm_up.recipe import BRIDGE_RECORDING, RECORDING
 
@@ -78,12 +84,12 @@ def in_order() -> tuple[Feature, ...]:
         outermost = [inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS]
     else:
         layouts = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, MEGATRON_LM_GUESTS]
-        loop = [steps.MEGATRON_LM, steps.FINISHED_DATA, steps.TENSORBOARD, RECORDING]
-        outermost = [steps.SEEN_CALLS, inputs.SAME_INPUTS, inputs.LOADING_FLAGS, CONFIG_ONLY]
+        loop = [MEGATRON_LM, saves.FINISHED_DATA, TENSORBOARD, RECORDING]
+        outermost = [SEEN_CALLS, inputs.SAME_INPUTS, inputs.LOADING_FLAGS, CONFIG_ONLY]
     return (
-        *steps.WORKAROUNDS,
+        *WORKAROUNDS,
         MISSING_KERNELS,
-        steps.DATA_INDEXES,
+        DATA_INDEXES,
         KEPT_DATA,
         BATCHES,
         steps.SCHEDULE_LOOKUP,
@@ -99,15 +105,15 @@ def in_order() -> tuple[Feature, ...]:
         # No other hook may come between an update and its sums.
         SUMS,
         RECOMPUTATION,
-        steps.HYPERPARAMETERS,
+        saves.HYPERPARAMETERS,
         steps.STEPS,
         # The library's own hooks update the counters that those of STEPS report.
         *loop,
         # This corrects Megatron's counters before any of those hooks reads them.
         VARYING_BATCHES,
-        steps.SAVE_ERRORS,
-        steps.SAVE_QUEUE,
-        steps.SAVERS,
+        saves.SAVE_ERRORS,
+        saves.SAVE_QUEUE,
+        saves.SAVERS,
         SNAPSHOTS,
         FSDP_SNAPSHOTS,
         RERUNS,
@@ -116,9 +122,9 @@ def in_order() -> tuple[Feature, ...]:
         CHECKSUMS,
         PRODUCTS,
         # A fault at the end of a step fires once its snapshot has begun, and is watched in turn.
-        steps.FAULT_INJECTION,
-        steps.HANG_DETECTION,
-        steps.STRAGGLER_DETECTION,
+        hangs.FAULT_INJECTION,
+        hangs.HANG_DETECTION,
+        hangs.STRAGGLER_DETECTION,
         steps.SCHEDULE_ARGUMENT,
         # These see each call and the script's flags before another hook answers or adapts them.
         *outermost,
@@ -152,7 +158,7 @@ def switch_off(banned: Container[str]) -> None:
 
 def joint_features() -> str:
     """Name the features that are on, of those in which all ranks must take part."""
-    joint = steps.SAVE_ERRORS, SNAPSHOTS, FSDP_SNAPSHOTS, RERUNS, REPLAYS
+    joint = saves.SAVE_ERRORS, SNAPSHOTS, FSDP_SNAPSHOTS, RERUNS, REPLAYS
     return ", ".join(feature.name for feature in joint if feature.suits_all_jobs()) or "none"
 
 

@@ -50,7 +50,7 @@ from everstep.trainer.megatron_loop.adapter.names import Name, in_module
 from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns
 from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
+from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
 from everstep.trainer.megatron_loop.adapter.tripwires import (
     CALL_PRETRAIN,
     NoHooks,

@@ -38,10 +38,10 @@ from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
 from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.products.products import Products
-from everstep.trainer.megatron_loop.adapter.steps.feature import HYPERPARAMETERS
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
+from everstep.trainer.megatron_loop.adapter.steps.saves_feature import HYPERPARAMETERS
 from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import RankContext

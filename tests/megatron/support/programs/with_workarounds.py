@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
+from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
 
 hooks.install(WORKAROUNDS)
 sys.argv = sys.argv[1:]

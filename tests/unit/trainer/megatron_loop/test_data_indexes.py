@@ -17,7 +17,7 @@ from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
 
 from everstep.trainer.megatron_loop.adapter import data_indexes, hooks
-from everstep.trainer.megatron_loop.adapter.steps.feature import DATA_INDEXES
+from everstep.trainer.megatron_loop.adapter.data_indexes import DATA_INDEXES
 
 
 def build(folder: Path, cache: str) -> dict[str, bytes]:

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
+from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 LORA: Final = ("megatron.bridge.peft.lora.LoRA", "megatron.bridge.peft.lora.VLMLoRA")

@@ -12,7 +12,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches impor
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import BATCH_PARALLEL_SIZE, World
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
 
 _GRAPHS = "megatron.core.transformer.cuda_graphs"
 _FULL_GRAPH = "megatron.core.full_cuda_graph:FullCudaGraphWrapper"

@@ -13,7 +13,7 @@ from everstep.trainer.megatron_loop.adapter.inputs.before_pretrain import (
 from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import InitialWeights
 from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
-from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
 
 _BUILDER = "megatron.core.datasets.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder"
 _NAME = "keeping the flags and data of the start"

@@ -12,7 +12,7 @@ from everstep.trainer.megatron_loop.adapter.mimo.fewer_replicas import FullJob, 
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids, without_nccl
 from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
 
 _GRID = "megatron.core.hyper_comm_grid:HyperCommGrid"
 _MODEL = "megatron.core.models.mimo:MimoModel"

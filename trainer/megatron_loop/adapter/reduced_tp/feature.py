@@ -13,7 +13,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
 from everstep.trainer.megatron_loop.adapter.reduced_tp.loop_changes import LoopChanges
 from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import StepsWithGuests, Vocabulary
-from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
 
 _GRAPHS = "megatron.core.transformer.cuda_graphs"
 _ROUTER = "megatron.core.transformer.moe.router:TopKRouter"

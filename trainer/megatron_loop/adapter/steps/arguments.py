@@ -21,6 +21,8 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
 
+PARSE: Final = "megatron.training.arguments:parse_args"
+VALIDATE: Final = "megatron.training.arguments:validate_args(args)"
 _SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
     "everstep detects failures and restarts the ranks": {
         "enable_ft_package": False,

@@ -5,10 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.startup.sitecustomize import allow_paths
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -110,3 +111,40 @@ def disable_parameter_gather(call: Call) -> None:
     # Without hooks no update has been made, so there is nothing to gather either.
     if call.arguments["self"].remove_forward_pre_hook_handles:
         call()
+
+
+_DDP = "megatron.core.distributed:DistributedDataParallel"
+_OPTIMIZER = "megatron.core.optimizer.distrib_optimizer"
+_AS_STOCK = "Megatron behaves as under torchrun."
+WORKAROUNDS: Final = (
+    Feature(
+        "the workaround for data set helpers",
+        _AS_STOCK,
+        permanent={"megatron.core.datasets.utils:compile_helpers": compile_helpers},
+        set_up=find_dataset_helpers,
+    ),
+    Feature(
+        "the workaround for Python 3.13",
+        _AS_STOCK,
+        uses=("megatron.core.safe_globals:SafeDCPUnpickler._SAFE_CLASSES from 0.21",),
+        set_up=allow_paths_in_checkpoints,
+    ),
+    Feature(
+        "the workaround for torch's Adam",
+        _AS_STOCK,
+        permanent={
+            f"{_OPTIMIZER}:DistributedOptimizer.state_dict": adam_state_dict,
+            f"{_OPTIMIZER}:DistributedOptimizer.load_state_dict": load_adam,
+        },
+        uses=(f"{_OPTIMIZER}:HAVE_APEX_OR_TE",),
+    ),
+    Feature(
+        "the workaround for --overlap-param-gather",
+        _AS_STOCK,
+        permanent={
+            f"{_DDP}.enable_forward_pre_hook": enable_parameter_gather,
+            f"{_DDP}.disable_forward_pre_hook": disable_parameter_gather,
+        },
+        uses=(f"{_DDP}.remove_forward_pre_hook_handles",),
+    ),
+)

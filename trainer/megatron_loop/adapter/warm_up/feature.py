@@ -8,9 +8,10 @@ from typing import Final, NoReturn
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.data_indexes import INDEX_BUILDERS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature, Table
 from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps.feature import INDEX_BUILDERS, VALIDATE
+from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
 from everstep.trainer.megatron_loop.adapter.warm_up.single_step import CachedIndexes, SingleStep
 from everstep.trainer.megatron_loop.base.errors import CannotStay
 

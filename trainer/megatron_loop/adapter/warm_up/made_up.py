@@ -25,7 +25,7 @@ from everstep.trainer.megatron_loop.adapter.dispatchers import without_flex
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import imported_version
 from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
 from everstep.trainer.megatron_loop.adapter.warm_up.recipe import Recipe
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import CannotStay

@@ -1,0 +1,19 @@
+"""What everstep uses of Megatron to continue TensorBoard's log."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
+
+TENSORBOARD: Final = Feature(
+    "continuing TensorBoard's log",
+    without="After a recovery, TensorBoard may show some iterations twice.",
+    hooks={
+        LoggerHooks: {
+            "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer
+        },
+    },
+    uses=("megatron.training.global_vars:get_tensorboard_writer",),
+)
