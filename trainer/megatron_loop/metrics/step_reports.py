@@ -27,12 +27,12 @@ from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
 from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.metrics import loss_history
+from everstep.trainer.megatron_loop.metrics.readings import METRICS
 from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
 from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
 
 GRAD_NORM = "grad norm"
 VALID_LOSS = "validation loss"
-_METRICS = msgspec.msgpack.Decoder(dict[int, tuple[StepMetrics, Reading]])
 
 
 class StepReports:
@@ -214,7 +214,7 @@ class StepReports:
 
     def receive(self, encoded: bytes) -> None:
         """Store the step metrics, such as the loss, that the last rank sent to all other ranks."""
-        for step, (metrics, reading) in _METRICS.decode(encoded).items():
+        for step, (metrics, reading) in METRICS.decode(encoded).items():
             if self.newest is None or step > self.newest.point.step:
                 self._received[step] = metrics, reading
                 self.newest = reading
@@ -265,11 +265,6 @@ class StepReports:
             self._link.send(
                 StepTrained(done.generation, done.member, step, metrics, *times, result)
             )
-
-
-def readings_in(encoded: bytes) -> list[Reading]:
-    """Return the readings of the steps in a vote's metrics, oldest first."""
-    return [reading for _, reading in _METRICS.decode(encoded).values()]
 
 
 def _metrics(

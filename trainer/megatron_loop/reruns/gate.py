@@ -13,7 +13,7 @@ from typing import Protocol
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.metrics.step_reports import readings_in
+from everstep.trainer.megatron_loop.metrics.readings import readings_in
 from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict
 from everstep.trainer.megatron_loop.reruns.reruns import Reruns
 from everstep.trainer.megatron_loop.votes.votes import VoteResult, Votes

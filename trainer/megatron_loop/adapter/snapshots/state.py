@@ -23,7 +23,6 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
     is_megatron_fsdp,
     is_sharded_otherwise,
 )
-from everstep.trainer.megatron_loop.adapter.reruns.machine import load_spike_history, spike_history
 from everstep.trainer.megatron_loop.adapter.snapshots import (
     additions,
     audit,
@@ -40,6 +39,10 @@ from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
 from everstep.trainer.megatron_loop.adapter.snapshots.random_states import (
     load_random_states,
     random_states,
+)
+from everstep.trainer.megatron_loop.adapter.snapshots.spike_history import (
+    load_spike_history,
+    spike_history,
 )
 from everstep.trainer.megatron_loop.state.checksums import checksums
 from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
