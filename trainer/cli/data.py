@@ -304,7 +304,7 @@ def batch(
     """
     from rich.console import Console
 
-    from everstep.trainer.data.batch_log import find_batch
+    from everstep.trainer.data.batches import find_batch
     from everstep.trainer.data.builder.tokenizers import open_tokenizer
     from everstep.trainer.data.errors import DataError
     from everstep.trainer.data.megatron_indexes import passages_of

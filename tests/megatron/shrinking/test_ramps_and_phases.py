@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.data.batch_log import find_batch
+from everstep.trainer.data.batches import find_batch
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
