@@ -121,7 +121,7 @@ def verify_checkpoints(where: RunDirOrLocation) -> None:
 
 
 def _locations(where: str) -> list[str]:
-    from everstep.trainer.migration.locations import locations_of
+    from everstep.trainer.model.frozen_checkpoints import locations_of
 
     if "://" not in where and not Path(where).is_dir():
         refuse(f"{where} is not a directory. Give a run directory or a directory of checkpoints.")

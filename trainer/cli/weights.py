@@ -108,7 +108,7 @@ def export(
         refuse(
             "--base works only with --to peft and --to hf, and not with --to torch_dist. Remove it."
         )
-    from everstep.trainer.migration.locations import holds_frozen_checkpoints
+    from everstep.trainer.model.frozen_checkpoints import holds_frozen_checkpoints
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -157,7 +157,7 @@ def sample(
     """Generate text from a checkpoint on the CPU, to check what the model has learned."""
     if tokens > MAX_SAMPLED_TOKENS:
         refuse(f"--tokens {tokens}: The limit is {MAX_SAMPLED_TOKENS:,}. Give a smaller number.")
-    from everstep.trainer.migration.locations import holds_frozen_checkpoints
+    from everstep.trainer.model.frozen_checkpoints import holds_frozen_checkpoints
 
     try:
         if holds_frozen_checkpoints(run_dir):

@@ -11,16 +11,14 @@ digits, as ``xxhsum -H3 FILE`` prints them.
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum
 from typing import Any, Final, TypeVar
 
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
-from everstep.elastic.checkpoint.folder import join, open_location, read_file
-from everstep.elastic.checkpoint.ids import CheckpointId
-from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
+from everstep.elastic.checkpoint.folder import join, read_file
+from everstep.trainer.model.frozen_checkpoints import checkpoint_id
 
 MANIFEST: Final = "manifest.json"
 
@@ -129,27 +127,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Record = TypeVar("Record", Manifest, ShardIndex)
-
-
-def checkpoint_id(name: str) -> CheckpointId | None:
-    """Parse a directory's name, or return None if it is not the name of a checkpoint."""
-    match = re.fullmatch(r"step-(\d+)-g(\d+)", name)
-    found = match and CheckpointId(int(match[1]), int(match[2]))
-    return found if found and name == f"step-{found.step:09}-g{found.generation}" else None
-
-
-def folders(location: str) -> dict[str, CheckpointId]:
-    """Return the checkpoint directories at a path or URL by name, complete or not, newest first."""
-    try:
-        if is_in_bucket(location):
-            names = [path.name for path in path_of(location).iterdir()]
-        else:
-            files, root = open_location(location)
-            names = [path.rstrip("/").rpartition("/")[2] for path in files.ls(root, detail=False)]
-    except FileNotFoundError:
-        return {}
-    found = [(own.generation, own, name) for name in names if (own := checkpoint_id(name))]
-    return {name: own for _, own, name in sorted(found, reverse=True)}
 
 
 def index_file(shard: str) -> str:

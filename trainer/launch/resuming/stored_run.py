@@ -20,7 +20,7 @@ from everstep.trainer.launch.resuming.kept_settings import with_operating
 from everstep.trainer.launch.resuming.kept_updates import with_updates
 from everstep.trainer.launch.resuming.resume import earlier_run, look_at_save
 from everstep.trainer.launch.resuming.start import NotResumable, StartingPoint
-from everstep.trainer.migration.locations import holds_frozen_checkpoints
+from everstep.trainer.model.frozen_checkpoints import holds_frozen_checkpoints
 from everstep.trainer.script.plain_load import why_no_restart
 
 BRIEF_SECONDS: Final = 2.0
