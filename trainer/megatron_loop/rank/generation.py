@@ -177,11 +177,13 @@ class _InFullReplica(Generation):
         if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
             say(warning)
         soundness = Soundness(assignment, self._world.store, self._interruption)
-        guests = GuestCheck(assignment, link)
+        guests = GuestCheck(assignment, link, _why_guests_unsupported)
         if assignment.plan.guests:
             rendezvous = self._meet_guests(self._world.store_for_guests())
             replicas = divide_global_batch(assignment)
-            guests = GuestExchange(assignment, link, rendezvous, replicas, soundness)
+            guests = GuestExchange(
+                assignment, link, _why_guests_unsupported, rendezvous, replicas, soundness
+            )
         elif not (assignment.has_all_replicas and Deferral.of(assignment.megatron).is_exact):
             divide_global_batch(assignment)
         hooks.attach(Phases(assignment.spec.token))
@@ -324,6 +326,11 @@ class _InGuest(Generation):
                     raise GuestUnfit(f"in a guest at {sizes}, {bug.summary}") from None
                 raise GuestUnfit(f"a guest at {sizes} raised {describe(error)}") from None
             raise
+
+
+def _why_guests_unsupported() -> str:
+    flags = library.current().arguments()
+    return features.why_no_guests(flags) or features.why_no_padding(flags)
 
 
 def _refuse_to_stay() -> None:

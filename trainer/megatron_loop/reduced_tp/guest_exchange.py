@@ -17,7 +17,7 @@ from everstep.elastic.protocol.messages import GuestsRefused, StepDone
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.padded.guest_link import AllAtOnce
-from everstep.trainer.megatron_loop.adapter import features, hooks, library
+from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.reduced_tp import script
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
@@ -41,11 +41,17 @@ from everstep.trainer.numerics.rank_result import RankResult
 
 
 class GuestCheck:
-    """The hooks with which a full-TP rank checks whether the job could have reduced-TP replicas."""
+    """The hooks with which a full-TP rank checks whether the job could have reduced-TP replicas.
 
-    def __init__(self, assignment: RankContext, link: AgentLink) -> None:
+    `why_unsupported` tells what the installed Megatron lacks for them, once the model is built.
+    """
+
+    def __init__(
+        self, assignment: RankContext, link: AgentLink, why_unsupported: Callable[[], str]
+    ) -> None:
         self._assignment = assignment
         self._link = link
+        self._why_unsupported = why_unsupported
         self._state: TrainingState
         first = assignment.plan.full_tp_replicas[0]
         self._is_first_of_stage = (assignment.place.replica, assignment.place.slot) == (first, 0)
@@ -88,8 +94,7 @@ class GuestCheck:
         model = self._state.model
         lacked = f"guests would not get {own_state[0]}" if own_state else ""
         return (
-            features.why_no_guests(library.current().arguments())
-            or features.why_no_padding(library.current().arguments())
+            self._why_unsupported()
             or script.why_not_padded(model)
             or self._unless_overruled(script.unknown_layer(model), "protection", "trusted")
             or self._unless_overruled(script.skipped_code(callback), "damaged_replicas", "guest")
@@ -117,11 +122,12 @@ class GuestExchange(GuestCheck):
         self,
         assignment: RankContext,
         link: AgentLink,
+        why_unsupported: Callable[[], str],
         rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
         soundness: Soundness,
     ) -> None:
-        super().__init__(assignment, link)
+        super().__init__(assignment, link, why_unsupported)
         self._rendezvous = rendezvous
         self._replicas = replicas
         self._soundness = soundness
