@@ -25,8 +25,9 @@ from everstep.trainer.cli.options import (
 )
 from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.verify.orders import MIN_STEPS, Schedule
 from everstep.trainer.views.console import console
+
+MIN_STEPS = 12
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
@@ -94,6 +95,7 @@ def verify(
     from everstep.trainer.launch.reading.run_dirs import run_dir_or_new
     from everstep.trainer.verify import verification
     from everstep.trainer.verify.command import Command
+    from everstep.trainer.verify.orders import Schedule
     from everstep.trainer.verify.table import render
 
     if TORCHRUN in os.environ:

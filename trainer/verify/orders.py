@@ -12,13 +12,12 @@ VARIABLE: Final = "EVERSTEP_VERIFY_ORDERS"
 """The environment variable that names the file with the `Orders`."""
 PLACEHOLDER: Final = "@SCRATCH@"
 """In a script's arguments, this stands for an empty directory that belongs to one job."""
-MIN_STEPS: Final = 12
 
 
 class Schedule(msgspec.Struct, frozen=True):
     """The steps in which things happen, counted from 0 at the job's first step."""
 
-    steps: int = MIN_STEPS
+    steps: int
 
     @property
     def saved(self) -> int:

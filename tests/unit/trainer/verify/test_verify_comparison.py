@@ -11,6 +11,7 @@ from everstep.elastic.protocol.journal.recovery import (
     RanksKeptEntry,
     RecoveryCheckedEntry,
 )
+from everstep.trainer.cli.verify import MIN_STEPS
 from everstep.trainer.operations.simulation_costs import calibrate
 from everstep.trainer.verify.comparison import Reference
 from everstep.trainer.verify.orders import Schedule
@@ -19,7 +20,7 @@ from everstep.trainer.verify.report import Report, Trial
 from everstep.trainer.verify.run import Run
 from everstep.trainer.verify.table import render
 
-SCHEDULE = Schedule()
+SCHEDULE = Schedule(MIN_STEPS)
 LOST = FaultInjectedEntry(fault=0, step=SCHEDULE.loses_gpu, fired_at=20.0)
 
 

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from everstep.elastic.linux import landlock
+from everstep.trainer.cli.verify import MIN_STEPS
 from everstep.trainer.verify.command import Command
 from everstep.trainer.verify.jobs import STARTUP, Node
 from everstep.trainer.verify.orders import VARIABLE, Orders, Schedule
@@ -33,7 +34,7 @@ from megatron.training.arguments import parse_args
 
 def problem_of(folder, program, *arguments):
     """Run a program with the probe, and return why the probe stopped it, or None."""
-    orders = Orders(str(folder / "job"), Schedule(), 1, Command(arguments, 1).protected)
+    orders = Orders(str(folder / "job"), Schedule(MIN_STEPS), 1, Command(arguments, 1).protected)
     for name, text in (FORK | {"job/orders": msgspec.json.encode(orders).decode()}).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text)
@@ -139,7 +140,9 @@ def test_other_programs_may_write_only_to_temporary_files_and_caches(tmp_path, m
     monkeypatch.setenv("KERNEL_CACHE_DIR", str(tmp_path / "kernels"))
     script = f"mktemp && touch $KERNEL_CACHE_DIR/built && echo 1 > {tmp_path}/average"
     command = Command(["/bin/sh", "-c", script], 1)
-    orders = Orders(str(tmp_path / "verify/job"), Schedule(), 1, writable=writable_folders(command))
+    orders = Orders(
+        str(tmp_path / "verify/job"), Schedule(MIN_STEPS), 1, writable=writable_folders(command)
+    )
     # A node ends all children of its process.
     program = (
         "import pickle, sys; Node, folder, *job = pickle.load(sys.stdin.buffer); "
