@@ -83,7 +83,7 @@ help:
 # The GPU emulator needs a CPU build of torch. If the environment has a CUDA build but no GPU, the
 # demo gets one as an add-on. Should that download fail, the demo says what it lacks.
 CPU_TORCH := $(VENV)/packages/cpu-torch
-NEEDS_CPU_TORCH := from everstep.trainer.selftest.demo.machine import *; exit(Machine.here().missing != [CPU_TORCH])
+NEEDS_CPU_TORCH := from everstep.trainer.tools.selftest.demo.machine import *; exit(Machine.here().missing != [CPU_TORCH])
 demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its return, and compare with torchrun
 	@packages=$(abspath $(MEGATRON)); \
 	if $(BIN)/python -c '$(NEEDS_CPU_TORCH)' && make $(CPU_TORCH); \
@@ -210,10 +210,10 @@ bench: conda-setup $(MEGATRON) $(addprefix $(VENV)/packages/,engine nvrx) ## Run
 # These unit tests are left to `make test-all`. Most of them generate weeks of history or thousands of
 # inputs, or start an interpreter for each case.
 OTHER_UNIT_TESTS := $(addprefix tests/unit/, \
-	trainer/data elastic/run_files/test_age.py trainer/simulation ntp/layout trainer/process/test_profiler.py \
+	trainer/tools/data elastic/run_files/test_age.py trainer/tools/simulation ntp/layout trainer/features/metrics/test_profiler.py \
 	trainer/config/test_any_value.py trainer/config/test_input_limits.py \
 	trainer/launch/test_any_command.py trainer/launch/test_reading_effects.py test_requirements.py \
-	trainer/megatron_loop/test_script_runs.py trainer/numerics/test_spike.py)
+	trainer/features/in_place/test_script_runs.py trainer/features/numerics/test_spike.py)
 SIMULATION_SAMPLE := tests/simulated/jobs/test_in_place_simulation.py
 test-unit: $(STAMP)
 	@$(PYTEST) -n auto --dist worksteal $(SIMULATION_SAMPLE) tests/unit \

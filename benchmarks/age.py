@@ -53,7 +53,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, SUMMARY
 from everstep.elastic.run_files.script_output import POLL_SECONDS, WorkerLogs
 from everstep.elastic.run_files.tail import RunTail
 from everstep.trainer.launch.resuming.history import History
-from everstep.trainer.selftest.commands import progress, scratch_folder
+from everstep.trainer.tools.selftest.commands import progress, scratch_folder
 from tests import histories
 
 MAX_RATIO = 1.5

@@ -25,13 +25,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from benchmarks.lib.common import run_main
-from everstep.trainer.megatron_loop.adapter.products import elements
-from everstep.trainer.megatron_loop.adapter.products.kernels import Product
-from everstep.trainer.megatron_loop.adapter.products.operands import Operand
-from everstep.trainer.megatron_loop.adapter.products.products import checks_per_step
-from everstep.trainer.megatron_loop.base.proofs import RAISED_SHARE, USUAL_SHARE
-from everstep.trainer.numerics.product_proof import Accumulator
-from everstep.trainer.numerics.trigger import STEPS_PER_RUN
+from everstep.trainer.features.numerics.judging.product_proof import Accumulator
+from everstep.trainer.features.numerics.judging.trigger import STEPS_PER_RUN
+from everstep.trainer.features.numerics.products import elements
+from everstep.trainer.features.numerics.products.kernels import Product
+from everstep.trainer.features.numerics.products.operands import Operand
+from everstep.trainer.features.numerics.products.products import checks_per_step
+from everstep.trainer.features.numerics.proofs import RAISED_SHARE, USUAL_SHARE
 
 TOKENS, HIDDEN, LAYERS, MICROBATCHES, REPLICAS = 8192, 8192, 10, 32, 8
 QUERIES, QKV, FFN = 2048, 2560, 7168

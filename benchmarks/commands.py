@@ -34,7 +34,7 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.lines import read_journal, read_lines
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.elastic.run_files.script_output import STARTS, TRAINS, mark_of
-from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.tools.selftest.commands import RunError, progress, scratch_folder
 from everstep.trainer.views.log_sources import member_named
 
 

@@ -40,7 +40,7 @@ from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.trainer.selftest.commands import progress
+from everstep.trainer.tools.selftest.commands import progress
 
 JOBS = PublishedJob(MODELS[0], 256), *map(PublishedJob, MODELS, (2048, 16384, 2048))
 LARGEST = 102_400

@@ -55,12 +55,12 @@ from typing import NamedTuple
 from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.stratified import Stratified
 from everstep.trainer.config.file import load
-from everstep.trainer.operations.simulation_scenario import scenario_of
-from everstep.trainer.selftest.commands import progress
-from everstep.trainer.simulation.answers import margin
-from everstep.trainer.simulation.failures import DAY, HOUR, PRESETS, Poisson
-from everstep.trainer.simulation.scenario import Policy, Scenario
-from everstep.trainer.simulation.spares import Trials
+from everstep.trainer.tools.selftest.commands import progress
+from everstep.trainer.tools.simulation.answers import margin
+from everstep.trainer.tools.simulation.failures import DAY, HOUR, PRESETS, Poisson
+from everstep.trainer.tools.simulation.from_job import scenario_of
+from everstep.trainer.tools.simulation.scenario import Policy, Scenario
+from everstep.trainer.tools.simulation.spares import Trials
 
 CLUSTERS = {
     "owned": PRESETS["llama3"],

@@ -43,8 +43,8 @@ from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
-from everstep.trainer.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.tools.selftest.gpu_check import launchers
 
 FLAGS = """--swiglu --normalization RMSNorm --position-embedding-type rope --disable-bias-linear
 --untie-embeddings-and-output-weights --group-query-attention --hidden-dropout 0

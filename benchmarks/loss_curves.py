@@ -19,8 +19,8 @@ from pathlib import Path
 
 from benchmarks.lib.common import run_main
 from everstep.elastic.config.numerics import SpikeConfig
-from everstep.trainer.numerics.loss_curve import LossCurve
-from everstep.trainer.numerics.trigger import LARGE_RISE
+from everstep.trainer.features.numerics.judging.loss_curve import LossCurve
+from everstep.trainer.features.numerics.judging.trigger import LARGE_RISE
 
 CASES = "tests/functional_tests/test_cases"
 MIN_VALUES = 400

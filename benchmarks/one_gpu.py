@@ -38,10 +38,16 @@ from rich.table import Table
 from benchmarks.lib.common import run_main
 from benchmarks.lib.launching import FT_LAUNCHER, NVRX, TORCHRUN, has_real_gpus
 from everstep.trainer.launch import gpu_count
-from everstep.trainer.selftest.commands import RunError, command, log_tail, progress, scratch_folder
-from everstep.trainer.selftest.gpu_check import launchers
-from everstep.trainer.selftest.gpu_check.launchers import Launcher
-from everstep.trainer.selftest.offspring import no_offspring
+from everstep.trainer.tools.selftest.commands import (
+    RunError,
+    command,
+    log_tail,
+    progress,
+    scratch_folder,
+)
+from everstep.trainer.tools.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.gpu_check.launchers import Launcher
+from everstep.trainer.tools.selftest.offspring import no_offspring
 
 FLAGS = """--bf16 --swiglu --normalization RMSNorm --position-embedding-type rope
 --disable-bias-linear --hidden-dropout 0 --attention-dropout 0 --use-distributed-optimizer

@@ -53,14 +53,14 @@ from benchmarks.lib.common import run_main
 from everstep.elastic.planning.costs.step import Step, plan_step
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.operations.simulation_scenario import scenario_of
-from everstep.trainer.selftest.commands import progress
-from everstep.trainer.simulation.costs import FREE
-from everstep.trainer.simulation.damage import changes
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.failures import DAY, Cause, Failure, Poisson, Scope
-from everstep.trainer.simulation.policies import layout_after
-from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
+from everstep.trainer.tools.selftest.commands import progress
+from everstep.trainer.tools.simulation.costs import FREE
+from everstep.trainer.tools.simulation.damage import changes
+from everstep.trainer.tools.simulation.engine import simulate
+from everstep.trainer.tools.simulation.failures import DAY, Cause, Failure, Poisson, Scope
+from everstep.trainer.tools.simulation.from_job import scenario_of
+from everstep.trainer.tools.simulation.policies import layout_after
+from everstep.trainer.tools.simulation.scenario import Batch, Policy, Scenario
 
 Rows = Iterator[tuple[str, ...]]
 

@@ -41,13 +41,13 @@ from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
+from everstep.trainer.hooks import preloading
+from everstep.trainer.hooks.bridge.config import default_flags
 from everstep.trainer.inspection import megatron_script
 from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.launch.reading.flags import job_settings
-from everstep.trainer.megatron_loop.adapter import preloading
-from everstep.trainer.megatron_loop.adapter.bridge.config import default_flags
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.selftest.commands import progress, scratch_folder
+from everstep.trainer.tools.selftest.commands import progress, scratch_folder
 
 FAMILIES = "llama", "deepseek", "qwen", "nemotronh", "gpt_oss", "kimi"
 NAME = re.compile(r"\w+_pretrain_(?P<gpus>\d+)gpu_(?P<gpu>h100|g?b[23]00)_\w*config")

@@ -12,7 +12,7 @@ torchrun and ft_launcher poll their ranks every 50 ms, and restart them from the
 load is charged nothing. Each launcher is a real command, with all its imports. They take turns, so
 that a change of the machine's speed affects all alike.
 
-With --start-costs, the emulator charges the published times of trainer/emulator/start_costs.py.
+With --start-costs, the emulator charges the published times of trainer/tools/emulator/start_costs.py.
 The job then has four replicas instead of two, and a microbatch takes a second, mostly asleep, so
 that a missing replica costs throughput. At TP2 it connects five communicators, where the published
 job has seven, and at TP1 three.
@@ -48,12 +48,12 @@ from benchmarks.lib.launching import FT_LAUNCHER, NVRX, TORCHRUN
 from benchmarks.lib.lost_training import LostTraining, lost_training
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal
-from everstep.trainer.data.token_file import write_index
-from everstep.trainer.emulator import start_costs
 from everstep.trainer.launch import gpu_count
-from everstep.trainer.selftest.commands import RunError, log_tail, progress, scratch_folder
-from everstep.trainer.selftest.gpu_check import launchers
-from everstep.trainer.selftest.gpu_check.launchers import Launcher
+from everstep.trainer.tools.data.token_file import write_index
+from everstep.trainer.tools.emulator import start_costs
+from everstep.trainer.tools.selftest.commands import RunError, log_tail, progress, scratch_folder
+from everstep.trainer.tools.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.gpu_check.launchers import Launcher
 
 FLAGS = f"{launchers.TINY} --num-layers 1 --train-iters 100000 --global-batch-size 24"
 """The run is far from its end, and its twelve microbatches divide among any of its sizes."""

@@ -28,12 +28,12 @@ from rich.table import Table
 
 from benchmarks.lib.common import ROOT, run_main
 from everstep.trainer.config.file import load
-from everstep.trainer.operations.simulation_scenario import scenario_of
-from everstep.trainer.selftest.commands import progress
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.scenario import Scenario
-from everstep.trainer.simulation.verify import verify
-from everstep.trainer.views.simulate_text import verdict
+from everstep.trainer.tools.selftest.commands import progress
+from everstep.trainer.tools.simulation.engine import simulate
+from everstep.trainer.tools.simulation.from_job import scenario_of
+from everstep.trainer.tools.simulation.scenario import Scenario
+from everstep.trainer.tools.simulation.text import verdict
+from everstep.trainer.tools.simulation.verify import verify
 
 TARGETS = {100_000: "10 s", 1_000_000: "60 s, 2 GB"}
 

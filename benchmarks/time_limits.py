@@ -27,10 +27,10 @@ from benchmarks.goodput import (
 )
 from benchmarks.lib.common import run_main
 from everstep.elastic.allocation.requeues import BAD_SECONDS
-from everstep.trainer.simulation.answers import margin
-from everstep.trainer.simulation.engine import LOSSES, Result, simulate
-from everstep.trainer.simulation.failures import Scope
-from everstep.trainer.simulation.scenario import Policy, Scenario
+from everstep.trainer.tools.simulation.answers import margin
+from everstep.trainer.tools.simulation.engine import LOSSES, Result, simulate
+from everstep.trainer.tools.simulation.failures import Scope
+from everstep.trainer.tools.simulation.scenario import Policy, Scenario
 
 CHAIN_SECONDS = 1.0
 """The gap between two jobs of a chain, as measured on an idle Slurm."""

@@ -37,8 +37,8 @@ from benchmarks.host_time import gil, probe
 from benchmarks.lib import launching
 from benchmarks.lib.checkouts import OURS, export
 from benchmarks.lib.common import ROOT, run_main
-from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
-from everstep.trainer.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.tools.selftest.gpu_check import launchers
 
 TENSORS, LIMIT_SECONDS = (1000, 10_000), 1800.0
 TRAINING, GIL, LONGEST = "training thread", "GIL, all holds", "GIL, longest hold"

@@ -24,7 +24,7 @@ class Holds:
     def __init__(self) -> None:
         self._library = library = ctypes.PyDLL(None)
         library.start(library.PyEval_SaveThread, library.PyEval_RestoreThread)
-        if driver := sys.modules.get("everstep.trainer.emulator.driver"):
+        if driver := sys.modules.get("everstep.trainer.tools.emulator.driver"):
             # The emulator carries out a copy when somebody asks whether it has ended.
             for kind in driver.EventBase, driver.StreamBase:
                 kind.query = self._set_apart(kind.query)

@@ -228,7 +228,7 @@ def install(results: str) -> None:
     """Probe the rank whose script calls this, and write the file `results` before its last step."""
     from megatron.training import ft_integration
 
-    snapshots = import_module("everstep.trainer.megatron_loop.snapshots")
+    snapshots = import_module("everstep.trainer.features.snapshots")
     # This is a plain module in the releases up to 0.5.0, which --against may name.
     if hasattr(snapshots, "__path__"):
         snapshots = import_module(".snapshots", snapshots.__name__)

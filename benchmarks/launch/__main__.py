@@ -41,9 +41,9 @@ from benchmarks.launch.launchers import EVERSTEP, TORCHRUN, other_version
 from benchmarks.launch.resumes import Resumes
 from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.slow_storage import check_machine
-from everstep.trainer.emulator.build import CannotEmulate
-from everstep.trainer.emulator.environment import MAX_GPUS
-from everstep.trainer.selftest.commands import RunError, scratch_folder
+from everstep.trainer.tools.emulator.build import CannotEmulate
+from everstep.trainer.tools.emulator.environment import MAX_GPUS
+from everstep.trainer.tools.selftest.commands import RunError, scratch_folder
 from tests.emulator.environment import emulated_gpus
 
 PARTS = WARM, COLD, SLOW = "warm", "cold", "slow"

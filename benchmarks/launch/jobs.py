@@ -20,11 +20,11 @@ from benchmarks.launch.launchers import TORCHRUN, Launcher
 from benchmarks.launch.timeline import INTERVAL_SECONDS, Sample, Seconds, seconds_until, take_sample
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.lines import read_journal
-from everstep.trainer.data.token_file import write_index
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.selftest.commands import RunError, command, log_tail, wait_for
-from everstep.trainer.selftest.gpu_check.launchers import TINY
-from everstep.trainer.selftest.offspring import no_offspring
+from everstep.trainer.tools.data.token_file import write_index
+from everstep.trainer.tools.selftest.commands import RunError, command, log_tail, wait_for
+from everstep.trainer.tools.selftest.gpu_check.launchers import TINY
+from everstep.trainer.tools.selftest.offspring import no_offspring
 
 PHASES = "to the plan, with the imports and the burn-in", "the ranks' set-up"
 FIRST_ITERATION = "the first iteration"

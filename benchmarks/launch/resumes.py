@@ -5,7 +5,7 @@ checkpoint is in the page cache, but the programs are. everstep resumes in the r
 has left, which is on a fast disk. That favors it, as only it has one. `benchmarks.lib.slow_storage`
 says what the storage assumes.
 
-With start costs, every rank waits for the same published times (trainer/emulator/start_costs.py).
+With start costs, every rank waits for the same published times (trainer/tools/emulator/start_costs.py).
 everstep's burn-in also pays for the bare CUDA contexts of eight GPUs, even on a node of two. That
 price is uncertain, and the ratio at its upper bound is printed too. The ranks spend most of their
 start asleep, so reading ahead has the cores and the time to finish, which favors everstep.
@@ -28,13 +28,13 @@ from benchmarks.launch.jobs import Job, Start
 from benchmarks.launch.launchers import EVERSTEP, TORCHRUN, Launcher, in_turns
 from benchmarks.launch.tables import describe, print_table
 from benchmarks.lib.slow_storage import slow_storage
-from everstep.trainer.emulator.start_costs import (
+from everstep.trainer.tools.emulator.start_costs import (
     BARE_CONTEXT_SECONDS,
     CONTEXT_SECONDS,
     LEDGER,
     VARIABLE,
 )
-from everstep.trainer.selftest.commands import progress
+from everstep.trainer.tools.selftest.commands import progress
 
 FLAGS = "--hidden-size 384 --num-layers 3 --use-distributed-optimizer"
 """The tensors are large enough to dwarf the checkpoint's metadata, as in a real job."""

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import psutil
 
-from everstep.trainer.selftest.commands import children_of
+from everstep.trainer.tools.selftest.commands import children_of
 
 INTERVAL_SECONDS = 0.2
 BUSY_SHARE = 0.7

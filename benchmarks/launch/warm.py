@@ -15,7 +15,7 @@ from benchmarks.launch.jobs import Job, Start
 from benchmarks.launch.launchers import TORCHRUN, Launcher
 from benchmarks.launch.tables import describe, print_table
 from everstep.health.formatting import counted
-from everstep.trainer.selftest.commands import progress
+from everstep.trainer.tools.selftest.commands import progress
 
 FIRST_START, RESUME = "first start", "resume"
 

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from benchmarks.lib.common import ROOT
-from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.tools.selftest.commands import RunError
 
 OURS = "this checkout"
 

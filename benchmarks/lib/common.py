@@ -8,7 +8,7 @@ from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 
-from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.tools.selftest.commands import RunError
 
 ROOT = Path(__file__).resolve().parents[2]
 

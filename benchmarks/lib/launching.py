@@ -8,10 +8,10 @@ from pathlib import Path
 
 from benchmarks.lib.common import ROOT
 from everstep.trainer.launch import gpu_count
-from everstep.trainer.selftest.gpu_check import launchers
-from everstep.trainer.selftest.gpu_check.launchers import Launcher
-from everstep.trainer.selftest.gpu_check.records import Records
-from everstep.trainer.selftest.gpu_check.session import is_emulated
+from everstep.trainer.tools.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.gpu_check.launchers import Launcher
+from everstep.trainer.tools.selftest.gpu_check.records import Records
+from everstep.trainer.tools.selftest.gpu_check.session import is_emulated
 
 NVRX = ROOT / ".venv-conda/packages/nvrx"
 """An add-on of versions.mk. It is separate because Megatron imports NVRx if it can."""

@@ -13,7 +13,7 @@ from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.operations.simulation_scenario import OUTSIDE_BYTES
+from everstep.trainer.tools.simulation.from_job import OUTSIDE_BYTES
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 MODELS = "llama-3.1-70b", "llama-3.1-405b", "deepseek-v3"

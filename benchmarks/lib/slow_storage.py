@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from everstep.trainer.selftest.commands import RunError, command, log_tail, scratch_folder
+from everstep.trainer.tools.selftest.commands import RunError, command, log_tail, scratch_folder
 from tests.mounts.storage import build_client, can_mount
 
 MOUNT_SECONDS = 30.0

@@ -15,7 +15,7 @@ from statistics import NormalDist
 
 from numpy.random import Generator
 
-from everstep.trainer.simulation.failures import DAY, HOUR, Cause, Outage, Poisson
+from everstep.trainer.tools.simulation.failures import DAY, HOUR, Cause, Outage, Poisson
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,7 @@ from benchmarks.measured_goodput.schedules import (
     SLOW_REPAIR,
     Schedule,
 )
-from everstep.trainer.selftest.commands import RunError, progress
+from everstep.trainer.tools.selftest.commands import RunError, progress
 from tests.add_ons import add_on, how_to_install
 from tests.e2e.slurm.cluster import can_start
 

@@ -11,10 +11,10 @@ from benchmarks.measured_goodput.batch_scripts import (
 from benchmarks.measured_goodput.records import Record, attempts
 from benchmarks.measured_goodput.schedules import LOST_NODE
 from everstep.elastic.planning.shape.job_shape import JobShape
-from everstep.trainer.simulation.costs import FREE
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.failures import DAY, HOUR, Failure
-from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
+from everstep.trainer.tools.simulation.costs import FREE
+from everstep.trainer.tools.simulation.engine import simulate
+from everstep.trainer.tools.simulation.failures import DAY, HOUR, Failure
+from everstep.trainer.tools.simulation.scenario import Batch, Policy, Scenario
 from tests.e2e.marathon.job import BATCH, NODES, SAVE_INTERVAL
 
 POLICIES = {

@@ -32,8 +32,8 @@ from benchmarks.measured_goodput.schedules import (
     START_COSTS,
     Schedule,
 )
-from everstep.trainer.emulator import start_costs
-from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.tools.emulator import start_costs
+from everstep.trainer.tools.selftest.commands import RunError, progress, scratch_folder
 from tests.add_ons import add_on
 from tests.e2e.marathon.job import NODES, Job, node_variables
 from tests.e2e.slurm.cluster import Slurm, local_slurm

@@ -26,7 +26,7 @@ from xxhash import xxh3_64_hexdigest
 
 from benchmarks.megatron_suite import families, shrinking
 from benchmarks.megatron_suite.cases import Case
-from everstep.trainer.data.token_file import HEADER, write_index
+from everstep.trainer.tools.data.token_file import HEADER, write_index
 
 SAME, IMPOSSIBLE, STOCK_FAILS, DIFFERENT = (
     "the same bits",

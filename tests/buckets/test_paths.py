@@ -32,17 +32,17 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.checksums import checksums_of
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.arguments import check_buckets
-from everstep.trainer.megatron_loop.adapter.steps.joint_writes import storage_error
-from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
-from everstep.trainer.megatron_loop.state.exclusive_files import exclusive_files
-from everstep.trainer.megatron_loop.state.file_writes import FileWrites
-from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
-from everstep.trainer.megatron_loop.state.own_files import Moment, SavedFiles, SaveTree
-from everstep.trainer.megatron_loop.state.save_folder import atomic_trackers
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
+from everstep.trainer.features.checkpoints.checkpointing.joint_writes import storage_error
+from everstep.trainer.features.checkpoints.load_errors import diagnosed
+from everstep.trainer.features.checkpoints.save_files.exclusive_files import exclusive_files
+from everstep.trainer.features.checkpoints.save_files.file_writes import FileWrites
+from everstep.trainer.features.checkpoints.save_files.own_files import Moment, SavedFiles, SaveTree
+from everstep.trainer.features.checkpoints.save_files.save_folder import atomic_trackers
+from everstep.trainer.features.checkpoints.save_files.save_writer import SaveWriter
+from everstep.trainer.features.snapshots.added_state.harmless_files import HarmlessFiles
+from everstep.trainer.features.steps.loop import CheckpointUnusable
+from everstep.trainer.hooks import arguments
+from everstep.trainer.hooks.arguments import check_buckets
 from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at, verify
 from tests.buckets.s3 import SECRET_KEY
 from tests.e2e.torchrun.jobs import until

@@ -5,7 +5,7 @@ import json
 import shutil
 
 from benchmarks.lib import fake_nvml
-from everstep.trainer.emulator import build, environment, hardware
+from everstep.trainer.tools.emulator import build, environment, hardware
 from tests.e2e.kubernetes.drivers import Drivers
 from tests.emulator import ROOT, tcp_nccl
 from tests.emulator.environment import ENGINE, TRANSFORMER_ENGINE
@@ -56,7 +56,7 @@ class Gpus(Drivers):
         partial.rename(partial.with_suffix(".json"))
 
     def _install_emulator(self, transformer_engine):
-        for part in "tests/emulator", "src/everstep/trainer/emulator":
+        for part in "tests/emulator", "src/everstep/trainer/tools/emulator":
             shutil.copytree(ROOT / part, self._driver / part)
         shutil.copy(ROOT / "tests/__init__.py", self._driver / "tests")
         shutil.copy(build.built_library(), self._driver)

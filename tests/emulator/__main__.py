@@ -7,9 +7,9 @@ or collectives that do not match, the reports are printed at the end and the exi
 import argparse
 import sys
 
-from everstep.trainer.emulator.build import CannotEmulate, built_library
-from everstep.trainer.emulator.command import run
-from everstep.trainer.emulator.environment import MAX_GPUS
+from everstep.trainer.tools.emulator.build import CannotEmulate, built_library
+from everstep.trainer.tools.emulator.command import run
+from everstep.trainer.tools.emulator.environment import MAX_GPUS
 from tests.emulator.environment import variables
 
 EXAMPLE = "example: %(prog)s --gpus 2 -- torchrun --nproc-per-node 2 train.py"

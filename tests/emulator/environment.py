@@ -4,9 +4,9 @@ import os
 from importlib import import_module
 from pathlib import Path
 
-from everstep.trainer.emulator import environment
-from everstep.trainer.emulator.build import CannotEmulate
-from everstep.trainer.emulator.engine import WORKSPACE_SIZE
+from everstep.trainer.tools.emulator import environment
+from everstep.trainer.tools.emulator.build import CannotEmulate
+from everstep.trainer.tools.emulator.engine import WORKSPACE_SIZE
 from tests.add_ons import how_to_install
 from tests.emulator.install import has_stubs
 

@@ -11,7 +11,7 @@ from collections import Counter
 import torch
 from torch.utils._python_dispatch import _disable_current_modes
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 QUICK_TO_COMPILE = {
     "cpp.simdlen": 0,

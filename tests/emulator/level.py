@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from importlib import import_module
 
-from everstep.trainer.emulator.build import built_library
+from everstep.trainer.tools.emulator.build import built_library
 from tests.emulator.trace import traced
 
 __all__ = ["importing_before_fork", "traced", "variables"]
@@ -19,4 +19,4 @@ def variables():
 def importing_before_fork():
     """Children of this process can use CUDA, even if an import in this block initializes it."""
     yield
-    import_module("everstep.trainer.emulator.torch_python").forget_initialization()
+    import_module("everstep.trainer.tools.emulator.torch_python").forget_initialization()

@@ -9,7 +9,7 @@ import socket
 from pathlib import Path
 from types import SimpleNamespace
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 ADDRESSES = "EMULATED_NCCL_ADDRESSES"
 DEFAULT_CHOICES = "ib", "^docker,lo", "docker", "lo"
@@ -25,7 +25,7 @@ def variables(folder):
 
 
 def install():
-    after_import("everstep.trainer.emulator.nccl.links", _use_tcp)
+    after_import("everstep.trainer.tools.emulator.nccl.links", _use_tcp)
 
 
 def install_with(variables):

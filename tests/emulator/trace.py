@@ -40,7 +40,7 @@ _operator = cache(Operator)
 def traced():
     """Yields a list, which has the operators of the block when that ends. Blocks do not nest."""
     # Processes without emulated GPUs import this module to read traces.
-    from everstep.trainer.emulator.library import library
+    from everstep.trainer.tools.emulator.library import library
 
     operators = []
     library.start_trace()

@@ -1,6 +1,6 @@
 import pytest
 
-from everstep.trainer.emulator.build import CannotEmulate
+from everstep.trainer.tools.emulator.build import CannotEmulate
 from tests.emulator.environment import level
 
 

@@ -4,7 +4,7 @@ import os
 from contextlib import ExitStack
 from functools import partial
 
-from everstep.trainer.emulator.build import cache as emulator_cache
+from everstep.trainer.tools.emulator.build import cache as emulator_cache
 from tests.emulator import tcp_nccl
 from tests.hosts.hosts import Hosts, can_boot
 from tests.support.launcher import launch_forked

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import psutil
 
-from everstep.trainer.emulator.build import cache as emulator_cache
+from everstep.trainer.tools.emulator.build import cache as emulator_cache
 from tests.e2e.slurm.cluster import kill
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.emulator import ROOT, tcp_nccl

@@ -7,7 +7,7 @@ A folder beside this file is named after the commit of a release, and is never r
   resumes.
 - `runs` and `megatron/runs` are runs of the frozen loop. `JOB.steps.jsonl` has the steps that the
   release then took from a run's checkpoint, and `schedules.json` its learning rates for other
-  settings. `tests/unit/trainer/migration` and `test_migrated_runs.py` compare with them.
+  settings. `tests/unit/trainer/tools/migration` and `test_migrated_runs.py` compare with them.
 """
 
 import json
@@ -25,7 +25,7 @@ from torch.distributed import checkpoint
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.migration.export import export
+from everstep.trainer.tools.migration.export import export
 from tests.released.surface import surface
 
 HERE = Path(__file__).parent

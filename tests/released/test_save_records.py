@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.megatron_loop.state.own_files_record import OwnFilesRecord
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
+from everstep.trainer.features.checkpoints.save_files.own_files_record import OwnFilesRecord
+from everstep.trainer.features.checkpoints.save_files.save_writer import SaveWriter
 
 
 def each_stored(name: str) -> pytest.MarkDecorator:

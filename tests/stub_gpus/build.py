@@ -10,7 +10,7 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from everstep.trainer.emulator.build import CannotEmulate, find_compiler
+from everstep.trainer.tools.emulator.build import CannotEmulate, find_compiler
 from tests.emulator import ROOT
 from tests.stub_gpus.wheels import find_wheels
 

@@ -3,7 +3,7 @@
 import ctypes
 import os
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 CYCLES_PER_SECOND = 2e9
 

@@ -5,7 +5,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from everstep.trainer.emulator.build import CannotEmulate, installed_torch
+from everstep.trainer.tools.emulator.build import CannotEmulate, installed_torch
 
 REMEDY = (
     "Run `make .venv/packages/cuda-torch-VERSION` with a version of tests/stub_gpus/README.md, "

@@ -31,11 +31,11 @@ from everstep.elastic.allocation.torchrun import CommandLine, parse_command_line
 from everstep.elastic.linux.spool import finish_logs
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
-from everstep.trainer.emulator.environment import GPUS
 from everstep.trainer.inspection.subprocess_main import reply
 from everstep.trainer.launch.starting import head_start
 from everstep.trainer.model import in_subprocess
 from everstep.trainer.script import code_archive
+from everstep.trainer.tools.emulator.environment import GPUS
 from tests.emulator.environment import ENGINE, TRANSFORMER_ENGINE
 from tests.gpu.stock_megatron import bridge
 
@@ -52,7 +52,7 @@ def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.Fork
     preload = ("torch.distributed", "everstep.trainer.launch.starting.local", __name__)
     if is_emulated and find_spec("megatron.training"):
         preload += (
-            "everstep.trainer.megatron_loop.preload",
+            "everstep.trainer.worker.preload",
             "tests.gpu.stock_megatron.before_fork",
         )
         preload += ("torch._dynamo", "torch.distributed.checkpoint")

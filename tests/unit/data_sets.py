@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from everstep.trainer.data.token_file import write_index
+from everstep.trainer.tools.data.token_file import write_index
 
 
 def write_set(prefix: Path, documents: Sequence[Sequence[int]], dtype: str = "<u2") -> str:

@@ -11,9 +11,9 @@ MAY_DELETE = {
         elastic/run_files/ownership.py
         elastic/run_files/run_dir.py
         trainer/cli/main.py
-        trainer/selftest/demo/jobs.py
-        trainer/verify/jobs.py
-        trainer/verify/orders.py
+        trainer/tools/selftest/demo/jobs.py
+        trainer/tools/verify/jobs.py
+        trainer/tools/verify/orders.py
     """,
     "temporary files and folders of their own": """
         elastic/faults/storage.py
@@ -22,48 +22,48 @@ MAY_DELETE = {
         elastic/linux/readers.py
         elastic/linux/shared_memory.py
         elastic/store/private_etcd.py
-        trainer/emulator/hardware.py
+        trainer/tools/emulator/hardware.py
         trainer/inspection/private_files.py
-        trainer/megatron_loop/adapter/bridge/export.py
-        trainer/megatron_loop/warm_up/isolation.py
+        trainer/tools/weights/bridge_export.py
+        trainer/features/warm_up/isolation.py
         trainer/operations/running_job.py
-        trainer/process/profiler.py
-        trainer/selftest/gpu_check/launchers.py
+        trainer/features/metrics/gpu_usage/profiler.py
+        trainer/tools/selftest/gpu_check/launchers.py
     """,
     "files whose content they have recognized, or whose creation they have recorded": """
         elastic/checkpoint/owner.py
         elastic/faults/injection.py
         elastic/launch/requests.py
         trainer/launch/recorded_command.py
-        trainer/megatron_loop/metrics/logged_steps.py
+        trainer/features/metrics/logged_steps.py
     """,
     "paths that only everstep would choose, such as those in SAVE/everstep": """
         elastic/allocation/node_rendezvous.py
         elastic/run_files/not_started.py
         elastic/snapshots/files.py
         elastic/store/etcd_members.py
-        trainer/megatron_loop/checkpoints/load_record.py
-        trainer/megatron_loop/worker/command.py
-        trainer/megatron_loop/worker/gpu_check.py
-        trainer/megatron_loop/worker/supervisor.py
+        trainer/features/checkpoints/load_record.py
+        trainer/worker/command.py
+        trainer/worker/gpu_check.py
+        trainer/worker/supervisor.py
         trainer/operations/upgrade.py
     """,
     "checkpoints, trackers and data indexes": """
         elastic/checkpoint/megatron_tracker.py
         elastic/checkpoint/skipped.py
-        trainer/megatron_loop/adapter/data_indexes.py
-        trainer/megatron_loop/state/exclusive_files.py
-        trainer/megatron_loop/state/kept_checkpoints.py
-        trainer/megatron_loop/state/repeated_saves.py
-        trainer/megatron_loop/state/save_folder.py
-        trainer/megatron_loop/state/save_writer.py
+        trainer/hooks/data_indexes.py
+        trainer/features/checkpoints/save_files/exclusive_files.py
+        trainer/features/checkpoints/save_files/kept_checkpoints.py
+        trainer/features/checkpoints/save_files/repeated_saves.py
+        trainer/features/checkpoints/save_files/save_folder.py
+        trainer/features/checkpoints/save_files/save_writer.py
     """,
     "what their callers name": "elastic/checkpoint/paths.py",
     "a broken link under the old name of a run": "elastic/run_files/moved_dir.py",
     "nothing, since they only name these calls": """
-        trainer/megatron_loop/adapter/snapshots/saving_code.py
+        trainer/features/snapshots/added_state/saving_code.py
         trainer/script/file_changes.py
-        trainer/verify/probe/overlay.py
+        trainer/tools/verify/probe/overlay.py
     """,
 }
 """The modules by what they delete. Users read the same in docs/run-directory.md."""

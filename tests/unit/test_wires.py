@@ -31,7 +31,7 @@ CALLS = {
 }
 EXCEPTIONS = {
     "everstep.trainer.inspection.copies": {"pickle"},
-    "everstep.trainer.weights.torch_dist": {"pickle"},
+    "everstep.trainer.tools.weights.torch_dist": {"pickle"},
 }
 """They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""
 OF_PARENT = {
@@ -40,14 +40,14 @@ OF_PARENT = {
 }
 """A worker pickles an assignment for its own child, and relays none from its agent."""
 OF_SAVER = {
-    "everstep.trainer.megatron_loop.adapter.own_gpu": {"spawn"},
-    "everstep.trainer.megatron_loop.adapter.steps.savers": {
+    "everstep.trainer.hooks.own_gpu": {"spawn"},
+    "everstep.trainer.features.checkpoints.checkpointing.savers": {
         "JoinableQueue",
         "multiprocessing.managers",
     },
 }
 """They use only the pipes and queues that Megatron has between a rank and its own children."""
-SIGNED_BY_JOB = {"everstep.trainer.megatron_loop.adapter.warm_up.recipe": {"pickle"}}
+SIGNED_BY_JOB = {"everstep.trainer.features.warm_up.recipe": {"pickle"}}
 """It gets rank 0's file only if that has the job's signature: test_warm_up_recipe.py tries that."""
 INERT = {"everstep.trainer.model.torch_records": {"pickle"}}
 """It reads that of Megatron, and gives it nothing to call: tests/e2e/weights tries that."""

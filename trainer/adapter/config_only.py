@@ -11,12 +11,12 @@ import os
 from argparse import ArgumentParser, Namespace
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.container import View
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.steps.arguments import PARSE, VALIDATE
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.arguments import PARSE, VALIDATE
+from everstep.trainer.hooks.container import View
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.wrapping import Call
 
 _API: Final = "megatron.training.api:pretrain(config)?"
 

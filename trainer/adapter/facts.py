@@ -14,28 +14,27 @@ from unittest.mock import patch
 
 from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.config.base import MAX_STEPS
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.mimo.reading import Grids
+from everstep.trainer.adapter.model_sizes import expert_layers, model_sizes
+from everstep.trainer.adapter.module_settings import add_grids, of_language_model
+from everstep.trainer.adapter.nvlink_neighbors import neighbor_settings
 from everstep.trainer.config import checkpoint_flags
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.script import Script
-from everstep.trainer.megatron_loop.adapter import (
-    features,
-)
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import (
+from everstep.trainer.features.fewer_replicas import cuda_graphs
+from everstep.trainer.features.fewer_replicas.limits import (
     why_exact_batch,
     why_no_recomputation,
     why_not,
 )
-from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
-from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
-from everstep.trainer.megatron_loop.adapter.model_sizes import expert_layers, model_sizes
-from everstep.trainer.megatron_loop.adapter.module_settings import add_grids, of_language_model
-from everstep.trainer.megatron_loop.adapter.nvlink_neighbors import neighbor_settings
-from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
-from everstep.trainer.megatron_loop.adapter.repeatability import RANDOM_SETTINGS
-from everstep.trainer.megatron_loop.adapter.snapshots import audit
-from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
-from everstep.trainer.megatron_loop.adapter.steps import arguments, skips
+from everstep.trainer.features.in_place.limits import why_not_in_place
+from everstep.trainer.features.reduced_tp.guest_model import limits as guest_limits
+from everstep.trainer.features.snapshots.added_state import audit
+from everstep.trainer.features.snapshots.training_state.limits import why_no_snapshots
+from everstep.trainer.features.steps import skips
+from everstep.trainer.hooks import arguments
+from everstep.trainer.hooks.repeatability import RANDOM_SETTINGS
 
 _NEWER_FLAGS: Final = (
     *("heterogeneous_layers_config_path", "experimental_attention_variant", "use_megatron_fsdp"),

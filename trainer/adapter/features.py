@@ -13,52 +13,52 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.protocol.bans import Subject
+from everstep.trainer.adapter.bridge_loop import feature as bridge
+from everstep.trainer.adapter.config_only import CONFIG_ONLY
+from everstep.trainer.adapter.final_flags import BRIDGE_FINAL_FLAGS, FINAL_FLAGS
+from everstep.trainer.adapter.megatron_lm import MEGATRON_LM, SEEN_CALLS
+from everstep.trainer.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.versions import NEWEST_MEGATRON
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.batches.feature import BATCHES
-from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
-from everstep.trainer.megatron_loop.adapter.config_only import CONFIG_ONLY
-from everstep.trainer.megatron_loop.adapter.data_indexes import DATA_INDEXES
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
+from everstep.trainer.features.checkpoints.checkpointing import feature as saves
+from everstep.trainer.features.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
     DUMMY_MTP,
     DUMMY_ROUTING,
     FEWER_REPLICAS,
     VARYING_BATCHES,
 )
-from everstep.trainer.megatron_loop.adapter.final_flags import BRIDGE_FINAL_FLAGS, FINAL_FLAGS
-from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
-from everstep.trainer.megatron_loop.adapter.inputs import feature as inputs
-from everstep.trainer.megatron_loop.adapter.installation import MISSING_KERNELS
-from everstep.trainer.megatron_loop.adapter.layer_patterns import pattern_of
-from everstep.trainer.megatron_loop.adapter.megatron_lm import MEGATRON_LM, SEEN_CALLS
-from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
-from everstep.trainer.megatron_loop.adapter.products.products import PRODUCTS
-from everstep.trainer.megatron_loop.adapter.recomputation.feature import RECOMPUTATION
-from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import (
+from everstep.trainer.features.hangs.probes import feature as hangs
+from everstep.trainer.features.in_place.feature import KEPT_DATA
+from everstep.trainer.features.inputs import feature as inputs
+from everstep.trainer.features.inputs.batches.feature import BATCHES
+from everstep.trainer.features.metrics.logging_hooks.feature import TENSORBOARD
+from everstep.trainer.features.numerics.products.products import PRODUCTS
+from everstep.trainer.features.numerics.recomputation.feature import RECOMPUTATION
+from everstep.trainer.features.numerics.replay.feature import REPLAYS
+from everstep.trainer.features.numerics.rerun_hooks.feature import RERUNS
+from everstep.trainer.features.numerics.rerun_hooks.local_norms import LOCAL_NORMS
+from everstep.trainer.features.numerics.rerun_hooks.passes import CHECKSUMS
+from everstep.trainer.features.numerics.sums.feature import SUMS
+from everstep.trainer.features.reduced_tp.guest_model.feature import (
     MEGATRON_LM_GUESTS,
     PADDED_GPT,
     PADDED_HYBRID,
     PADDED_ROUTERS,
     REDUCED_TP,
 )
-from everstep.trainer.megatron_loop.adapter.replay.feature import REPLAYS
-from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
-from everstep.trainer.megatron_loop.adapter.reruns.local_norms import LOCAL_NORMS
-from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
-from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
-from everstep.trainer.megatron_loop.adapter.steps import feature as steps
-from everstep.trainer.megatron_loop.adapter.steps import hangs_feature as hangs
-from everstep.trainer.megatron_loop.adapter.steps import order
-from everstep.trainer.megatron_loop.adapter.steps import saves_feature as saves
-from everstep.trainer.megatron_loop.adapter.steps.loggers_feature import TENSORBOARD
-from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
-from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS
-from everstep.trainer.megatron_loop.adapter.warm_up.recipe import BRIDGE_RECORDING, RECORDING
+from everstep.trainer.features.snapshots.fsdp.feature import FSDP_SNAPSHOTS
+from everstep.trainer.features.snapshots.training_state.feature import SNAPSHOTS
+from everstep.trainer.features.steps import feature as steps
+from everstep.trainer.features.steps import order
+from everstep.trainer.features.warm_up.recipe import BRIDGE_RECORDING, RECORDING
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.bridge.library import Bridge, BridgeMimo
+from everstep.trainer.hooks.data_indexes import DATA_INDEXES
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.installation import MISSING_KERNELS
+from everstep.trainer.hooks.layer_patterns import pattern_of
+from everstep.trainer.hooks.workarounds import WORKAROUNDS
 
 REMEDY: Final = "All nodes need the same Megatron"
 _IN_LEVELS: Final = {

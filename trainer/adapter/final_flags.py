@@ -10,15 +10,15 @@ from argparse import Namespace
 from collections.abc import Callable
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.container import View
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.library import Library, parsed_flags
-from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
-from everstep.trainer.megatron_loop.adapter.names import imported_version
-from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import flags_of
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.adapter.mimo.feature import FINDING_GRIDS
+from everstep.trainer.features.reduced_tp.guest_model.limits import sizes_of
+from everstep.trainer.features.reduced_tp.guest_model.model import flags_of
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.container import View
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.library import Library, parsed_flags
+from everstep.trainer.hooks.names import imported_version
+from everstep.trainer.hooks.wrapping import Call
 
 
 class FinalFlags:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature, enter_loop, watch_for_copies
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
-from everstep.trainer.megatron_loop.adapter.steps.loads import MegatronLoads
-from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop
-from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
-from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
-from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
+from everstep.trainer.features.checkpoints.checkpointing.loads import MegatronLoads
+from everstep.trainer.features.checkpoints.checkpointing.retention import MostRecent
+from everstep.trainer.features.hangs.probes.waits import Waits
+from everstep.trainer.features.steps.loop import MegatronLoop
+from everstep.trainer.features.steps.skips import Skips
+from everstep.trainer.hooks import arguments
+from everstep.trainer.hooks.arguments import VALIDATE
+from everstep.trainer.hooks.hooks import Feature, enter_loop, watch_for_copies
+from everstep.trainer.hooks.names import in_module
 
 _SCHEDULER = "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler"
 

@@ -10,14 +10,10 @@ from dataclasses import asdict
 from typing import Any
 
 from everstep.trainer.config.megatron import ModelSizesConfig
-from everstep.trainer.megatron_loop.adapter.dispatchers import flex_backend
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import keeps_swiglu
-from everstep.trainer.megatron_loop.adapter.layer_patterns import (
-    other_layer,
-    pattern_of,
-    transformer_layers,
-)
-from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
+from everstep.trainer.features.fewer_replicas.limits import keeps_swiglu
+from everstep.trainer.features.reduced_tp.guest_model.limits import sizes_of
+from everstep.trainer.hooks.dispatchers import flex_backend
+from everstep.trainer.hooks.layer_patterns import other_layer, pattern_of, transformer_layers
 
 
 def model_sizes(args: Namespace) -> dict[str, Any] | None:

@@ -8,8 +8,8 @@ from math import lcm
 from typing import Any
 
 from everstep.elastic.planning.shape.module_grids import LANGUAGE
-from everstep.trainer.megatron_loop.adapter import features
-from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.mimo.reading import Grids
 
 _OF_ONE_GRID = "context", "adjacent_replicas", "virtual_stages", "microbatch_group"
 

@@ -14,8 +14,8 @@ from collections.abc import Mapping
 from math import gcd, lcm
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.dispatchers import expert_ranks, flex_backend
-from everstep.trainer.megatron_loop.adapter.in_place.limits import DEEPEP_PEERS
+from everstep.trainer.features.in_place.limits import DEEPEP_PEERS
+from everstep.trainer.hooks.dispatchers import expert_ranks, flex_backend
 
 _HYBRIDEP_VARIABLES: Final = "NUM_OF_HYBRID_EP_RANKS_PER_NVLINK_DOMAIN", "NVLINK_DOMAIN_SIZE"
 """The variables that give HybridEP the size of a domain. Early versions read the second."""

@@ -18,25 +18,26 @@ from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
 from everstep.health.error_causes import ErrorCause, cause_of_crash, chain_of, device_error
-from everstep.trainer.megatron_loop.adapter import features, hooks
-from everstep.trainer.megatron_loop.adapter.patches import Patch
-from everstep.trainer.megatron_loop.adapter.recomputation.feature import RECOMPUTATION
-from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
-from everstep.trainer.megatron_loop.adapter.replay.feature import REPLAYS
-from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
-from everstep.trainer.megatron_loop.adapter.steps.order import Bypassed
-from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import classify, describe
+from everstep.trainer.adapter import features
+from everstep.trainer.base.errors import classify, describe
+from everstep.trainer.features.numerics.recomputation.feature import RECOMPUTATION
+from everstep.trainer.features.numerics.replay.feature import REPLAYS
+from everstep.trainer.features.numerics.sums.feature import SUMS
+from everstep.trainer.features.reduced_tp.guest_model.feature import REDUCED_TP
+from everstep.trainer.features.snapshots.training_state.feature import SNAPSHOTS
+from everstep.trainer.features.steps.order import Bypassed
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.patches import Patch
+from everstep.trainer.hooks.wrapping import Call
 
 MAX_FRAMES: Final = 12
 _LIBRARIES: Final = {"torch", "numpy", *sys.stdlib_module_names}
 _WORK_FOR_SCRIPT: Final = (
     *("torch.autograd", "torch.distributed", "torch.utils.data"),
-    *("everstep.trainer.script", "everstep.trainer.selftest"),
-    *("everstep.trainer.emulator.engine", "everstep.trainer.emulator.graphs"),
+    *("everstep.trainer.script", "everstep.trainer.tools.selftest"),
+    *("everstep.trainer.tools.emulator.engine", "everstep.trainer.tools.emulator.graphs"),
     "everstep.trainer.inspection.private_files",
-    "everstep.trainer.megatron_loop.communicators",
+    "everstep.trainer.features.in_place.communicators",
     *(f"{__package__}.{name}" for name in ("imports", "preloading", "stand_ins", "tripwires")),
 )
 """The modules that run the script's code, imports and collectives, and so raise its errors."""

@@ -21,8 +21,8 @@ from everstep.health.error_causes import (
     chain_of,
     with_reason_first,
 )
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
-from everstep.trainer.megatron_loop.base.variables import RendezvousLost
+from everstep.trainer.base.refusal import MustNotTrain
+from everstep.trainer.base.variables import RendezvousLost
 
 MAX_ERROR_CHARACTERS = 2000
 _BUGS = (KeyError, TypeError, NameError, AttributeError)

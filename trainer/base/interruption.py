@@ -12,7 +12,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
 from contextlib import suppress
 from typing import Any, Final, NoReturn, TypeVar
 
-from everstep.trainer.megatron_loop.base.errors import Interrupted
+from everstep.trainer.base.errors import Interrupted
 
 T = TypeVar("T")
 REVOKED: Final = ctypes.c_bool()

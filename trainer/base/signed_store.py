@@ -16,8 +16,8 @@ import torch.distributed as dist
 
 from everstep.elastic.wire.frames import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer
-from everstep.trainer.megatron_loop.base.interruption import Interruption, in_background
-from everstep.trainer.megatron_loop.base.variables import FOREVER
+from everstep.trainer.base.interruption import Interruption, in_background
+from everstep.trainer.base.variables import FOREVER
 
 CONNECT_TIMEOUT: Final = timedelta(seconds=30)
 """The length of one attempt to connect, and so the time for which it outlives an interruption."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Final
 
-from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
+from everstep.trainer.base.exit_signal import exit_signal
 
 STEP_SECONDS: Final = 10.0
 """The longest time that the handler waits for the running step, since a notice may be 30 s."""

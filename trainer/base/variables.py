@@ -11,8 +11,8 @@ import msgspec
 
 from everstep.elastic.rendezvous.server import Await, Value
 from everstep.elastic.wire.client import MessageConnection
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.moved import MOVED
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.moved import MOVED
 
 FOREVER = timedelta(days=365)
 """The timeout of the rendezvous store and torch's TCPStore. The health monitor ends a long wait,

@@ -66,8 +66,8 @@ def list_checkpoints(where: RunDirOrLocation) -> None:
     iteration, size and format, and whether its save finished. `latest` marks the checkpoint that
     Megatron's tracker file names. Snapshots that everstep wrote to disk are listed too.
     """
+    from everstep.trainer.tools.migration.checkpoint_list import HEADINGS, rows
     from everstep.trainer.views import megatron_checkpoints as megatron
-    from everstep.trainer.views.checkpoint_list import HEADINGS, rows
 
     try:
         found = {location: rows(location) for location in _locations(where)}
@@ -105,7 +105,7 @@ def verify_checkpoints(where: RunDirOrLocation) -> None:
     refused.
     """
 
-    from everstep.trainer.views import checkpoint_list
+    from everstep.trainer.tools.migration import checkpoint_list
     from everstep.trainer.views.megatron_checkpoints import found_in, verify_all
 
     try:

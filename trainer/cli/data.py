@@ -141,9 +141,9 @@ def build(
     """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
 
-    from everstep.trainer.data.builder.data_set import build_set
-    from everstep.trainer.data.builder.part import Rules
-    from everstep.trainer.data.errors import DataError
+    from everstep.trainer.tools.data.builder.data_set import build_set
+    from everstep.trainer.tools.data.builder.part import Rules
+    from everstep.trainer.tools.data.errors import DataError
 
     columns = ("{task.description}", BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     if kind not in (None, *FORMATS):
@@ -221,11 +221,11 @@ def inspect(
 
     A conversation is printed in full, with labels that show which tokens count toward the loss.
     """
-    from everstep.trainer.data.builder.tokenizers import open_tokenizer
-    from everstep.trainer.data.errors import DataError
-    from everstep.trainer.data.marks import open_marks
-    from everstep.trainer.data.record import read_record
-    from everstep.trainer.data.token_file import LOOKED_AT_BYTES, open_tokens
+    from everstep.trainer.tools.data.builder.tokenizers import open_tokenizer
+    from everstep.trainer.tools.data.errors import DataError
+    from everstep.trainer.tools.data.marks import open_marks
+    from everstep.trainer.tools.data.record import read_record
+    from everstep.trainer.tools.data.token_file import LOOKED_AT_BYTES, open_tokens
 
     try:
         tokens = open_tokens(prefix)
@@ -304,11 +304,11 @@ def batch(
     """
     from rich.console import Console
 
-    from everstep.trainer.data.batches import find_batch
-    from everstep.trainer.data.builder.tokenizers import open_tokenizer
-    from everstep.trainer.data.errors import DataError
-    from everstep.trainer.data.megatron_indexes import passages_of
-    from everstep.trainer.views.batch_text import batch_lines
+    from everstep.trainer.tools.data.batch_text import batch_lines
+    from everstep.trainer.tools.data.batches import find_batch
+    from everstep.trainer.tools.data.builder.tokenizers import open_tokenizer
+    from everstep.trainer.tools.data.errors import DataError
+    from everstep.trainer.tools.data.megatron_indexes import passages_of
 
     with refusing(DataError, ValueError, OSError):
         data, samples = find_batch(run_dir, iteration - 1)

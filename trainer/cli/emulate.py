@@ -49,9 +49,9 @@ def emulate(
     Afterwards, the emulator prints any races between CUDA streams and any mismatched collectives.
     """
     from everstep.trainer.config.versions import outdated_torch
-    from everstep.trainer.emulator.build import CannotEmulate
-    from everstep.trainer.emulator.command import run, variables
-    from everstep.trainer.emulator.environment import MAX_GPUS
+    from everstep.trainer.tools.emulator.build import CannotEmulate
+    from everstep.trainer.tools.emulator.command import run, variables
+    from everstep.trainer.tools.emulator.environment import MAX_GPUS
 
     if not 1 <= gpus <= MAX_GPUS:
         refuse(f"--gpus is {gpus}, and must be between 1 and {MAX_GPUS}.")

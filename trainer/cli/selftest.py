@@ -28,7 +28,7 @@ def demo(
     differ.
     """
     from everstep.trainer.launch.starting.prepare import RunRefused
-    from everstep.trainer.selftest.demo.command import CannotShow, run_demo
+    from everstep.trainer.tools.selftest.demo.command import CannotShow, run_demo
 
     forget_variables()
     with refusing(CannotShow, RunRefused):
@@ -77,9 +77,9 @@ def gpu_check(
     The exit code is 0 if all checks that ran have passed, 1 if one failed or the time ran out, and
     2 if the command was refused, as it is without a GPU.
     """
-    from everstep.trainer.emulator.build import CannotEmulate
-    from everstep.trainer.selftest.gpu_check.command import check_gpus
-    from everstep.trainer.selftest.gpu_check.session import CheckRefused
+    from everstep.trainer.tools.emulator.build import CannotEmulate
+    from everstep.trainer.tools.selftest.gpu_check.command import check_gpus
+    from everstep.trainer.tools.selftest.gpu_check.session import CheckRefused
 
     forget_variables()
     with refusing(CheckRefused, CannotEmulate):

@@ -241,12 +241,12 @@ def simulate(
     import msgspec
     from rich.console import Console
 
-    from everstep.trainer.operations import simulation_costs
-    from everstep.trainer.operations.simulation_scenario import failures_of, scenario_of
-    from everstep.trainer.simulation import verify as verification
-    from everstep.trainer.simulation.answers import answer
-    from everstep.trainer.simulation.scenario import Batch
-    from everstep.trainer.views.simulate_text import assumptions, draw, render, verdict
+    from everstep.trainer.tools.simulation import calibration as simulation_costs
+    from everstep.trainer.tools.simulation import verify as verification
+    from everstep.trainer.tools.simulation.answers import answer
+    from everstep.trainer.tools.simulation.from_job import failures_of, scenario_of
+    from everstep.trainer.tools.simulation.scenario import Batch
+    from everstep.trainer.tools.simulation.text import assumptions, draw, render, verdict
 
     if plot and (plot.suffix not in (".svg", ".png", ".pdf") or not plot.parent.is_dir()):
         refuse(f"--plot {plot}: Give a .svg, .png or .pdf file in a directory that exists.")

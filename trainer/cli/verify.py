@@ -93,10 +93,10 @@ def verify(
 
     from everstep.trainer.launch.gpu_count import count_accelerators
     from everstep.trainer.launch.reading.run_dirs import run_dir_or_new
-    from everstep.trainer.verify import verification
-    from everstep.trainer.verify.command import Command
-    from everstep.trainer.verify.orders import Schedule
-    from everstep.trainer.verify.table import render
+    from everstep.trainer.tools.verify import verification
+    from everstep.trainer.tools.verify.command import Command
+    from everstep.trainer.tools.verify.orders import Schedule
+    from everstep.trainer.tools.verify.table import render
 
     if TORCHRUN in os.environ:
         refuse("everstep verify starts torchrun itself. Run it in place of torchrun.")

@@ -120,13 +120,13 @@ def export(
                     f"{run_dir} is exported in float32 and without a tokenizer, so that training "
                     "can continue. Remove --dtype and --tokenizer."
                 )
-            from everstep.trainer.migration import export as migration
+            from everstep.trainer.tools.migration import export as migration
 
             migration.export(run_dir, out, step)
             return
         if optimizer:
             refuse(f"The export of {run_dir} has no optimizer state. Remove --optimizer.")
-        from everstep.trainer.weights import commands
+        from everstep.trainer.tools.weights import commands
 
         if to == "peft":
             commands.export_adapters(run_dir, out, base, step=step)
@@ -166,7 +166,7 @@ def sample(
         lines = data.decode(json.detect_encoding(data)).splitlines()
         texts = [text for text in (prompt, *lines) if text]
         # Importing torch takes seconds, so an unreadable file is reported first.
-        from everstep.trainer.weights import commands
+        from everstep.trainer.tools.weights import commands
 
         commands.sample(run_dir, texts, tokens, temperature, seed, tokenizer, step=step)
     except (ValueError, ImportError, OSError) as error:

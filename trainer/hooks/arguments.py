@@ -15,11 +15,11 @@ from typing import Any, ClassVar, Final
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
 from everstep.elastic.checkpoint.paths import is_in_bucket
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.exit_signal import exit_signal
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.wrapping import Call
 
 PARSE: Final = "megatron.training.arguments:parse_args"
 VALIDATE: Final = "megatron.training.arguments:validate_args(args)"

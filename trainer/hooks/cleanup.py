@@ -22,8 +22,8 @@ from tempfile import _TemporaryFileWrapper
 from types import FrameType, GeneratorType
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.imports import LIBRARIES, is_library
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, package_of
+from everstep.trainer.hooks.imports import LIBRARIES, is_library
+from everstep.trainer.hooks.owners import Owners, package_of
 from everstep.trainer.script import code_archive
 
 _FRAMEWORKS: Final = LIBRARIES | {"everstep", "nvidia_resiliency_ext", "nvtx"}

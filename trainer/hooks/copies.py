@@ -15,9 +15,9 @@ from itertools import chain
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import imports, origins
-from everstep.trainer.megatron_loop.adapter.library import Library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
+from everstep.trainer.hooks import imports, origins
+from everstep.trainer.hooks.library import Library
+from everstep.trainer.hooks.wrapping import Call, wrap
 
 CALLS: Final = {
     "pretrain": ("setup_model_and_optimizer", "train"),

@@ -26,8 +26,8 @@ import numpy
 import torch.distributed as dist
 
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.wrapping import Call
 
 INDEX = re.compile(r"([0-9a-f]{32})-.+_index\.npy(\.[0-9a-f]+\.partial)?")
 """The name of an index file, which begins with the MD5 digest of its data set's description."""

@@ -18,7 +18,7 @@ from pkgutil import resolve_name
 from types import FunctionType, ModuleType
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.imports import BRIDGE, MEGATRON_LOOP
+from everstep.trainer.hooks.imports import BRIDGE, MEGATRON_LOOP
 
 Place = tuple[object, str]
 """A module or a class, and a name within it."""

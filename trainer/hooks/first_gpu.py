@@ -14,8 +14,8 @@ from unittest.mock import patch
 import torch
 
 from everstep.health.formatting import gist
-from everstep.trainer.megatron_loop.adapter import preloading, torch_names
-from everstep.trainer.megatron_loop.base.children import Child
+from everstep.trainer.base.children import Child
+from everstep.trainer.hooks import preloading, torch_names
 
 _DRIVER_SECONDS: Final = 60.0
 

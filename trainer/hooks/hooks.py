@@ -22,10 +22,10 @@ from typing import Any
 from unittest.mock import patch
 
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.trainer.megatron_loop.adapter import copies, origins, torch_names
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.patches import Patch
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import copies, origins, torch_names
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.patches import Patch
+from everstep.trainer.hooks.wrapping import Call
 
 Table = Mapping[str, Callable[..., Any]]
 """Megatron's functions, in the notation of `names`, each with the hook that gets its `Call`."""

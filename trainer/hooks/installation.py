@@ -11,8 +11,8 @@ from argparse import Namespace
 from importlib.util import find_spec
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.wrapping import Call
 
 BLACKWELL: Final = 10
 """The major compute capability of Blackwell GPUs."""

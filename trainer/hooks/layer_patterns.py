@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.hooks.names import Name
 
 GPT_MODEL: Final = "megatron.core.models.gpt:GPTModel"
 HYBRID_MODEL: Final = "megatron.core.models.hybrid.hybrid_model:HybridModel"

@@ -10,9 +10,9 @@ import sys
 from argparse import Namespace
 from typing import Any, ClassVar, cast
 
-from everstep.trainer.megatron_loop.adapter import definitions
-from everstep.trainer.megatron_loop.adapter.container import View
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import definitions
+from everstep.trainer.hooks.container import View
+from everstep.trainer.hooks.wrapping import Call
 
 IN_CHECKPOINTING = ("ensure_directory_exists", "maybe_save_dataloader_state", "schedule_async_save")
 """The functions that both libraries call from their module `checkpointing`."""

@@ -28,8 +28,8 @@ from functools import cache
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
-from everstep.trainer.megatron_loop.adapter import copies, definitions, library, origins
-from everstep.trainer.megatron_loop.adapter.definitions import Place
+from everstep.trainer.hooks import copies, definitions, library, origins
+from everstep.trainer.hooks.definitions import Place
 
 
 class Name(NamedTuple):

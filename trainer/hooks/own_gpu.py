@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import everstep
-from everstep.trainer.megatron_loop.adapter.imports import when_imported
-from everstep.trainer.megatron_loop.base.moved import MOVED
+from everstep.trainer.base.moved import MOVED
+from everstep.trainer.hooks.imports import when_imported
 
 _VARIABLES: Final = (MOVED, "RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 _CHOICE_OF_GPU: Final = re.compile(r"(?i:rank).*% *[\w.]*device_count\(\)(?! *[=!<>]|.* for )")

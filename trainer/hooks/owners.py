@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.imports import is_library
+from everstep.trainer.hooks.imports import is_library
 from everstep.trainer.script import code_archive
 
 _RESET: Final = frozenset({"megatron", "transformer_engine", "modelopt", "nvidia_resiliency_ext"})

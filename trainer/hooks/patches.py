@@ -18,12 +18,12 @@ from types import CodeType, FunctionType
 from typing import Any, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary
 
-from everstep.trainer.megatron_loop.adapter import copies, origins
-from everstep.trainer.megatron_loop.adapter.definitions import Place
-from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
-from everstep.trainer.megatron_loop.adapter.library import Library
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, disguised, positional_names
+from everstep.trainer.hooks import copies, origins
+from everstep.trainer.hooks.definitions import Place
+from everstep.trainer.hooks.imports import MEGATRON_LOOP
+from everstep.trainer.hooks.library import Library
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.wrapping import Call, disguised, positional_names
 
 Declared = list[tuple[type | None, Callable[..., Any]]]
 """Hooks with their classes, from the innermost to the outermost. A permanent one has no class."""

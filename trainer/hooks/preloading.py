@@ -22,8 +22,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import imports
-from everstep.trainer.megatron_loop.adapter.imports import BRIDGE, MEGATRON_LOOP, Statement
+from everstep.trainer.hooks import imports
+from everstep.trainer.hooks.imports import BRIDGE, MEGATRON_LOOP, Statement
 from everstep.trainer.script.code_archive import Import
 
 _OF_CUDA: Final = re.compile(r"CUDA_(?!VISIBLE)|PYTORCH_(\w+_)?ALLOC_CONF")

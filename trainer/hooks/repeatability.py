@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.wrapping import Call, wrap
 
 RANDOM_SETTINGS: Final = (
     "hidden_dropout",

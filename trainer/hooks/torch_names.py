@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.names import Name, in_module
+from everstep.trainer.hooks.names import Name, in_module
 
 _C10D = "torch.distributed.distributed_c10d"
 _GROUP = "torch.distributed:ProcessGroup"

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 import torch
 import torch.distributed.checkpoint
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.hooks.wrapping import Call, around
 
 CALL_PRETRAIN: Final = "train with the pretrain of megatron.training or of Megatron Bridge"
 _LAUNCHER: Final = re.compile(r"(.*/)?(torchrun|deepspeed|accelerate|ft_launcher|mpirun|srun)")

@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.startup.sitecustomize import allow_paths
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.command_startup.sitecustomize import allow_paths
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.wrapping import Call
 
 
 def find_dataset_helpers() -> None:

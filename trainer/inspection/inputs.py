@@ -15,10 +15,10 @@ from itertools import takewhile
 from types import FrameType
 from typing import Any, Final
 
+from everstep.trainer.hooks.imports import is_library
 from everstep.trainer.inspection.private_files import LOOKS_AT
 from everstep.trainer.launch.reading.flags import Inputs
 from everstep.trainer.launch.reading.last_read import ALL_VARIABLES, stamp_of
-from everstep.trainer.megatron_loop.adapter.imports import is_library
 from everstep.trainer.script.code_archive import absolute, run_command
 
 _LISTING: Final = ("os.listdir", "os.scandir")

@@ -26,31 +26,26 @@ from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.ntp.common.without_triton import tolerate_missing_triton
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.facts import absolute_path, facts_of
+from everstep.trainer.adapter.mimo.feature import MIMO
+from everstep.trainer.adapter.mimo.reading import Grids
+from everstep.trainer.adapter.own_bugs import bug_in
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import installed_version
+from everstep.trainer.features.in_place.communicators.c10d import what_torch_lacks
+from everstep.trainer.features.snapshots.training_state import delayed_scaling
+from everstep.trainer.hooks import copies, hooks, installation, preloading
+from everstep.trainer.hooks.library import parsed_flags
+from everstep.trainer.hooks.tripwires import NoHooks, ReadFailed
+from everstep.trainer.inspection import reading
 from everstep.trainer.inspection.inputs import InputWatch
 from everstep.trainer.inspection.read_process import Died, ReadProcess, outcome_of
+from everstep.trainer.inspection.stand_ins import StandIns, find_gpu
 from everstep.trainer.launch.reading.command_form import variables_for_reading
 from everstep.trainer.launch.reading.flags import Flags, without_hooks
-from everstep.trainer.megatron_loop.adapter import (
-    copies,
-    features,
-    hooks,
-    installation,
-    preloading,
-    reading,
-)
-from everstep.trainer.megatron_loop.adapter.facts import absolute_path, facts_of
-from everstep.trainer.megatron_loop.adapter.library import parsed_flags
-from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
-from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
-from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
-from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
-from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns, find_gpu
-from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks, ReadFailed
-from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import Exec, on_exec

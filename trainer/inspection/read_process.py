@@ -22,8 +22,8 @@ import psutil
 
 from everstep.elastic.linux.shared_memory import remove_files_of
 from everstep.elastic.linux.system_calls import adopt_orphans
+from everstep.trainer.base.children import Child, end_orphans, run_and_exit
 from everstep.trainer.inspection.private_files import MAX_BYTES, PrivateFiles
-from everstep.trainer.megatron_loop.base.children import Child, end_orphans, run_and_exit
 from everstep.trainer.model.in_subprocess import Inconclusive
 
 MAY_CREATE_FILES: Final = "_EVERSTEP_READ_CREATES_FILES"

@@ -26,38 +26,33 @@ import torch
 
 from everstep.elastic.run_files.redaction import redacted
 from everstep.health.formatting import gist
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.config_only import CONFIG_ONLY
+from everstep.trainer.adapter.facts import ranks_together
+from everstep.trainer.adapter.final_flags import FinalFlags
+from everstep.trainer.adapter.mimo.feature import FINDING_GRIDS
+from everstep.trainer.adapter.own_bugs import bug_in
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import hidden_checkout, untested_megatron
-from everstep.trainer.megatron_loop.adapter import (
+from everstep.trainer.hooks import (
+    arguments,
     copies,
-    features,
     hooks,
     imports,
     installation,
     library,
     preloading,
 )
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
-from everstep.trainer.megatron_loop.adapter.bridge.mimo_config import is_mimo
-from everstep.trainer.megatron_loop.adapter.config_only import CONFIG_ONLY
-from everstep.trainer.megatron_loop.adapter.facts import ranks_together
-from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags
-from everstep.trainer.megatron_loop.adapter.library import parsed_flags
-from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
-from everstep.trainer.megatron_loop.adapter.names import Name, in_module
-from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
-from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
-from everstep.trainer.megatron_loop.adapter.tripwires import (
-    CALL_PRETRAIN,
-    NoHooks,
-    ReadFailed,
-    Tripwires,
-)
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.bridge.library import Bridge, BridgeMimo
+from everstep.trainer.hooks.bridge.mimo_config import is_mimo
+from everstep.trainer.hooks.library import parsed_flags
+from everstep.trainer.hooks.names import Name, in_module
+from everstep.trainer.hooks.tripwires import CALL_PRETRAIN, NoHooks, ReadFailed, Tripwires
+from everstep.trainer.hooks.workarounds import WORKAROUNDS
+from everstep.trainer.hooks.wrapping import Call, around, wrap
+from everstep.trainer.inspection.stand_ins import StandIns
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.tracebacks import users_frames, users_traceback

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter import imports
-from everstep.trainer.megatron_loop.adapter.first_gpu import FirstGpu
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.hooks import imports
+from everstep.trainer.hooks.first_gpu import FirstGpu
+from everstep.trainer.hooks.wrapping import Call, around
 from everstep.trainer.script.entry_point import own_package
 
 _ASSUMED_GPU: Final = SimpleNamespace(

@@ -19,6 +19,7 @@ from everstep.elastic.config import command_line
 from everstep.elastic.config.differences import differing
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.elastic.run_files.flag_record import CODE_OF, changed_flags
+from everstep.trainer.base.children import Child
 from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.checkpoint_flags import Treatment, options
 from everstep.trainer.config.file import load_settings
@@ -33,12 +34,11 @@ from everstep.trainer.config.updated import (
     value_of,
     with_settings,
 )
+from everstep.trainer.hooks import preloading
+from everstep.trainer.hooks.imports import MEGATRON_LOOP
 from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
 from everstep.trainer.launch.reading.flags import Flags, config_of_flags, keeping_save, read_flags
 from everstep.trainer.launch.reading.job_code import open_script
-from everstep.trainer.megatron_loop.adapter import preloading
-from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
-from everstep.trainer.megatron_loop.base.children import Child
 from everstep.trainer.model import reader
 from everstep.trainer.model.updates import update_to
 from everstep.trainer.script import code_archive, code_changes, user_files

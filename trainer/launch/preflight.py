@@ -36,11 +36,11 @@ from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
+from everstep.trainer.base.accelerators import accelerator_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.versions import outdated_torch
 from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.reading.command_form import missing_program
-from everstep.trainer.process.accelerators import accelerator_of
 
 MAX_DESCRIPTORS: Final = 1 << 17
 """The highest limit of open files to request, even if the hard limit allows more."""

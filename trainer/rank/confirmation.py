@@ -21,23 +21,21 @@ from typing import Final, NoReturn
 from everstep.elastic.protocol.messages import Relaunch, ScriptRaised
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.facts import facts_of
+from everstep.trainer.adapter.final_flags import FinalFlags
+from everstep.trainer.adapter.mimo.reading import Grids
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import Interruption
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
 from everstep.trainer.config.facts import Sections
 from everstep.trainer.config.megatron import LoadConfig, is_same_folder
 from everstep.trainer.config.versions import untested_megatron
-from everstep.trainer.megatron_loop.adapter import features, hooks
-from everstep.trainer.megatron_loop.adapter.facts import facts_of
-from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags
-from everstep.trainer.megatron_loop.adapter.inputs.before_pretrain import (
-    NewOptimizers,
-    UneditedFlags,
-)
-from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
-from everstep.trainer.megatron_loop.adapter.tripwires import CALL_PRETRAIN
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
-from everstep.trainer.megatron_loop.rank.differences import Comparison
+from everstep.trainer.features.in_place.communicators.c10d import what_torch_lacks
+from everstep.trainer.features.inputs.before_pretrain import NewOptimizers, UneditedFlags
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.tripwires import CALL_PRETRAIN
+from everstep.trainer.rank.differences import Comparison
 from everstep.trainer.script import code_archive
 
 _LOADING: Final = (

@@ -21,12 +21,10 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind, RecoveryVerdict
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.health.error_causes import ErrorCause
-from everstep.trainer.megatron_loop.adapter import corrections
-from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
-from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import (
+from everstep.trainer.adapter.own_bugs import bug_in
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import (
     OWN_EXITS,
     Dismissed,
     GuestUnfit,
@@ -37,8 +35,10 @@ from everstep.trainer.megatron_loop.base.errors import (
     classify,
     describe,
 )
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
-from everstep.trainer.megatron_loop.snapshots.snapshots import WeightsNotFinite
+from everstep.trainer.base.refusal import MustNotTrain
+from everstep.trainer.features.snapshots.snapshots import WeightsNotFinite
+from everstep.trainer.features.steps.loop import CheckpointUnusable
+from everstep.trainer.hooks import corrections
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.tracebacks import is_device_error, users_frames
 

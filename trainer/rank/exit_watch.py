@@ -12,10 +12,10 @@ from typing import Final
 from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded, SnapshotRequested
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink, Received
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.hooks import library
 
 EXIT_SECONDS: Final = 20
 """The time for all ranks to end once one has begun to. Their workers add `HANDLER_SECONDS`."""

@@ -26,26 +26,11 @@ from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.script_output import LEAVES, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.error_causes import device_error
-from everstep.trainer.config.checks import ignored_tolerance
-from everstep.trainer.megatron_loop.adapter import features, hooks, library
-from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorder
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
-from everstep.trainer.megatron_loop.adapter.exits import python_exit
-from everstep.trainer.megatron_loop.adapter.exits.feature import BRIDGE_EXITS, EXITS, AfterTraining
-from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
-from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import InitialWeights
-from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
-from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
-from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
-from everstep.trainer.megatron_loop.adapter.products.products import Products
-from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
-from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
-from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
-from everstep.trainer.megatron_loop.adapter.steps.saves_feature import HYPERPARAMETERS
-from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import (
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.own_bugs import bug_in
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import (
     CannotStay,
     GuestUnfit,
     Paused,
@@ -53,23 +38,39 @@ from everstep.trainer.megatron_loop.base.errors import (
     describe,
     is_lost_peer,
 )
-from everstep.trainer.megatron_loop.base.proofs import Proofs
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.rank.confirmation import confirm_facts
-from everstep.trainer.megatron_loop.rank.exit_watch import ExitWatch
-from everstep.trainer.megatron_loop.rank.global_batch import batch_plan, divide_global_batch
-from everstep.trainer.megatron_loop.rank.later_training import TRAINS_AGAIN, LaterTraining
-from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-from everstep.trainer.megatron_loop.rank.worlds import World
-from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
-from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck, GuestExchange
-from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import GuestRendezvous
-from everstep.trainer.megatron_loop.reduced_tp.guest_reruns import GuestReruns
-from everstep.trainer.megatron_loop.snapshots import pinned_buffers
-from everstep.trainer.megatron_loop.votes.soundness import Soundness
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
-from everstep.trainer.process.gpu_metrics import forget_peak_memory
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.config.checks import ignored_tolerance
+from everstep.trainer.features.checkpoints.checkpointing.feature import HYPERPARAMETERS
+from everstep.trainer.features.checkpoints.checkpointing.finished_data import FinishedData
+from everstep.trainer.features.checkpoints.checkpointing.hyperparameters import Hyperparameters
+from everstep.trainer.features.exits import python_exit
+from everstep.trainer.features.exits.feature import BRIDGE_EXITS, EXITS, AfterTraining
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.inputs.baseline import Baseline
+from everstep.trainer.features.inputs.batches.recorder import BatchRecorder
+from everstep.trainer.features.inputs.initial_weights import InitialWeights
+from everstep.trainer.features.inputs.same_inputs import SameInputs
+from everstep.trainer.features.inputs.world import PlannedWorld
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import forget_peak_memory
+from everstep.trainer.features.numerics.products.products import Products
+from everstep.trainer.features.numerics.proofs import Proofs
+from everstep.trainer.features.reduced_tp.guest import GuestRank
+from everstep.trainer.features.reduced_tp.guest_exchange import GuestCheck, GuestExchange
+from everstep.trainer.features.reduced_tp.guest_rendezvous import GuestRendezvous
+from everstep.trainer.features.reduced_tp.guest_reruns import GuestReruns
+from everstep.trainer.features.snapshots import pinned_buffers
+from everstep.trainer.features.steps.phases import Phases
+from everstep.trainer.features.steps.skips import Skips
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.bridge.library import Bridge, BridgeMimo
+from everstep.trainer.rank.confirmation import confirm_facts
+from everstep.trainer.rank.exit_watch import ExitWatch
+from everstep.trainer.rank.global_batch import batch_plan, divide_global_batch
+from everstep.trainer.rank.later_training import TRAINS_AGAIN, LaterTraining
+from everstep.trainer.rank.steps import StepCoordinator
+from everstep.trainer.rank.worlds import World
 from everstep.trainer.script.tracebacks import is_device_error
+from everstep.trainer.votes.soundness import Soundness
 
 
 def install_hooks(*, is_bridge: bool, is_mimo: bool, banned: Container[str]) -> None:

@@ -10,15 +10,16 @@ from everstep.elastic.planning.costs.cuda_graphs import why_eager
 from everstep.elastic.planning.costs.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.interleaving import Interleaving
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.mimo import fewer_replicas as mimo_fewer_replicas
+from everstep.trainer.adapter.mimo.grids import SmallerGrids
+from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.config.ramp import samples_before
-from everstep.trainer.megatron_loop.adapter import features, hooks
-from everstep.trainer.megatron_loop.adapter.bridge import fewer_replicas as bridge_fewer_replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches import VaryingBatches
-from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_fewer_replicas
-from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
-from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.features.fewer_replicas import on_bridge as bridge_fewer_replicas
+from everstep.trainer.features.fewer_replicas import world as fewer_replicas
+from everstep.trainer.features.fewer_replicas.batch import BatchPlan, Guests, Replicas
+from everstep.trainer.features.fewer_replicas.varying_batches import VaryingBatches
+from everstep.trainer.hooks import hooks
 from everstep.trainer.model.job_shape import module_grids
 
 

@@ -20,15 +20,15 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind, RecoveryVerdict
 from everstep.elastic.worker.link import AgentLink, Received
+from everstep.trainer.base import sigterm, unwinding
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.refusal import MustNotTrain
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.exits.feature import Exits
-from everstep.trainer.megatron_loop.adapter.exits.later_calls import LaterCalls
-from everstep.trainer.megatron_loop.base import sigterm, unwinding
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
-from everstep.trainer.megatron_loop.snapshots import pinned_buffers
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+from everstep.trainer.features.exits.feature import Exits
+from everstep.trainer.features.exits.later_calls import LaterCalls
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.snapshots import pinned_buffers
+from everstep.trainer.hooks import hooks, library
 
 TRAINS_AGAIN: Final = "the script calls pretrain again, and everstep follows only the first call"
 

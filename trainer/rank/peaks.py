@@ -12,7 +12,7 @@ import torch
 
 from everstep.elastic.protocol.messages import PeakSettled
 from everstep.elastic.worker.link import AgentLink
-from everstep.trainer.megatron_loop.adapter import cuda_variables
+from everstep.trainer.hooks import cuda_variables
 
 SETTLED_GROWTH: Final = 1.01
 

@@ -46,25 +46,24 @@ from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Assigned, Received
 from everstep.health.error_causes import ErrorCause
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
-from everstep.trainer.megatron_loop.adapter.exits import python_exit
-from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, MEGATRON_LOOP, when_imported
-from everstep.trainer.megatron_loop.adapter.in_place import cleanup
-from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
-from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
-from everstep.trainer.megatron_loop.base import sigterm, unwinding, variables
-from everstep.trainer.megatron_loop.base.assignment import Assignments, Gpu, RankContext, WarmUp
-from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
-from everstep.trainer.megatron_loop.rank.inbox import Inbox
-from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
-from everstep.trainer.megatron_loop.warm_up.record import Record
-from everstep.trainer.megatron_loop.warm_up.run import warm_up, warm_up_model
+from everstep.trainer.base import sigterm, unwinding, variables
+from everstep.trainer.base.assignment import Assignments, Gpu, RankContext, WarmUp
+from everstep.trainer.base.exit_signal import exit_signal
+from everstep.trainer.features.exits import python_exit
+from everstep.trainer.features.in_place.datasets import KeptData
+from everstep.trainer.features.in_place.runs import ScriptRuns
+from everstep.trainer.features.warm_up.record import Record
+from everstep.trainer.features.warm_up.run import warm_up, warm_up_model
+from everstep.trainer.hooks import cleanup, own_gpu, preloading
+from everstep.trainer.hooks.imports import BRIDGE_LOOP, MEGATRON_LOOP, when_imported
+from everstep.trainer.rank.inbox import Inbox
+from everstep.trainer.rank.signals import outlive_managers_signals
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import on_exec
 
 if TYPE_CHECKING:
-    from everstep.trainer.megatron_loop.rank.generation import Generation
-    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+    from everstep.trainer.features.hangs.watch import RankMonitor
+    from everstep.trainer.rank.generation import Generation
 
 PRELOAD_UNFIT: Final = 213
 """The exit code with which a rank asks its worker to start it again, with nothing preloaded."""
@@ -161,7 +160,7 @@ class Rank:
             threading.Event().wait()
 
     def _follow_plans(self, why_not: str) -> NoReturn:
-        from everstep.trainer.megatron_loop.snapshots import pinned_buffers
+        from everstep.trainer.features.snapshots import pinned_buffers
 
         while not why_not:
             self._link.send(Left())
@@ -208,9 +207,9 @@ class Rank:
 
     def _check_exit(self, assignment: RankContext, ending: ExitStack, error: BaseException) -> None:
         """End the rank here if `error` is not the script's own, and would run its cleanup code."""
-        from everstep.trainer.megatron_loop.base import errors
-        from everstep.trainer.megatron_loop.communicators import keeper
-        from everstep.trainer.megatron_loop.rank import error_reports
+        from everstep.trainer.base import errors
+        from everstep.trainer.features.in_place.communicators import keeper
+        from everstep.trainer.rank import error_reports
 
         request = assignment.save_request
         is_halt = request is not None and request.outcome != "interrupted"
@@ -257,7 +256,7 @@ class Rank:
 
     def _report(self, error: BaseException, assignment: RankContext) -> Activity:
         """Report the error that ended the script, and return what the rank waits for now."""
-        from everstep.trainer.megatron_loop.rank import error_reports
+        from everstep.trainer.rank import error_reports
 
         # After an abort, the script may raise anything.
         if self._watch is not None and self._watch.interruption.has_come:
@@ -281,8 +280,8 @@ class Rank:
 
     def _leave(self, assignment: RankContext) -> str:
         """Wait for the end of the plan, and return why the process cannot stay, or ""."""
-        from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
-        from everstep.trainer.megatron_loop.communicators import keeper
+        from everstep.trainer.base.errors import CannotStay, describe
+        from everstep.trainer.features.in_place.communicators import keeper
 
         self._await_end(assignment)
         try:
@@ -320,7 +319,7 @@ class Rank:
         try:
             run(hooked)
         except BaseException as error:
-            from everstep.trainer.megatron_loop.base.errors import Interrupted
+            from everstep.trainer.base.errors import Interrupted
 
             if not isinstance(error, Interrupted):
                 raise
@@ -335,7 +334,7 @@ class Rank:
         self._runs.undo()
 
     def _pool_communicators(self, assignment: RankContext) -> None:
-        from everstep.trainer.megatron_loop.communicators import keeper
+        from everstep.trainer.features.in_place.communicators import keeper
 
         def stop(quiesce: Quiesce) -> None:
             self._interrupt()
@@ -392,10 +391,10 @@ class Rank:
 
     def _install(self, order: RankContext | WarmUp) -> None:
         """Create whatever the process needs only once, and does not have yet."""
-        from everstep.trainer.megatron_loop.adapter import hooks
-        from everstep.trainer.megatron_loop.adapter.exits.feature import Exits
-        from everstep.trainer.megatron_loop.rank.generation import install_hooks
-        from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+        from everstep.trainer.features.exits.feature import Exits
+        from everstep.trainer.features.hangs.watch import RankMonitor
+        from everstep.trainer.hooks import hooks
+        from everstep.trainer.rank.generation import install_hooks
 
         if self._watch is None:
             with self._first_setup():
@@ -422,8 +421,8 @@ class Rank:
                 self._prepare_warm_ups(order)
 
     def _prepare_warm_ups(self, assignment: RankContext) -> None:
-        from everstep.trainer.megatron_loop.adapter import hooks
-        from everstep.trainer.megatron_loop.adapter.warm_up.recipe import Recorder
+        from everstep.trainer.features.warm_up.recipe import Recorder
+        from everstep.trainer.hooks import hooks
 
         if assignment.rank == 0 and assignment.config.megatron.warm_up == "model":
             # On fewer replicas, everstep may have changed the flags, as to recompute more.
@@ -463,7 +462,7 @@ class Rank:
         self._link.start(lambda message: self._inbox.put(message))
 
     def _join(self, assignment: RankContext) -> Generation:
-        from everstep.trainer.megatron_loop.rank.generation import prepare
+        from everstep.trainer.rank.generation import prepare
 
         assert self._watch is not None
         interruption = self._watch.interruption
@@ -523,7 +522,7 @@ def _set_up_process() -> None:
 
 
 def _run_barriers_on_own_gpu() -> None:
-    from everstep.trainer.megatron_loop.communicators.c10d import run_barriers_on
+    from everstep.trainer.features.in_place.communicators.c10d import run_barriers_on
 
     run_barriers_on(_own_gpu)
 
@@ -543,7 +542,7 @@ def _run_script(order: RankContext | WarmUp) -> None:
     try:
         code_archive.run_command(script)
     except SystemExit as exit:
-        from everstep.trainer.megatron_loop.base.errors import Stopped
+        from everstep.trainer.base.errors import Stopped
 
         if exit.code or isinstance(exit, Stopped):
             raise

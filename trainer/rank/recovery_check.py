@@ -31,12 +31,12 @@ from everstep.elastic.protocol.recovery_checks import (
 )
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
-from everstep.trainer.megatron_loop.adapter import library, repeatability
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.fewer_replicas import audit
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.snapshots.training_state.state import TrainingState
+from everstep.trainer.hooks import library, repeatability
+from everstep.trainer.votes.votes import Votes
 
 
 class RecoveryCheck:

@@ -21,8 +21,8 @@ from typing import Any, Final
 import psutil
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
-from everstep.trainer.megatron_loop.adapter.imports import when_imported
-from everstep.trainer.megatron_loop.base import sigterm
+from everstep.trainer.base import sigterm
+from everstep.trainer.hooks.imports import when_imported
 
 GRACE_SECONDS = 10.0
 """How long a terminated fork lives on once its handler has passed the signal to everstep's."""

@@ -40,57 +40,59 @@ from everstep.elastic.protocol.updates import SettingsChanged
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import corrections, features, hooks, library
-from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
-from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
-from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
-from everstep.trainer.megatron_loop.adapter.in_place import switches
-from everstep.trainer.megatron_loop.adapter.products.products import Products
-from everstep.trainer.megatron_loop.adapter.recomputation.feature import Recomputations
-from everstep.trainer.megatron_loop.adapter.replay.taped_steps import TapedSteps
-from everstep.trainer.megatron_loop.adapter.snapshots import audit
-from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
-from everstep.trainer.megatron_loop.adapter.snapshots.random_states import RepeatedCapture
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
-    FinishedData,
-)
-from everstep.trainer.megatron_loop.adapter.steps.loads import read_in_full
-from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
-from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import Paused
-from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
-from everstep.trainer.megatron_loop.base.proofs import Proofs
-from everstep.trainer.megatron_loop.checkpoints.load_record import own_classes
-from everstep.trainer.megatron_loop.checkpoints.loading import (
+from everstep.trainer.adapter import features
+from everstep.trainer.adapter.bridge_loop.loop import BridgeLoop
+from everstep.trainer.adapter.bridge_loop.mimo_loop import MimoLoop
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import Paused
+from everstep.trainer.base.exit_signal import exit_signal
+from everstep.trainer.features.checkpoints.checkpointing.finished_data import FinishedData
+from everstep.trainer.features.checkpoints.checkpointing.loads import read_in_full
+from everstep.trainer.features.checkpoints.load_record import own_classes
+from everstep.trainer.features.checkpoints.loading import (
     check_load,
     chosen_iteration,
     move_skipped,
     prepare_load,
 )
-from everstep.trainer.megatron_loop.checkpoints.save_schedule import SaveSchedule
-from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
-from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
-from everstep.trainer.megatron_loop.communicators import keeper
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
-from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
-from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
-from everstep.trainer.megatron_loop.rank.peaks import Peaks
-from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
-from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
-from everstep.trainer.megatron_loop.reruns.gate import RerunGate, Withheld
-from everstep.trainer.megatron_loop.reruns.replays import Replays
-from everstep.trainer.megatron_loop.reruns.reruns import Reruns
-from everstep.trainer.megatron_loop.snapshots.own_state import OwnState
-from everstep.trainer.megatron_loop.snapshots.replica_states import ReplicaStates
-from everstep.trainer.megatron_loop.snapshots.resume import Resume
-from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
-from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
-from everstep.trainer.megatron_loop.sums.flips import Flips
-from everstep.trainer.megatron_loop.votes.agreed_settings import AgreedSettings
-from everstep.trainer.megatron_loop.votes.step_end import (
+from everstep.trainer.features.checkpoints.save_schedule import SaveSchedule
+from everstep.trainer.features.checkpoints.save_watch import SaveWatch
+from everstep.trainer.features.checkpoints.saves import RankSaver
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.in_place import switches
+from everstep.trainer.features.in_place.communicators import keeper
+from everstep.trainer.features.metrics.loggers import Loggers, attempt_of
+from everstep.trainer.features.metrics.logging_hooks.writers import LoggerHooks
+from everstep.trainer.features.metrics.run_follower import RunFollower
+from everstep.trainer.features.numerics.gate import RerunGate, Withheld
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
+from everstep.trainer.features.numerics.products.products import Products
+from everstep.trainer.features.numerics.proofs import Proofs
+from everstep.trainer.features.numerics.recomputation.feature import Recomputations
+from everstep.trainer.features.numerics.replay.taped_steps import TapedSteps
+from everstep.trainer.features.numerics.replays import Replays
+from everstep.trainer.features.numerics.reruns import Reruns
+from everstep.trainer.features.numerics.sums.flips import Flips
+from everstep.trainer.features.reduced_tp.guest_exchange import GuestCheck
+from everstep.trainer.features.snapshots.added_state import audit
+from everstep.trainer.features.snapshots.fsdp.shards import is_megatron_fsdp
+from everstep.trainer.features.snapshots.own_state import OwnState
+from everstep.trainer.features.snapshots.replica_states import ReplicaStates
+from everstep.trainer.features.snapshots.resume import Resume
+from everstep.trainer.features.snapshots.snapshot_schedule import SnapshotSchedule
+from everstep.trainer.features.snapshots.snapshots import SmallState, Snapshots
+from everstep.trainer.features.snapshots.training_state.loop_start import LoopStart
+from everstep.trainer.features.snapshots.training_state.random_states import RepeatedCapture
+from everstep.trainer.features.snapshots.training_state.state import TrainingState
+from everstep.trainer.features.steps.loop import Logged, MegatronLoop
+from everstep.trainer.features.steps.step_reports import StepReports
+from everstep.trainer.features.warm_up.payoff import FirstIterationTimer
+from everstep.trainer.hooks import corrections, hooks, library
+from everstep.trainer.rank.peaks import Peaks
+from everstep.trainer.rank.recovery_check import RecoveryCheck
+from everstep.trainer.votes.agreed_settings import AgreedSettings
+from everstep.trainer.votes.step_end import (
     EXIT,
     ORDERS,
     PAUSE,
@@ -100,10 +102,7 @@ from everstep.trainer.megatron_loop.votes.step_end import (
     Then,
     decide_step_end,
 )
-from everstep.trainer.megatron_loop.votes.votes import VoteResult, Votes
-from everstep.trainer.megatron_loop.warm_up.payoff import FirstIterationTimer
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
-from everstep.trainer.numerics.loss_curve import Reading
+from everstep.trainer.votes.votes import VoteResult, Votes
 
 AUDIT_STEPS = 32
 """The first interval between two searches for a fork's own state. It then keeps doubling."""

@@ -15,13 +15,13 @@ import torch.distributed as dist
 from setproctitle import setproctitle
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.children import receive
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.base.variables import FOREVER, store_address, store_key
-from everstep.trainer.megatron_loop.communicators import keeper
-from everstep.trainer.megatron_loop.votes.votes import Node, Votes
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.children import receive
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.base.variables import FOREVER, store_address, store_key
+from everstep.trainer.features.in_place.communicators import keeper
+from everstep.trainer.votes.votes import Node, Votes
 
 LOOPBACK = "127.0.0.1"
 

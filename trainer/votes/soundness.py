@@ -17,11 +17,11 @@ from functools import partial
 
 import torch
 
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.base.host_copies import marker
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.base.host_copies import marker
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.base.signed_store import SignedStore
 
 
 class Soundness:

@@ -22,7 +22,7 @@ import msgspec
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore, Tampered
+from everstep.trainer.base.signed_store import SignedStore, Tampered
 
 GROUP_SIZE: Final = 128
 """The most ballots in a group. Checking them holds the GIL, for about 6 microseconds each."""

@@ -12,9 +12,9 @@ from everstep.elastic.linux.stacks import dump_stacks
 from everstep.health.classify import describe_exit
 from everstep.health.events import FaultKind
 from everstep.health.formatting import duration
+from everstep.trainer.base.children import Child
 from everstep.trainer.burn_in.admission import find_defect
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.base.children import Child
 
 MAX_ERROR_LENGTH: Final = 300
 

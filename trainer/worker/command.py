@@ -39,29 +39,29 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.error_causes import ErrorCause
+from everstep.trainer.base.assignment import Gpu, RankContext
+from everstep.trainer.base.children import end_orphans, exit_like_child, receive
+from everstep.trainer.base.crash_record import recording_errors
+from everstep.trainer.base.interruption import in_background
+from everstep.trainer.base.variables import RendezvousLost, set_variables
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.megatron_loop.adapter.startup import with_startup
-from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
-from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
-from everstep.trainer.megatron_loop.base.interruption import in_background
-from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
-from everstep.trainer.megatron_loop.watch.faults import RankFaults
-from everstep.trainer.megatron_loop.worker.command_exits import (
+from everstep.trainer.features.hangs.faults import RankFaults
+from everstep.trainer.hooks.command_startup import with_startup
+from everstep.trainer.script.plain_load import why_no_restart
+from everstep.trainer.worker.command_exits import (
     Cause,
     cause_of,
     output_since,
     saved_before_early_exit,
     status_behind_shell,
 )
-from everstep.trainer.megatron_loop.worker.command_guard import (
+from everstep.trainer.worker.command_guard import (
     clear_partial_saves,
     damage_to_repeat,
     why_not_to_start,
 )
-from everstep.trainer.megatron_loop.worker.command_resume import choose, share, shared
-from everstep.trainer.megatron_loop.worker.hooks_again import await_moment
-from everstep.trainer.process.errors import recording_errors
-from everstep.trainer.script.plain_load import why_no_restart
+from everstep.trainer.worker.command_resume import choose, share, shared
+from everstep.trainer.worker.hooks_again import await_moment
 
 GRACE_SECONDS: Final = 30.0
 """The time between SIGTERM and SIGKILL after another rank's failure, as under torchrun."""

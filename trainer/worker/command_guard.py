@@ -36,7 +36,7 @@ from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.megatron_loop.state.repeated_saves import Seals, clear_interrupted
+from everstep.trainer.features.checkpoints.save_files.repeated_saves import Seals, clear_interrupted
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script.plain_load import PlainLoad, on_command_line, save_without_hooks
 

@@ -18,9 +18,9 @@ import msgspec
 from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.rendezvous.server import Put
 from everstep.elastic.wire.client import MessageConnection
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.variables import FOREVER, RendezvousLost, await_value
 from everstep.trainer.config.resume_arguments import ResumeArguments
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.variables import FOREVER, RendezvousLost, await_value
 
 _UNCONFIRMED: Final = (
     "A restart repeats the command unchanged, and everstep cannot confirm that it resumes. Unless "

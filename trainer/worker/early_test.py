@@ -18,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.base.children import Child
+from everstep.trainer.base.children import Child
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ def _test(order: Order, gpu: int, worker: Connection) -> None:
     import torch
 
     from everstep.trainer.burn_in.admission import accelerator_name, first_defect
-    from everstep.trainer.megatron_loop.worker.numa import cpus_near
+    from everstep.trainer.worker.numa import cpus_near
 
     device = torch.device("cuda", gpu)
     torch.cuda.set_device(device)

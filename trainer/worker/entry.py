@@ -10,7 +10,7 @@ from everstep.trainer.config.run import RunConfig
 
 def worker_main(connection: Connection, spec: WorkerSpec) -> None:
     """Run a worker, and those that follow it in this process, until the job is over."""
-    from everstep.trainer.megatron_loop.worker.supervisor import Supervisor
+    from everstep.trainer.worker.supervisor import Supervisor
 
     worker: Supervisor | None = Supervisor(
         connection, spec, RunConfig.model_validate_json(spec.payload)

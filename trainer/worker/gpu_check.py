@@ -22,20 +22,15 @@ from everstep.elastic.run_files.output import say
 from everstep.health.classify import describe_exit
 from everstep.health.events import FaultKind
 from everstep.health.formatting import duration
+from everstep.trainer.base.accelerators import accelerator_of
+from everstep.trainer.base.children import Child, exit_like_child
+from everstep.trainer.base.crash_record import recording_errors
 from everstep.trainer.burn_in.admission import accelerator_name
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.base.children import Child, exit_like_child
-from everstep.trainer.megatron_loop.worker import nvlink
-from everstep.trainer.megatron_loop.worker.burn_in import (
-    BurnInResult,
-    await_burn_in,
-    run_burn_in,
-    time_limit,
-)
-from everstep.trainer.megatron_loop.worker.early_test import EarlyTest
-from everstep.trainer.megatron_loop.worker.numa import cpus_near
-from everstep.trainer.process.accelerators import accelerator_of
-from everstep.trainer.process.errors import recording_errors
+from everstep.trainer.worker import nvlink
+from everstep.trainer.worker.burn_in import BurnInResult, await_burn_in, run_burn_in, time_limit
+from everstep.trainer.worker.early_test import EarlyTest
+from everstep.trainer.worker.numa import cpus_near
 
 _CONTROL: Final = (
     "import torch; print('\\nGPUs', torch.cuda.device_count(), flush=True); "

@@ -13,9 +13,9 @@ from pathlib import Path
 import psutil
 
 from everstep.elastic.linux.threads import Threads
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.children import Child
-from everstep.trainer.megatron_loop.warm_up import kernels
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.children import Child
+from everstep.trainer.features.warm_up import kernels
 
 SETTLING_SECONDS = 15.0
 """A compiler is taken to be done with a file that it has not changed for so long."""

@@ -14,9 +14,9 @@ from typing import NoReturn
 
 from everstep.elastic.run_files.output import say
 from everstep.trainer.config.script import Script
-from everstep.trainer.megatron_loop.adapter.imports import when_imported
-from everstep.trainer.megatron_loop.adapter.wrapping import around
-from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
+from everstep.trainer.hooks.imports import when_imported
+from everstep.trainer.hooks.wrapping import around
+from everstep.trainer.rank.signals import outlive_managers_signals
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import Exec, on_exec
 

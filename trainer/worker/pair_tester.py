@@ -8,10 +8,10 @@ from multiprocessing.connection import Connection
 
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.protocol.pair_tests import PairTested, RunPairTest
+from everstep.trainer.base.children import Child
 from everstep.trainer.burn_in.pair_rank import last_report, run_rank, with_exit
 from everstep.trainer.burn_in.pair_spec import PairRank
-from everstep.trainer.megatron_loop.adapter.preloading import set_variables
-from everstep.trainer.megatron_loop.base.children import Child
+from everstep.trainer.hooks.preloading import set_variables
 from everstep.trainer.script import code_archive
 
 NETWORK_PREFIXES = ("NCCL_", "OFI_NCCL_", "FI_", "UCX_")

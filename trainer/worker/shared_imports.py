@@ -21,14 +21,14 @@ from unittest.mock import patch
 from everstep.elastic.linux.shared_memory import reap
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import preloading
-from everstep.trainer.megatron_loop.adapter.imports import BRIDGE
-from everstep.trainer.megatron_loop.base.children import exit_like_child
+from everstep.trainer.base.children import exit_like_child
+from everstep.trainer.hooks import preloading
+from everstep.trainer.hooks.imports import BRIDGE
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.code_archive import CodeSnapshot, Import
 
 if TYPE_CHECKING:
-    from everstep.trainer.megatron_loop.adapter.first_gpu import FirstGpu
+    from everstep.trainer.hooks.first_gpu import FirstGpu
 
 TORCH: Final = (Import("torch._dynamo"), Import("torch.distributed.checkpoint"))
 """The parts of torch that Megatron needs. They take half of its time."""
@@ -94,7 +94,7 @@ def import_for(code: CodeSnapshot | None) -> None:
 
 def make(imports: Sequence[Import]) -> None:
     """Return in a fork that has made the imports, or else in this process, without them."""
-    from everstep.trainer.megatron_loop.adapter.first_gpu import FirstGpu
+    from everstep.trainer.hooks.first_gpu import FirstGpu
 
     if all(each in _tried for each in imports):
         return

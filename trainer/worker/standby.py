@@ -1,6 +1,6 @@
 """The standby process of a worker, which preloads Megatron, waits for a plan, and becomes a rank.
 
-It preloads only what the script was seen to import (`adapter.preloading`). As a fork, it may
+It preloads only what the script was seen to import (`hooks.preloading`). As a fork, it may
 already have modules that the script would import differently, or that `everstep update` has changed
 since. Python cannot import them again, so the process then replaces itself with a new interpreter.
 A `--no-python` wrapper starts one too, but only once the rank is known, since it may read RANK.
@@ -27,17 +27,17 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.system_calls import end_with, memfd_create
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import say, survive_lost_output
-from everstep.trainer.megatron_loop.adapter import cuda_variables, own_gpu, preloading
-from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
-from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
-from everstep.trainer.megatron_loop.base.children import receive, run_and_exit
-from everstep.trainer.megatron_loop.rank.rank import Rank
-from everstep.trainer.megatron_loop.worker import shared_imports
-from everstep.trainer.megatron_loop.worker.launch_script import run_until_exec
-from everstep.trainer.megatron_loop.worker.standby_context import Orders, Start
-from everstep.trainer.process.errors import recording_errors
+from everstep.trainer.base.assignment import Gpu, RankContext, WarmUp
+from everstep.trainer.base.children import receive, run_and_exit
+from everstep.trainer.base.crash_record import recording_errors
+from everstep.trainer.hooks import cuda_variables, own_gpu, preloading
+from everstep.trainer.hooks.imports import MEGATRON_LOOP
+from everstep.trainer.rank.rank import Rank
 from everstep.trainer.script import code_archive, code_changes
 from everstep.trainer.script.execs import Exec
+from everstep.trainer.worker import shared_imports
+from everstep.trainer.worker.launch_script import run_until_exec
+from everstep.trainer.worker.standby_context import Orders, Start
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +130,7 @@ class Standby:
             say(f"Megatron is not preloaded, because that raised {error!r}.")
             return False
         if MEGATRON_LOOP in sys.modules:
-            import_module("everstep.trainer.megatron_loop.rank.generation")
+            import_module("everstep.trainer.rank.generation")
         return True
 
     def _start_wrapper(self, worker: Connection) -> NoReturn:

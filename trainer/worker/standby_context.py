@@ -21,12 +21,12 @@ from setproctitle import getproctitle, setproctitle
 from everstep.elastic.agent.fork_server import receive_output
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.run_files.output import print_to, say
+from everstep.trainer.base.assignment import Gpu, RankContext, WarmUp
+from everstep.trainer.base.children import receive
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.adapter import preloading
-from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
-from everstep.trainer.megatron_loop.base.children import receive
-from everstep.trainer.megatron_loop.worker.context_policy import margin_of
+from everstep.trainer.hooks import preloading
 from everstep.trainer.script.code_archive import Import
+from everstep.trainer.worker.context_policy import margin_of
 
 WATCH_SECONDS: Final = 0.2
 KEPT_CONTEXT: Final = "The standby process has outlived the last rank, with its CUDA context."
@@ -106,7 +106,7 @@ class Orders:
         _take_context(new.gpu_to_test, imports)
         import torch
 
-        from everstep.trainer.megatron_loop.worker.burn_in import run_burn_in
+        from everstep.trainer.worker.burn_in import run_burn_in
 
         # The script must find the process as if nothing had run in it.
         with torch.random.fork_rng([new.gpu_to_test]):

@@ -11,9 +11,9 @@ from typing import Final
 from everstep.elastic.protocol.messages import PeakSettled
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.base.children import Child
-from everstep.trainer.megatron_loop.worker.context_policy import ContextPolicy
-from everstep.trainer.megatron_loop.worker.standby_context import TakeContext
+from everstep.trainer.base.children import Child
+from everstep.trainer.worker.context_policy import ContextPolicy
+from everstep.trainer.worker.standby_context import TakeContext
 
 EXIT_SECONDS: Final = 2.0
 """How long the driver gets to free a killed standby's context. No heartbeat passes meanwhile."""

@@ -24,12 +24,12 @@ from everstep.elastic.agent.fork_server import receive_output, send_output
 from everstep.elastic.agent.processes import ORPHAN_SECONDS, RankFailed, WorkerSpec
 from everstep.elastic.run_files.output import STDOUT, print_to
 from everstep.health.events import FaultKind
+from everstep.trainer.base.children import Child, end_orphans, exit_like_child
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.base.children import Child, end_orphans, exit_like_child
-from everstep.trainer.megatron_loop.worker.burn_in import BurnInResult, time_limit
-from everstep.trainer.megatron_loop.worker.context_policy import ContextPolicy
-from everstep.trainer.megatron_loop.worker.gpu_check import CheckedGpu
-from everstep.trainer.megatron_loop.worker.standby_context import NewWorker
+from everstep.trainer.worker.burn_in import BurnInResult, time_limit
+from everstep.trainer.worker.context_policy import ContextPolicy
+from everstep.trainer.worker.gpu_check import CheckedGpu
+from everstep.trainer.worker.standby_context import NewWorker
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,38 +77,33 @@ from everstep.health.classify import CRASH_SIGNALS, describe_exit
 from everstep.health.command_watch import CommandWatch
 from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.health.probes.process import read_error
+from everstep.trainer.base.assignment import Gpu, RankContext, WarmUp
+from everstep.trainer.base.children import WAIT_SECONDS, Child, end_orphans, exit_like_child
 from everstep.trainer.burn_in.admission import in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import operated, updated
-from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext, WarmUp
-from everstep.trainer.megatron_loop.base.children import (
-    WAIT_SECONDS,
-    Child,
-    end_orphans,
-    exit_like_child,
-)
-from everstep.trainer.megatron_loop.checkpoints.read_ahead import read_ahead, reads_for_node
-from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
-from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
-from everstep.trainer.megatron_loop.warm_up import payoff
-from everstep.trainer.megatron_loop.worker import early_test
-from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
-from everstep.trainer.megatron_loop.worker.command_exits import (
+from everstep.trainer.features.checkpoints.read_ahead import read_ahead, reads_for_node
+from everstep.trainer.features.warm_up import payoff
+from everstep.trainer.rank.rank import PRELOAD_UNFIT
+from everstep.trainer.rank.worlds import host_store, hosts_store
+from everstep.trainer.script import code_archive
+from everstep.trainer.worker import early_test
+from everstep.trainer.worker.command import GRACE_SECONDS, run_command
+from everstep.trainer.worker.command_exits import (
     fatal_network_error,
     output_since,
     status_behind_shell,
 )
-from everstep.trainer.megatron_loop.worker.command_probe import stopped_processes
-from everstep.trainer.megatron_loop.worker.context_policy import ContextPolicy
-from everstep.trainer.megatron_loop.worker.gpu_check import CheckedGpu, check_gpu
-from everstep.trainer.megatron_loop.worker.kernel_keeper import KernelKeeper
-from everstep.trainer.megatron_loop.worker.pair_tester import PairTester
-from everstep.trainer.megatron_loop.worker.stand_in import StandIn
-from everstep.trainer.megatron_loop.worker.standby import Standby
-from everstep.trainer.megatron_loop.worker.standby_keeper import StandbyKeeper
-from everstep.trainer.megatron_loop.worker.succession import Legacy, outlive
-from everstep.trainer.megatron_loop.worker.update_checker import UpdateChecker
-from everstep.trainer.script import code_archive
+from everstep.trainer.worker.command_probe import stopped_processes
+from everstep.trainer.worker.context_policy import ContextPolicy
+from everstep.trainer.worker.gpu_check import CheckedGpu, check_gpu
+from everstep.trainer.worker.kernel_keeper import KernelKeeper
+from everstep.trainer.worker.pair_tester import PairTester
+from everstep.trainer.worker.stand_in import StandIn
+from everstep.trainer.worker.standby import Standby
+from everstep.trainer.worker.standby_keeper import StandbyKeeper
+from everstep.trainer.worker.succession import Legacy, outlive
+from everstep.trainer.worker.update_checker import UpdateChecker
 
 STANDBY_DELAY_SECONDS: Final = 3.0
 """The time for which a failed worker's successor imports nothing, unless a plan needs it. If a

@@ -11,8 +11,8 @@ from typing import Final
 from everstep.elastic.linux.stacks import die_after
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
 from everstep.health.formatting import duration
+from everstep.trainer.base.children import Child
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.base.children import Child
 
 CHECK: Final = "everstep.trainer.inspection.update:check_update"
 """The function that checks an `everstep update`. Only the child process imports this function and

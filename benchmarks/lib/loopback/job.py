@@ -36,7 +36,7 @@ from everstep.elastic.store.etcd_access import EtcdAccess
 from everstep.elastic.store.etcd_api import LEASE_GRANT, TXN
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.private_etcd import LOOPBACK, PrivateEtcd
-from everstep.trainer.selftest.commands import RunError, line_count, progress, scratch_folder
+from everstep.trainer.tools.selftest.commands import RunError, line_count, progress, scratch_folder
 
 GPUS, NODES_TOGETHER, MIN_NODES, MAX_NODES = 8, 16, 128, 2048
 LIMIT_SECONDS = 480

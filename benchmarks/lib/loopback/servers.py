@@ -23,7 +23,7 @@ from everstep.elastic.store.etcd_access import EtcdAccess
 from everstep.elastic.store.etcd_api import LEASE_KEEP_ALIVE
 from everstep.elastic.store.job_clock import join_clock
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.rank.worlds import LOOPBACK, serve_store
+from everstep.trainer.rank.worlds import LOOPBACK, serve_store
 
 JOB, TOKEN = "scale", "of the benchmark"
 HEALTH = HealthConfig()

@@ -16,10 +16,10 @@ import msgspec
 import torch.distributed as dist
 
 from benchmarks.lib.loopback.servers import TOKEN, Server
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.rank.worlds import LOOPBACK
-from everstep.trainer.megatron_loop.votes.votes import Node, VoteResult, Votes
-from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.rank.worlds import LOOPBACK
+from everstep.trainer.tools.selftest.commands import RunError
+from everstep.trainer.votes.votes import Node, VoteResult, Votes
 
 TIMEOUT = timedelta(minutes=3)
 NEWS = bytes(150)

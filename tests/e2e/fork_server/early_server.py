@@ -8,7 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.worker import early_test, shared_imports
+from everstep.trainer.worker import early_test, shared_imports
 
 SECONDS = 60.0
 

@@ -25,10 +25,10 @@ from everstep.trainer.launch.reading.last_read import last_code
 from everstep.trainer.launch.starting import first_server
 from everstep.trainer.launch.starting.first_server import FirstServer
 from everstep.trainer.launch.starting.head_start import HeadStart
-from everstep.trainer.megatron_loop.worker import shared_imports
-from everstep.trainer.megatron_loop.worker.early_test import Order
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.code_archive import CodeSnapshot, Import, Start
+from everstep.trainer.worker import shared_imports
+from everstep.trainer.worker.early_test import Order
 from tests.e2e.fork_server import early_server
 from tests.emulator.environment import variables
 from tests.support.launcher import wait_until_gone

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.emulator import build
+from everstep.trainer.tools.emulator import build
 from tests.emulator import ROOT
 
 SOURCES = ("LICENSE", "README.md", "pyproject.toml", "setup.py")
 WHERE_IT_IMPORTS = """
-import everstep.trainer.emulator.install as emulator, json, sys
+import everstep.trainer.tools.emulator.install as emulator, json, sys
 print(json.dumps([emulator.__file__, *sys.path]))
 """
 

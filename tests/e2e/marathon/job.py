@@ -7,7 +7,7 @@ from pydoc_data.topics import topics
 
 import numpy as np
 
-from everstep.trainer.data.token_file import write_index
+from everstep.trainer.tools.data.token_file import write_index
 from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL

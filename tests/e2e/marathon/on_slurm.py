@@ -7,7 +7,7 @@ import time
 import psutil
 
 from everstep.elastic.run_files.tail import Tail
-from everstep.trainer.emulator.hardware import FOLDER, Hardware
+from everstep.trainer.tools.emulator.hardware import FOLDER, Hardware
 from tests.e2e.marathon.job import NODES
 from tests.emulator import ROOT
 from tests.support.etcd_members import members_among

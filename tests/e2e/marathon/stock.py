@@ -10,7 +10,7 @@ import sys
 from importlib.metadata import version
 from pathlib import Path
 
-from everstep.trainer.emulator.build import cache
+from everstep.trainer.tools.emulator.build import cache
 from tests.e2e.marathon.job import FLAGS, NODES, SOURCES, START, Job
 from tests.emulator import ROOT
 from tests.emulator.environment import ENGINE
@@ -72,7 +72,7 @@ def _digest_of_inputs():
     engine = sorted(each.name for each in ENGINE.glob("*.dist-info"))
     versions = sys.version, version("torch"), version("megatron-core"), engine
     digest = hashlib.sha256(repr((FLAGS, versions)).encode())
-    emulator = [*ROOT.glob("trainer/emulator/**/*.*"), *ROOT.glob("tests/emulator/**/*.*")]
+    emulator = [*ROOT.glob("trainer/tools/emulator/**/*.*"), *ROOT.glob("tests/emulator/**/*.*")]
     for path in Path(__file__), Path(__file__).with_name("job.py"), *SOURCES, *sorted(emulator):
         if "__pycache__" not in path.parts:
             digest.update(path.read_bytes())

@@ -9,7 +9,7 @@ import re
 import pytest
 
 from everstep.elastic.run_files.not_started import why_not_started
-from everstep.trainer.emulator import reports
+from everstep.trainer.tools.emulator import reports
 from tests.e2e.slurm.batch_scripts import (
     FLAGS,
     SETTINGS,

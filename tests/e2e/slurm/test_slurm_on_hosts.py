@@ -8,8 +8,8 @@ import psutil
 import pytest
 
 from everstep.elastic.snapshots.host_memory import RESERVE_BYTES
-from everstep.trainer.emulator.build import built_library
-from everstep.trainer.emulator.build import cache as emulator_cache
+from everstep.trainer.tools.emulator.build import built_library
+from everstep.trainer.tools.emulator.build import cache as emulator_cache
 from tests.e2e.slurm import containers
 from tests.e2e.slurm.batch_scripts import FLAGS, SETTINGS, in_apptainer, script_of_the_manual
 from tests.e2e.slurm.cluster import require_slurm

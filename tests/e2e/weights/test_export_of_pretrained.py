@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
 from everstep.trainer.model.torch_records import read_records
-from everstep.trainer.weights.megatron_flags import FLAGS
-from everstep.trainer.weights.torch_dist import TorchDistReader
+from everstep.trainer.tools.weights.megatron_flags import FLAGS
+from everstep.trainer.tools.weights.torch_dist import TorchDistReader
 from tests import chat
 from tests.e2e.weights.small_models import small_config
 from tests.safetensors_files import weights_in

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.data.builder.data_set import build_set
-from everstep.trainer.data.builder.part import Rules
-from everstep.trainer.data.builder.tokenizers import GPT2_WORDS, O200K_WORDS, WORDS
-from everstep.trainer.data.token_file import open_tokens
-from everstep.trainer.weights import tokenizer_json
-from everstep.trainer.weights.trained_tokens import tokens_of, tokens_of_pretrained
+from everstep.trainer.tools.data.builder.data_set import build_set
+from everstep.trainer.tools.data.builder.part import Rules
+from everstep.trainer.tools.data.builder.tokenizers import GPT2_WORDS, O200K_WORDS, WORDS
+from everstep.trainer.tools.data.token_file import open_tokens
+from everstep.trainer.tools.weights import tokenizer_json
+from everstep.trainer.tools.weights.trained_tokens import tokens_of, tokens_of_pretrained
 from tests import chat
 
 tokenizers = pytest.importorskip("tokenizers")

@@ -13,10 +13,10 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from everstep.trainer.weights.commands import export
-from everstep.trainer.weights.families import table
-from everstep.trainer.weights.sample import in_transformers
-from everstep.trainer.weights.trained import open_trained
+from everstep.trainer.tools.weights.commands import export
+from everstep.trainer.tools.weights.families import table
+from everstep.trainer.tools.weights.sample import in_transformers
+from everstep.trainer.tools.weights.trained import open_trained
 from tests.add_ons import add_on, how_to_install
 from tests.e2e.weights import read_exports
 from tests.e2e.weights.small_models import FAMILIES, small_config

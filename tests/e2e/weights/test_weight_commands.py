@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from everstep.trainer.data.builder.tokenizers import open_tokenizer
-from everstep.trainer.weights import commands, hf_export
-from everstep.trainer.weights.torch_dist import TorchDistReader, TorchDistWriter
+from everstep.trainer.tools.data.builder.tokenizers import open_tokenizer
+from everstep.trainer.tools.weights import commands, hf_export
+from everstep.trainer.tools.weights.torch_dist import TorchDistReader, TorchDistWriter
 from tests import chat
 from tests.e2e.weights.small_models import SIZES
 from tests.safetensors_files import weights_in

@@ -17,8 +17,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from everstep.elastic.snapshots.pace import Pace
-from everstep.trainer.emulator import hardware
-from everstep.trainer.emulator.environment import MAX_GPUS
+from everstep.trainer.tools.emulator import hardware
+from everstep.trainer.tools.emulator.environment import MAX_GPUS
 from tests.add_ons import add_on
 from tests.e2e.monitoring.servers import free_ports
 from tests.emulator.environment import variables

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.emulator import hardware
+from everstep.trainer.tools.emulator import hardware
 from tests.emulator.forking import call, call_on_ranks
 
 

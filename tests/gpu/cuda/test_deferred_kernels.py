@@ -13,7 +13,7 @@ QUEUE = 1024
 
 def hold_stream():
     """Stop the current stream, as a collective does whose peers have not come yet."""
-    from everstep.trainer.emulator.library import Hold
+    from everstep.trainer.tools.emulator.library import Hold
 
     return Hold(torch.cuda.current_stream(), "a collective")
 

@@ -7,8 +7,8 @@ import threading
 import pytest
 import torch
 
-from everstep.trainer.emulator.engine import WORKSPACE_SIZE
-from everstep.trainer.emulator.environment import EmulatorReported
+from everstep.trainer.tools.emulator.engine import WORKSPACE_SIZE
+from everstep.trainer.tools.emulator.environment import EmulatorReported
 from tests.emulator.forking import call
 
 

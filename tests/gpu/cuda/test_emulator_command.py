@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from everstep.trainer.emulator import build, command, environment
-from everstep.trainer.emulator.build import CannotEmulate
+from everstep.trainer.tools.emulator import build, command, environment
+from everstep.trainer.tools.emulator.build import CannotEmulate
 from tests.add_ons import add_on
 from tests.emulator import ROOT
 

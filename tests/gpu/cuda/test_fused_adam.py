@@ -21,7 +21,7 @@ def torch_adam(parameters, gradients):
 
 
 def engine_adam(parameters, gradients):
-    from everstep.trainer.emulator.engine.optimizers import multi_tensor_adam
+    from everstep.trainer.tools.emulator.engine.optimizers import multi_tensor_adam
 
     state = parameters, *([torch.zeros_like(each) for each in parameters] for _ in range(2))
     for step, of_step in enumerate(gradients, start=1):

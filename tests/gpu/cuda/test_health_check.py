@@ -12,7 +12,7 @@ import pytest
 
 from everstep.elastic.store.etcd_members import reserved_port
 from everstep.trainer.burn_in import command
-from everstep.trainer.emulator import hardware
+from everstep.trainer.tools.emulator import hardware
 from tests.e2e.torchrun.jobs import until
 from tests.emulator.environment import emulated_gpus
 from tests.emulator.forking import call

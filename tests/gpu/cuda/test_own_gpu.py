@@ -5,8 +5,8 @@ import warnings
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter import own_gpu
-from everstep.trainer.megatron_loop.base.moved import MOVED
+from everstep.trainer.base.moved import MOVED
+from everstep.trainer.hooks import own_gpu
 from tests.emulator.forking import call
 
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from everstep.elastic.linux.system_calls import memfd_create
-from everstep.trainer.megatron_loop.snapshots.pinned_buffers import PIECE_BYTES, PinnedBuffers
-from everstep.trainer.megatron_loop.state.snapshot_layout import (
+from everstep.trainer.features.snapshots.pinned_buffers import PIECE_BYTES, PinnedBuffers
+from everstep.trainer.features.snapshots.shards.snapshot_layout import (
     Form,
     Region,
     in_segments,

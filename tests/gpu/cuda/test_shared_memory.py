@@ -6,7 +6,7 @@ from multiprocessing import get_context
 import pytest
 import torch
 
-from everstep.trainer.emulator import hardware
+from everstep.trainer.tools.emulator import hardware
 from tests.emulator.forking import call
 
 MIB = 1 << 20

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from everstep.trainer.emulator import start_costs
+from everstep.trainer.tools.emulator import start_costs
 from tests.emulator.forking import call
 
 COLD = ["data-loader", "set-up", "tp1"]

@@ -65,7 +65,7 @@ def _phase():
 
 
 def _features():
-    from everstep.trainer.megatron_loop.adapter import features
+    from everstep.trainer.adapter import features
 
     return features.in_order()
 

@@ -39,8 +39,8 @@ def steps_for(failures):
 
 def report_progress(last_step):
     """A patch: ranks tell who they are and which step they begin, and await the last failure."""
-    from everstep.trainer.megatron_loop.rank.rank import Rank
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.rank import Rank
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, take_part = StepCoordinator.step_begins, Rank._take_part
 

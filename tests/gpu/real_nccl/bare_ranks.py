@@ -16,8 +16,8 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.communicators import keeper, teardown
-from everstep.trainer.megatron_loop.rank.worlds import serve_store
+from everstep.trainer.features.in_place.communicators import keeper, teardown
+from everstep.trainer.rank.worlds import serve_store
 from tests.emulator.forking import call
 
 HOST, TOKEN = "127.0.0.1", "token"

@@ -6,7 +6,7 @@ import gc
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.communicators import teardown
+from everstep.trainer.features.in_place.communicators import teardown
 from tests.gpu.real_nccl.bare_ranks import GROUPS
 
 PAIR = {"pair": [[0, 1]]}

@@ -20,7 +20,7 @@ STEP = 4
 
 def block_behind_a_dead_peer(library):
     """A patch: rank 0 launches two collectives and 3,000 kernels, and rank 1 dies instead."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, waiting = StepCoordinator.step_begins, Path("waiting")
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.base.errors import is_lost_peer
-from everstep.trainer.megatron_loop.communicators import status, teardown
-from everstep.trainer.megatron_loop.communicators.communicator import Communicator
-from everstep.trainer.megatron_loop.communicators.keeper import settle
+from everstep.trainer.base.errors import is_lost_peer
+from everstep.trainer.features.in_place.communicators import status, teardown
+from everstep.trainer.features.in_place.communicators.communicator import Communicator
+from everstep.trainer.features.in_place.communicators.keeper import settle
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.real_nccl.bare_ranks import IS_NCCL2, IS_OLDEST_TORCH, GaveUp, play, together
 from tests.gpu.real_nccl.operations import (

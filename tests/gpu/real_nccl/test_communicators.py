@@ -8,8 +8,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.communicators import status, teardown
-from everstep.trainer.megatron_loop.communicators.keeper import settle
+from everstep.trainer.features.in_place.communicators import status, teardown
+from everstep.trainer.features.in_place.communicators.keeper import settle
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.real_nccl.bare_ranks import (
     GROUPS,

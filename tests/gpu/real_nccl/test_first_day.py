@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from everstep.trainer.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.gpu_check import launchers
 from tests.emulator.environment import emulated_gpus
 
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.communicators import teardown
-from everstep.trainer.megatron_loop.communicators.keeper import settle
+from everstep.trainer.features.in_place.communicators import teardown
+from everstep.trainer.features.in_place.communicators.keeper import settle
 from tests.gpu.real_nccl.bare_ranks import GROUPS, IS_OLDEST_TORCH, GaveUp, play, together
 from tests.gpu.real_nccl.operations import PAIR, message, sums
 

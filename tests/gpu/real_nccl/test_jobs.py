@@ -26,7 +26,7 @@ chaos = partial(pytest.param, marks=pytest.mark.chaos)
 
 def once_before(owner, name, deed):
     """A patch: in `STEP`, rank 1 calls `deed` before the function `name` of a module or class."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     plain, begin, due = getattr(resolve_name(owner), name), StepCoordinator.step_begins, []
 
@@ -83,7 +83,7 @@ def test_a_network_error_costs_at_most_the_process_that_had_it(stock, tmp_path, 
 
 
 def break_link():
-    from everstep.trainer.megatron_loop.communicators import status
+    from everstep.trainer.features.in_place.communicators import status
 
     (backend,) = status.private_backends.values()
     ctypes.CDLL(None).stub_network_error(ctypes.c_void_p(backend._comm_ptr()))
@@ -115,7 +115,7 @@ def test_a_guest_with_fewer_stages_exchanges_with_all_stages_on_one_link(stock, 
 
 def vanish_before_first_all_to_all():
     """A patch: rank 1 closes its ports, and dies only once rank 0 tries to connect to them."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, closed, connecting = StepCoordinator.step_begins, Path("closed"), Path("connecting")
 
@@ -148,7 +148,7 @@ def test_a_rank_that_connects_to_a_lost_node_is_replaced_without_blame(stock, tm
 
 def disconnect_before_a_split():
     """A patch: rank 1 closes its connections, and rank 0 creates a group that it is not in."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, idle = StepCoordinator.step_begins, Path("idle")
 

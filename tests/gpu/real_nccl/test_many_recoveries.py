@@ -9,9 +9,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.emulator.environment import EmulatorReported
-from everstep.trainer.megatron_loop.communicators.keeper import settle
-from everstep.trainer.megatron_loop.communicators.streams import Streams
+from everstep.trainer.features.in_place.communicators.keeper import settle
+from everstep.trainer.features.in_place.communicators.streams import Streams
+from everstep.trainer.tools.emulator.environment import EmulatorReported
 from tests.gpu.real_nccl.bare_ranks import GROUPS, play, together
 from tests.gpu.real_nccl.job_flags import FLAGS
 from tests.megatron.support.jobs import check_in_place, kill, run_job
@@ -54,7 +54,7 @@ def record_memory():
     """A patch: rank 0 writes down its resources before the second new step of each plan."""
     import psutil
 
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 

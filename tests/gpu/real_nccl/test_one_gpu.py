@@ -10,8 +10,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.emulator import sharing
-from everstep.trainer.selftest.gpu_check.catalog import MAIN_PATH
+from everstep.trainer.tools.emulator import sharing
+from everstep.trainer.tools.selftest.gpu_check.catalog import MAIN_PATH
 from tests.emulator.environment import emulated_gpus
 
 TORCHRUN = "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", __name__

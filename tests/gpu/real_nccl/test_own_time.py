@@ -13,7 +13,7 @@ HOST_SECONDS = 0.3
 
 
 def time_two_kernels():
-    from everstep.trainer.megatron_loop.watch import own_time
+    from everstep.trainer.features.hangs import own_time
 
     # A stub's kernels end at the next look of a thread, so all times are longer than on a GPU.
     own_time.MAX_LEAD_SECONDS = 10.0

@@ -12,9 +12,9 @@ import torch.distributed as dist
 from everstep.elastic.protocol.pair_tests import NodePair, RunPairTest
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.base.children import Child
-from everstep.trainer.megatron_loop.worker.pair_tester import PairTester
-from everstep.trainer.selftest.rendezvous import serve
+from everstep.trainer.base.children import Child
+from everstep.trainer.tools.selftest.rendezvous import serve
+from everstep.trainer.worker.pair_tester import PairTester
 from tests.emulator.forking import call
 
 MEMBERS = tuple(Member(DeviceId(node, index), 1) for node in range(2) for index in range(2))

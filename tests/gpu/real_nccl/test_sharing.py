@@ -6,9 +6,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.communicators import keeper, status
-from everstep.trainer.megatron_loop.communicators.keeper import settle
-from everstep.trainer.megatron_loop.communicators.sharing import ACROSS_REPLICAS, REPLICA
+from everstep.trainer.features.in_place.communicators import keeper, status
+from everstep.trainer.features.in_place.communicators.keeper import settle
+from everstep.trainer.features.in_place.communicators.sharing import ACROSS_REPLICAS, REPLICA
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.real_nccl.bare_ranks import GROUPS, IS_EAGER, play, together
 from tests.gpu.real_nccl.operations import launch_only, message, sums

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 from everstep.elastic.linux.system_calls import end_with
-from everstep.trainer.emulator import reports
-from everstep.trainer.emulator.build import CannotEmulate
-from everstep.trainer.emulator.environment import EmulatorReported
+from everstep.trainer.tools.emulator import reports
+from everstep.trainer.tools.emulator.build import CannotEmulate
+from everstep.trainer.tools.emulator.environment import EmulatorReported
 from tests.emulator.forking import call
 from tests.stub_gpus import build
 from tests.stub_gpus.faults import break_connections

@@ -17,9 +17,9 @@ from everstep.health.error_causes import (
     device_error,
 )
 from everstep.health.probes.process import read_error
-from everstep.trainer.emulator.nccl import words
-from everstep.trainer.megatron_loop.base.errors import is_lost_peer
-from everstep.trainer.process.errors import recording_errors
+from everstep.trainer.base.crash_record import recording_errors
+from everstep.trainer.base.errors import is_lost_peer
+from everstep.trainer.tools.emulator.nccl import words
 from tests.emulator.forking import call
 
 

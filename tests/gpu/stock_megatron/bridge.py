@@ -4,7 +4,7 @@ import os
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from everstep.trainer.emulator.build import CannotEmulate
+from everstep.trainer.tools.emulator.build import CannotEmulate
 from tests.add_ons import add_on
 
 FOLDERS = (add_on("bridge"), add_on("optional"))

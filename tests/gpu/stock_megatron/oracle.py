@@ -16,9 +16,9 @@ from unittest.mock import patch
 
 from torch.distributed import TCPStore
 
-from everstep.trainer.emulator import reports
-from everstep.trainer.emulator.build import installed_torch
-from everstep.trainer.emulator.environment import MAX_GPUS
+from everstep.trainer.tools.emulator import reports
+from everstep.trainer.tools.emulator.build import installed_torch
+from everstep.trainer.tools.emulator.environment import MAX_GPUS
 from tests.add_ons import add_on
 from tests.emulator import ROOT
 from tests.emulator.environment import variables

@@ -72,7 +72,7 @@ def run_script(folder, command):
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()
     ours = [name for name, module in sys.modules.items() if module and "everstep" in name]
-    foreign = [name for name in ours if not name.startswith("everstep.trainer.emulator")]
+    foreign = [name for name in ours if not name.startswith("everstep.trainer.tools.emulator")]
     assert with_everstep or not foreign, f"This is not stock Megatron: it has imported {foreign}."
     write_rank(folder, int(os.environ["RANK"]), recorder.result())
 

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import torch
 from torch.distributed import checkpoint
 
-from everstep.trainer.emulator.reports import Report
+from everstep.trainer.tools.emulator.reports import Report
 from tests.emulator.trace import Operator
 
 TRACES = "STOCK_RANK_TRACES"

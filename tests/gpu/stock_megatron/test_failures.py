@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.emulator.reports import Report
+from everstep.trainer.tools.emulator.reports import Report
 from tests.gpu.stock_megatron.oracle import StockFailed, run_stock
 from tests.gpu.stock_megatron.results import reports_beyond
 

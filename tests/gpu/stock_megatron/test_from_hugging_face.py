@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from everstep.trainer.weights.commands import export
-from everstep.trainer.weights.megatron_flags import FLAGS
+from everstep.trainer.tools.weights.commands import export
+from everstep.trainer.tools.weights.megatron_flags import FLAGS
 from tests import chat
 from tests.add_ons import add_on
 from tests.e2e.weights.small_models import small_config

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from everstep.trainer.emulator import reports
+from everstep.trainer.tools.emulator import reports
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, LIMIT_SECONDS, rank_variables, run_stock, words
 from tests.gpu.stock_megatron.results import (

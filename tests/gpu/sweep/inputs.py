@@ -5,7 +5,7 @@ import shutil
 
 import numpy
 
-from everstep.trainer.data.token_file import HEADER, MAGIC, VERSION
+from everstep.trainer.tools.data.token_file import HEADER, MAGIC, VERSION
 from tests.gpu.conformance.launchers import SOURCES
 from tests.gpu.sweep.jobs import USER
 from tests.megatron.support.documents import write_datasets

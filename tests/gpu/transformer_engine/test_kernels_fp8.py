@@ -76,7 +76,7 @@ def test_delayed_scales_are_those_of_transformer_engines_unfused_update():
 def check_blocks():
     import transformer_engine.pytorch as engine
 
-    from everstep.trainer.emulator.engine import fp8
+    from everstep.trainer.tools.emulator.engine import fp8
 
     x = random(144, 272) * torch.logspace(-3, 3, 272, device="cuda")
     for dimensions in 1, 2:

@@ -10,8 +10,13 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.products import elements, operands, products
-from everstep.trainer.selftest.gpu_check.products import RECIPES, checking, train_layer, try_recipe
+from everstep.trainer.features.numerics.products import elements, operands, products
+from everstep.trainer.tools.selftest.gpu_check.products import (
+    RECIPES,
+    checking,
+    train_layer,
+    try_recipe,
+)
 from tests.emulator.forking import call
 from tests.emulator.trace import SYNCHRONIZE, traced
 
@@ -30,7 +35,7 @@ def with_engine(check, *arguments):
 
 def matrix_unit(spoil):
     """Passes each result of the emulator's matrix unit to `spoil`, with its number."""
-    gemm = import_module("everstep.trainer.emulator.engine.gemm")
+    gemm = import_module("everstep.trainer.tools.emulator.engine.gemm")
     numbers, sound = iter(range(sys.maxsize)), gemm._product
 
     def multiply(*arguments):

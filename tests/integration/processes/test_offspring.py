@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from everstep.trainer.selftest.offspring import no_offspring
+from everstep.trainer.tools.selftest.offspring import no_offspring
 
 DETACHES = """
 import os, signal, sys

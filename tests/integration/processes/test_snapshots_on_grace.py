@@ -17,7 +17,7 @@ from everstep.elastic.linux.memory_policy import MPOL_BIND, MemoryPolicy, get_po
 from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.server import SnapshotServer
-from everstep.trainer.megatron_loop.checkpoints import read_ahead
+from everstep.trainer.features.checkpoints import read_ahead
 
 PREFERRED, INTERLEAVE, LOCAL = 1, 3, 4
 STATIC, RELATIVE = 1 << 15, 1 << 14

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 import wandb
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.metrics import loggers as module
-from everstep.trainer.megatron_loop.metrics import wandb_client
-from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.metrics import loggers as module
+from everstep.trainer.features.metrics import wandb_client
+from everstep.trainer.features.metrics.logged_steps import Attempt
+from everstep.trainer.features.metrics.loggers import Loggers
+from everstep.trainer.hooks import hooks
 from tests.support.wandb_server import Run, Server, wandb_server
 
 MEGATRON_21 = {"id": "a-b", "name": "a/b", "resume": "allow", "config": {"wandb_run_id": None}}

@@ -131,7 +131,7 @@ def test_the_culprit_is_found_in_either_world_beside_a_guest_of_two_ranks(check,
 
 def raise_in_guests():
     """A patch: the script cannot build its data sets in a guest's world."""
-    from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
+    from everstep.trainer.features.reduced_tp.guest import GuestRank
 
     def refuse(guest, model):
         raise ValueError("the shards of the data need two ranks")

@@ -35,8 +35,8 @@ def lose_a_gpu(folder, *flags, gpus=4, total=80 << 30, settings=SETTINGS, **opti
 
 def with_gpus_of(total):
     from everstep.elastic.planning.costs import memory
-    from everstep.trainer.emulator.memory import CONTEXT_SIZE, SIZE
-    from everstep.trainer.emulator.nccl import communicator
+    from everstep.trainer.tools.emulator.memory import CONTEXT_SIZE, SIZE
+    from everstep.trainer.tools.emulator.nccl import communicator
 
     os.environ.update({SIZE: str(total), CONTEXT_SIZE: "0"})
     # An emulated connection asks for free memory without taking it, so no rank can measure it.
@@ -48,7 +48,7 @@ def with_gpus_of(total):
 def record_guest_peaks(folder):
     import torch
 
-    from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
+    from everstep.trainer.features.reduced_tp.guest import GuestRank
 
     compute = GuestRank._compute
 

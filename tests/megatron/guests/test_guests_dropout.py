@@ -19,7 +19,7 @@ SIGMAS = 5
 
 def record_masks(folder):
     """A patch: a guest's ranks write down what each call of dropout keeps of a tensor of ones."""
-    from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
+    from everstep.trainer.features.reduced_tp.guest import GuestRank
 
     compute, dropout = GuestRank._compute, torch.nn.functional.dropout
 

@@ -21,7 +21,7 @@ JOB = f"""{FLAGS} {SHARDED} --tensor-model-parallel-size 2 --sequence-parallel -
 
 
 def scaled_wrongly():
-    from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers
+    from everstep.trainer.features.reduced_tp.guest_model.metrics import Buffers
 
     distribute = Buffers.distribute
     Buffers.distribute = lambda buffers: distribute(buffers) * 1.01
@@ -46,7 +46,7 @@ def left_out_of_the_gradient_norm():
 
 
 def left_out_for_layer_norms():
-    from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
+    from everstep.trainer.features.reduced_tp.guest_model.blocks import Shards
 
     taken = Shards.taken
 

@@ -20,7 +20,7 @@ class Mixer(torch.nn.Identity):
 
 
 def add_a_module():
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     built = StepCoordinator.model_built
 

@@ -23,8 +23,8 @@ def count_bytes(folder):
     It counts at the emulator's NCCL, as a ring would send. Tensor-parallel groups are left out, as
     their traffic would only hide the difference.
     """
-    from everstep.trainer.emulator.nccl.communicator import Communicator
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.tools.emulator.nccl.communicator import Communicator
 
     launch, end, counted = Communicator.launch, StepCoordinator.step_ends, Counter()
 

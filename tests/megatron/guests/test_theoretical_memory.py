@@ -9,7 +9,7 @@ import torch
 from everstep.elastic.planning.costs.guest_costs import pace
 from everstep.elastic.planning.costs.memory import whole_bytes, whole_peak
 from everstep.elastic.planning.shape.model_sizes import GuestSize
-from everstep.trainer.megatron_loop.adapter.model_sizes import model_sizes
+from everstep.trainer.adapter.model_sizes import model_sizes
 from everstep.trainer.model.job_shape import job_shape
 from tests.unit.megatron_jobs import MegatronJob
 

@@ -18,11 +18,11 @@ from megatron_stage import MegatronStage
 
 from everstep.health.events import DeviceId
 from everstep.ntp.padded.padding import Sizes, key_copies, padded, padded_vocabulary
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.signed_store import SignedStore
 from everstep.trainer.config.file import load_settings
-from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.reduced_tp import guest_rendezvous
+from everstep.trainer.features.reduced_tp import guest_rendezvous
+from everstep.trainer.features.reduced_tp.guest_model.blocks import Shards
 from everstep.trainer.model.job_shape import job_shape
 from tests.emulator.forking import call
 from tests.gpu.stock_megatron.jobs import SMALL

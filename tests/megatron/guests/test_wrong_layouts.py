@@ -15,19 +15,19 @@ LOSS = kill(2, "optimizer", replica=1)
 
 
 def miss_the_scripts_schedule():
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
+    from everstep.trainer.features.fewer_replicas.padding import Padding
 
     Padding._run_step = lambda _, schedule, **kwargs: schedule(**kwargs)
 
 
 def count_no_microbatches():
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas.audit import Audit
+    from everstep.trainer.features.fewer_replicas.audit import Audit
 
     Audit.problems = lambda _: iter(())
 
 
 def added_after_the_scripts_mask():
-    from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestExchange
+    from everstep.trainer.features.reduced_tp.guest_exchange import GuestExchange
 
     add, end = GuestExchange.gradients_reduced, GuestExchange.passes_ended
     GuestExchange.gradients_reduced = lambda _: None
@@ -64,7 +64,7 @@ def test_half_a_batch_is_never_committed(tmp_path, flags, patches, reason):
 
 def miss_the_full_size():
     """As if Megatron had renamed the method from which it derives its microbatches."""
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import World
+    from everstep.trainer.features.fewer_replicas.world import World
 
     World.batch_parallel_size.__code__ = (lambda self, call: call()).__code__
 
@@ -72,7 +72,7 @@ def miss_the_full_size():
 def miscount_iteration_5():
     from megatron.training import training
 
-    from everstep.trainer.megatron_loop.adapter import library
+    from everstep.trainer.hooks import library
 
     def count(*args, plain=training._get_samples_seen_in_iteration):
         return plain(*args) - (library.current().current_step() == 4)

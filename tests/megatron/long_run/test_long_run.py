@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.trainer.data.token_file import write_index
+from everstep.trainer.tools.data.token_file import write_index
 from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED

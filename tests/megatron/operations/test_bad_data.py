@@ -53,7 +53,7 @@ def fill_host_memory():
 
 def kill_during_rollback():
     """A patch: rank 0 is killed as it loads the state, and then rank 1 between two skips."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def kill_once(steps, rank):
         assignment, mark = steps._assignment, Path(f"killed-{rank}")
@@ -103,7 +103,7 @@ def test_a_batch_that_gives_a_nan_is_skipped(tmp_path):
 
 def fail_while_skipping():
     """A patch: the script keeps failing after the rollback, which ends the job."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def skip(steps, step):
         raise ValueError("the data cannot be read")

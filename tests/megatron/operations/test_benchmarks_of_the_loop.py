@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from everstep.trainer.selftest.gpu_check.records import Records, Recovery
+from everstep.trainer.tools.selftest.gpu_check.records import Records, Recovery
 from tests.megatron.support.commands import run
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.emulator import hardware
+from everstep.trainer.tools.emulator import hardware
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 
 WRONG_MATMULS = {

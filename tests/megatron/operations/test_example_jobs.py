@@ -6,7 +6,7 @@ from benchmarks.lib.common import ROOT
 from everstep.trainer.config.file import load
 from tests.megatron.support.commands import run
 
-SCRIPT = ROOT / "trainer/selftest/demo/example/pretrain.py"
+SCRIPT = ROOT / "trainer/tools/selftest/demo/example/pretrain.py"
 """It takes the flags of Megatron-LM's pretrain_gpt.py."""
 
 

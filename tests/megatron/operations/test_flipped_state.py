@@ -57,8 +57,8 @@ def test_the_job_recovers_from_the_snapshot_before_a_flip(stock, tmp_path):
 
 def flip_at_snapshot():
     """A patch: a bit flips on rank 1 just before the snapshot after iteration 4, which has it."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.snapshots.snapshots import Snapshots
+    from everstep.trainer.features.snapshots.snapshots import Snapshots
+    from everstep.trainer.rank.steps import StepCoordinator
 
     seen = []
 
@@ -86,8 +86,8 @@ def test_no_snapshot_with_a_flip_is_loaded(stock, tmp_path):
 
 def flip_at_save(is_during):
     """A patch: a bit flips on rank 1, just before the save of iteration 4 or as that begins."""
-    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.features.checkpoints.saves import RankSaver
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def flipping(steps):
         import torch
@@ -152,9 +152,9 @@ def test_edits_that_equal_flips_cost_only_one_recovery(tmp_path):
 
 def flip_in_every_step(watched):
     """A patch: any bit of any tensor flips after each update, and is put right before the next."""
-    from everstep.trainer.megatron_loop.adapter.sums import bit_sums
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.sums.flips import Flips
+    from everstep.trainer.features.numerics.sums import bit_sums
+    from everstep.trainer.features.numerics.sums.flips import Flips
+    from everstep.trainer.rank.steps import StepCoordinator
 
     chance, flipped = random.Random(0), []
 

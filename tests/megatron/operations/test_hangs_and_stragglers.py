@@ -92,7 +92,7 @@ def test_a_kept_rank_waits_for_a_new_one_beyond_the_timeout(stock, tmp_path):
 
 def import_slowly():
     """A patch: the new process of a recovery in place takes over a minute to reach the script."""
-    from everstep.trainer.megatron_loop.rank.rank import Rank
+    from everstep.trainer.rank.rank import Rank
 
     run = Rank.run
 
@@ -126,7 +126,7 @@ def delay_a_read(seconds, rank=1, *, in_each_process=False):
     """A patch: the loader of a rank takes so long for a microbatch of step 4, the first time."""
     from pathlib import Path
 
-    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+    from everstep.trainer.features.hangs.watch import RankMonitor
 
     install = RankMonitor.attach
 

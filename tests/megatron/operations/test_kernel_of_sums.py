@@ -8,8 +8,8 @@ import pytest
 
 INTERPRETED = """
 import torch
-from everstep.trainer.emulator import bit_sums as emulated
-from everstep.trainer.megatron_loop.adapter.sums.bit_sums import CHUNK, Layout
+from everstep.trainer.tools.emulator import bit_sums as emulated
+from everstep.trainer.features.numerics.sums.bit_sums import CHUNK, Layout
 
 dtypes = torch.float32, torch.bfloat16, torch.uint8
 cuts = (2, 1), (37, 0), (40, 3), (CHUNK + 9, 1)
@@ -18,7 +18,7 @@ values = (layout := Layout(tensors, "cpu")).sum()
 emulated.launch(layout, tensors, expected := torch.empty_like(values))
 assert len(values) == 15 and values.equal(expected), (values, expected)
 
-from everstep.trainer.megatron_loop.adapter.snapshots.casts import Table
+from everstep.trainer.features.snapshots.training_state.casts import Table
 
 # The interpreter does not round to bfloat16 as a GPU does.
 masters = [torch.randn(n)[first:] for n, first in cuts]
@@ -34,7 +34,7 @@ for number, element in (0, 0), (2, 36), (3, CHUNK - 1), (3, -1):
 COMPILED = """
 import triton
 from triton.backends.compiler import GPUTarget
-from everstep.trainer.megatron_loop.adapter.sums import kernel
+from everstep.trainer.features.numerics.sums import kernel
 
 for word in kernel.WORDS.values():
     constants = {"word": word, "block": kernel.BLOCK}
@@ -43,7 +43,7 @@ for word in kernel.WORDS.values():
     built = triton.compile(source, GPUTarget("cuda", 90, 32), {"num_warps": kernel.WARPS})
     assert built.asm["cubin"] and "ld.global.v4.b32" in built.asm["ptx"]
 
-from everstep.trainer.megatron_loop.adapter.snapshots import casts_kernel as kernel
+from everstep.trainer.features.snapshots.training_state import casts_kernel as kernel
 
 for half, name in zip(kernel.HALVES.values(), ("bf16", "f16"), strict=True):
     constants = {"half": half, "block": kernel.BLOCK}

@@ -22,7 +22,7 @@ def with_policy(policy):
 
 def scale_outputs(factors):
     """A patch: all GPUs scale the model's output in some steps, which mimics bad batches."""
-    from everstep.trainer.megatron_loop.watch.faults import RankFaults
+    from everstep.trainer.features.hangs.faults import RankFaults
 
     def output_factor(self, step):
         is_last = self._assignment.place.stage == self._assignment.plan.stages - 1

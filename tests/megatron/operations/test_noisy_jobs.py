@@ -17,8 +17,8 @@ def replay_every_spike():
     """A patch: replays have no budget, and rank 0 writes their verdicts to a file."""
     import torch.distributed as dist
 
-    from everstep.trainer.megatron_loop.reruns import replays
-    from everstep.trainer.numerics import trigger
+    from everstep.trainer.features.numerics import replays
+    from everstep.trainer.features.numerics.judging import trigger
 
     def verdict_on(evidence, plain=replays.verdict_on):
         if (verdict := plain(evidence)) and dist.get_rank() == 0:

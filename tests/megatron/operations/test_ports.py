@@ -43,7 +43,7 @@ def thread_names(process):
 def list_ports_and_change_a_vote(file):
     """A patch: before its fourth ballot, rank 0 writes the job's listeners to `file`, and appends
     to the ballots without a signature."""
-    from everstep.trainer.megatron_loop.rank import worlds
+    from everstep.trainer.rank import worlds
 
     launcher, plain_join = psutil.Process(), worlds.World.__init__
 

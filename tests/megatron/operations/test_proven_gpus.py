@@ -18,10 +18,10 @@ FIRST_STEP = 5
 
 def spoil_products(devices):
     """A patch: from `FIRST_STEP` on, these GPUs add a little to one element of each product."""
-    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+    from everstep.trainer.features.hangs.watch import RankMonitor
 
     def time_model(watch, chunks, plain=RankMonitor.time_model):
-        from everstep.trainer.emulator.engine import gemm
+        from everstep.trainer.tools.emulator.engine import gemm
 
         def multiply(*operands, sound=gemm._product):
             product = sound(*operands)

@@ -14,7 +14,7 @@ FULL = "--recompute-granularity full --recompute-method uniform --recompute-num-
 
 def spoil_attention():
     """A patch: from iteration 22 on, GPU 1 flips a low bit in each recomputed attention."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def model_built(steps, state, plain=StepCoordinator.model_built):
         import torch
@@ -43,7 +43,7 @@ def test_a_gpu_whose_attention_errs_is_removed(tmp_path):
 
 def note_comparisons():
     """A patch: each rank writes down the roles with equal runs, or else what has differed."""
-    from everstep.trainer.megatron_loop.adapter.recomputation.feature import Determinism
+    from everstep.trainer.features.numerics.recomputation.feature import Determinism
 
     def is_proof(self, role, first, second, plain=Determinism.is_proof):
         found = role

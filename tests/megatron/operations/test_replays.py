@@ -123,7 +123,7 @@ def exhaust_memory_in_replays():
     """A patch: no replay has the GPU memory for its passes."""
     import torch
 
-    from everstep.trainer.megatron_loop.adapter.replay.tape import Tape
+    from everstep.trainer.features.numerics.replay.tape import Tape
 
     def forward_step(*_):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB.")

@@ -20,7 +20,7 @@ NO_CHECK = "--no-check-for-nan-in-loss-and-grad"
 
 def ask_after_each_step(measured_from):
     """A patch: rank 0 writes the replicas' results of the previous step to a file."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def step_logged(steps, step, logged, plain=StepCoordinator.step_logged):
         plain(steps, step, logged)

@@ -61,7 +61,7 @@ def test_a_wrong_gpu_is_fenced_in_a_job_without_snapshots(tmp_path, save_interva
 
 def spoil_the_data():
     """A patch: whoever has rank 1 computes NaN in step 3."""
-    from everstep.trainer.megatron_loop.watch.faults import RankFaults
+    from everstep.trainer.features.hangs.faults import RankFaults
 
     RankFaults.is_idle = False
     RankFaults.output_factor = lambda self, step: float(

@@ -66,7 +66,7 @@ def test_retention_deletes_a_save_on_demand_as_the_command_has_warned(tmp_path):
 
 def write_beside_saves():
     """A patch: the loop writes a file after each save of --save-interval 3."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     end = StepCoordinator.step_ends
 

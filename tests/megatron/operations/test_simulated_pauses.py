@@ -12,11 +12,11 @@ from itertools import pairwise
 import pytest
 
 from everstep.trainer.config.file import load
-from everstep.trainer.emulator import start_costs
-from everstep.trainer.operations.simulation_scenario import scenario_of
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.failures import DAY, HOUR, Failure
-from everstep.trainer.simulation.scenario import Policy
+from everstep.trainer.tools.emulator import start_costs
+from everstep.trainer.tools.simulation.engine import simulate
+from everstep.trainer.tools.simulation.failures import DAY, HOUR, Failure
+from everstep.trainer.tools.simulation.from_job import scenario_of
+from everstep.trainer.tools.simulation.scenario import Policy
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.flags import EXPERTS
 from tests.megatron.support.guests import FLAGS, SETTINGS, degrees
@@ -40,8 +40,8 @@ UNCHARGED = dict.fromkeys(
 
 def keep_ledger():
     """A patch: the ledger also shows each step's plan, and who starts CUDA beside a rank."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.worker import standby_context
+    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.worker import standby_context
 
     begin, receive = StepCoordinator.step_begins, standby_context.receive
 

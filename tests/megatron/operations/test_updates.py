@@ -126,7 +126,7 @@ def test_a_checkpoint_of_the_old_command_is_loaded_with_the_new_one(tmp_path):
 
 def import_with_megatron(folder, module):
     """A patch: standby processes import a module of the user's, as they do a checkout."""
-    from everstep.trainer.megatron_loop.adapter import preloading
+    from everstep.trainer.hooks import preloading
 
     preload = preloading.preload
 
@@ -188,7 +188,7 @@ def test_code_that_builds_a_smaller_model_or_crashes_in_its_third_step(stock, tm
 
 def wait_after_five_steps():
     """A patch: each plan goes no further, except to pause, until a file `go` exists."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 

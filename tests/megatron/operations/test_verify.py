@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from benchmarks.lib.common import ROOT
-from everstep.trainer.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.gpu_check import launchers
 from tests.emulator.environment import variables
 
 PATH = os.pathsep.join(

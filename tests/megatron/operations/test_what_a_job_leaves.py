@@ -17,7 +17,7 @@ import torch
 
 from everstep.elastic.run_files.time_breakdown import RECOVERING
 from everstep.health.formatting import duration
-from everstep.trainer.weights.megatron_model import hf_config_of, saved_settings
+from everstep.trainer.tools.weights.megatron_model import hf_config_of, saved_settings
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.commands import everstep

@@ -25,7 +25,7 @@ FAULTS = "AttributeError", "CUDA error", "segfault"
 CUDA_ERROR = "CUDA error: invalid argument\nTORCH_USE_CUDA_DSA enables device-side assertions.\n"
 """torch adds lines of advice to every such error, and one of them sounds like another error."""
 TOOL = 4
-EMULATOR = "everstep.trainer.emulator"
+EMULATOR = "everstep.trainer.tools.emulator"
 DRIVERS = "torch.cuda", "torch.distributed", "torch._C._distributed_c10d", "pynvml", EMULATOR
 PROCESSES = {
     "burn-in": "trainer.burn_in",

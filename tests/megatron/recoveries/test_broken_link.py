@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from everstep.trainer.emulator import hardware
+from everstep.trainer.tools.emulator import hardware
 from tests.megatron.support import jobs
 
 ITERATIONS = 8
@@ -10,7 +10,7 @@ ITERATIONS = 8
 
 def break_link_in_step(folder, broken_step):
     """A patch, which cuts off node 1."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def begin(steps, step, plain=StepCoordinator.step_begins):
         if step == broken_step:

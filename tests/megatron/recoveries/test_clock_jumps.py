@@ -39,7 +39,7 @@ def set_clock(ahead):
 
 def jump(offsets):
     """A patch: rank 0 sets the clock at the moments that are the keys of `offsets`."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     model_built, step_begins = StepCoordinator.model_built, StepCoordinator.step_begins
 

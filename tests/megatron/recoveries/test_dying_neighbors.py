@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from benchmarks.lib import fake_nvml
-from everstep.trainer.emulator.hardware import Hardware
+from everstep.trainer.tools.emulator.hardware import Hardware
 from tests.e2e.torchrun.jobs import until
 from tests.megatron.support import jobs
 from tests.megatron.support.mock_host import Host, run_on
@@ -20,8 +20,8 @@ def die_in_collectives(folder):
     """A patch: rank 1 is killed. Except the last time, its neighbor is reported first."""
     import torch
 
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.worker import supervisor
+    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.worker import supervisor
 
     def begin(steps, step, plain=StepCoordinator.step_begins):
         plain(steps, step)

@@ -35,7 +35,7 @@ def fail_reads(rank, iteration, *, once):
 
 def hang_in_snapshot_loads():
     """A patch: rank 1 never joins the broadcasts that share a snapshot among the replicas."""
-    from everstep.trainer.megatron_loop.adapter.snapshots import optimizer_state
+    from everstep.trainer.features.snapshots.training_state import optimizer_state
 
     def broadcast(*args, plain=optimizer_state.broadcast):
         if os.environ["RANK"] == "1":

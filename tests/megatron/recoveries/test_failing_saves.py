@@ -88,9 +88,9 @@ def test_a_recipe_of_bridge_survives_failed_saves(stock, tmp_path):
 
 def delay_outside_steps(seconds):
     """A patch: rank 1 takes so long for the logging of iteration 5, and again for its save."""
-    from everstep.trainer.megatron_loop.adapter.names import Name
-    from everstep.trainer.megatron_loop.adapter.wrapping import around
-    from everstep.trainer.megatron_loop.rank import rank
+    from everstep.trainer.hooks.names import Name
+    from everstep.trainer.hooks.wrapping import around
+    from everstep.trainer.rank import rank
 
     run_script = rank._run_script
 

@@ -20,7 +20,7 @@ def is_on(gpu):
 
 def ruin_context():
     """Index out of bounds, as a kernel may behind an aborted collective. The error is sticky."""
-    from everstep.trainer.emulator.library import Hold
+    from everstep.trainer.tools.emulator.library import Hold
 
     table, index = torch.ones(3, device="cuda"), torch.full((1,), 7, device="cuda")
     hold = Hold(torch.cuda.current_stream(), "a collective")
@@ -31,8 +31,8 @@ def ruin_context():
 def spoil_leaving():
     """A patch: one rank's aborts never return, and another's leave its CUDA context ruined."""
     from everstep.elastic.worker.restarts import Restarts
-    from everstep.trainer.megatron_loop.communicators import keeper
-    from everstep.trainer.megatron_loop.communicators.aborts import Aborts
+    from everstep.trainer.features.in_place.communicators import keeper
+    from everstep.trainer.features.in_place.communicators.aborts import Aborts
 
     create, start, settle = Restarts.__init__, Aborts.start, keeper.settle
 
@@ -105,7 +105,7 @@ def check_debug_log(logs, stuck_threads):
 def spoil_second_runs():
     """A patch: a kept process ruins its context in the first attempt, and hangs in the second."""
     from everstep.elastic.worker.restarts import Restarts
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     built, begin_phase, runs = StepCoordinator.model_built, Restarts._begin_phase, []
 

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from everstep.trainer.emulator import start_costs
+from everstep.trainer.tools.emulator import start_costs
 from tests.gpu.stock_megatron import results
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.jobs import kill, run_job
@@ -23,7 +23,7 @@ PP2 = "--pipeline-model-parallel-size 2"
 
 def note_plans():
     """A patch: the emulator's ledger also shows when a rank begins a plan."""
-    from everstep.trainer.megatron_loop.communicators import keeper
+    from everstep.trainer.features.in_place.communicators import keeper
 
     def begin(assignment, *args, plain=keeper.begin):
         start_costs.record(f"plan-{assignment.plan.generation}")

@@ -21,7 +21,7 @@ def run(folder, fault, **options):
 
 def stop_early():
     """A patch: rank 2 leaves its plan before step 3, in which its peer waits for its tokens."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def beginning(steps, number, plain=StepCoordinator.step_begins):
         plain(steps, number)

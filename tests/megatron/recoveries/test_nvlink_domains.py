@@ -20,7 +20,7 @@ ENGINE = {"transformer_engine": True}
 
 def note_variables(folder):
     """A patch: each rank writes where torchrun's variables say that it is."""
-    from everstep.trainer.megatron_loop.base import variables
+    from everstep.trainer.base import variables
 
     set_variables = variables.set_variables
 

@@ -15,7 +15,7 @@ import psutil
 import pytest
 import yaml
 
-from everstep.trainer.emulator import reports
+from everstep.trainer.tools.emulator import reports
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.gpu.stock_megatron.oracle import FOCAL, words
 from tests.integration.store.proxy import Proxy
@@ -34,7 +34,7 @@ SETTINGS = (*jobs.SETTINGS, "health.lease_seconds=10", "health.progress_floor_se
 
 def obey_holds(node):
     """A patch: the rank waits before step N for as long as a file `hold-NODE-N` exists."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 

@@ -28,7 +28,7 @@ def test_a_script_with_hidden_state_starts_again_as_under_torchrun(stock, tmp_pa
 
 def report_wrong_losses_at_first():
     """A patch: the loss is 5% too high until the first failure."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def log(steps, step, logged, plain=StepCoordinator.step_logged):
         if steps._assignment.megatron.restore is None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from everstep.trainer.emulator.engine import WORKSPACE_SIZE
+from everstep.trainer.tools.emulator.engine import WORKSPACE_SIZE
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.jobs import check_in_place, kill, run_job

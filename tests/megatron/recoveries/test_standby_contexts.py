@@ -8,8 +8,8 @@ import psutil
 import pytest
 
 from everstep.elastic.protocol.bans import STANDBY_CONTEXTS
-from everstep.trainer.emulator import memory, start_costs
-from everstep.trainer.megatron_loop.worker.standby_context import KEPT_CONTEXT
+from everstep.trainer.tools.emulator import memory, start_costs
+from everstep.trainer.worker.standby_context import KEPT_CONTEXT
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.stock_megatron.oracle import FOCAL
 from tests.megatron.support.jobs import EVERY_STEP, TINY, check_same_bits, kill, run_job
@@ -42,8 +42,8 @@ def run(tmp_path, monkeypatch, stock):
 
 
 def act_before_steps(acts):
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.worker import context_policy
+    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.worker import context_policy
 
     begin = StepCoordinator.step_begins
 
@@ -157,7 +157,7 @@ def peak_in(event, after):
     """A patch: from step `after` on, the first such event needs all of rank 1's GPU."""
     import torch
 
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     plain = getattr(StepCoordinator, event)
 

@@ -33,7 +33,7 @@ def note_processes():
     """A patch: as each step begins, the ranks write down what their processes hold."""
     import torch
 
-    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+    from everstep.trainer.features.hangs.watch import RankMonitor
 
     profile = RankMonitor.profile
 
@@ -76,8 +76,8 @@ def spoil(step):
     The other rank hears of no failure before it has finished the step. The agent lists its shards.
     """
     from everstep.elastic.snapshots.held_shards import HeldShards
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.votes.soundness import Soundness
+    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.votes.soundness import Soundness
 
     begin, vouch, add = StepCoordinator.step_begins, Soundness._vouch, HeldShards.add
 
@@ -174,8 +174,8 @@ def test_ranks_stay_in_a_rollback_to_a_checkpoint(stock, tmp_path):
 
 def silence_store(step):
     """A patch: at the end of `step`, the first TCPStore stops answering, as on a lost host."""
-    from everstep.trainer.megatron_loop.rank import worlds
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank import worlds
+    from everstep.trainer.rank.steps import StepCoordinator
 
     end, serve = StepCoordinator.step_ends, worlds.serve_store
 
@@ -236,7 +236,7 @@ def test_ranks_stay_when_the_job_is_scaled_up_and_down(stock, tmp_path):
 
 def wait_for_pause(step):
     """A patch: the first plan's ranks wait before `step` until they are asked to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 
@@ -259,7 +259,7 @@ def test_ranks_stay_when_another_node_is_drained(stock, tmp_path):
 
 def shrink_checksum_buffers():
     """A patch: they take up to 64 MiB in a restore, which exceeds a tiny model's activations."""
-    from everstep.trainer.megatron_loop.state import checksums
+    from everstep.trainer.features.snapshots.shards import checksums
 
     checksums.PIECE = 256
 

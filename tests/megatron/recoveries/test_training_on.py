@@ -20,8 +20,8 @@ KILL = kill(3, "backward", 2, heal_at_step=0)
 
 def warm_up_until(step, pipe):
     """A patch: no process is warm before the job has reached `step`, however tiny its model."""
-    from everstep.trainer.megatron_loop.rank.rank import Rank
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.rank import Rank
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, warm_up = StepCoordinator.step_begins, Rank.warm_up
 

@@ -22,7 +22,7 @@ SETTINGS = "health.probe_seconds=0.2", "health.probe_timeout_seconds=5", EVERY_S
 
 def at_step(number, action):
     """A patch: rank 0 calls `action` when that step first begins."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def begin(steps, step, plain=StepCoordinator.step_begins):
         if (

@@ -13,7 +13,7 @@ from tests.support.wandb_server import wandb_server
 
 def meet_the_outage():
     """A patch: the last rank waits for the outage to begin in step 2, and to end in step 5."""
-    from everstep.trainer.megatron_loop.metrics import loggers, wandb_client
+    from everstep.trainer.features.metrics import loggers, wandb_client
 
     loggers.RESUME_SECONDS = loggers.LEAVING_SECONDS = 2.0
     loggers.KILLED_SECONDS, wandb_client.PAUSE_SECONDS = 60.0, 0.1

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.megatron_loop.warm_up import payoff
+from everstep.trainer.features.warm_up import payoff
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support import PROGRAMS, bad_data, mimo
 from tests.megatron.support.bridge_jobs import STOCK, run_recipe, write_base
@@ -124,7 +124,7 @@ def test_a_spare_warms_up_although_nothing_is_preloaded(stock, tmp_path):
 
 
 def preload_nothing_in_spare():
-    from everstep.trainer.megatron_loop.worker.standby import Standby
+    from everstep.trainer.worker.standby import Standby
 
     preload = Standby._preload
     Standby._preload = lambda standby: standby.spec.member.device.index < 3 and preload(standby)
@@ -211,7 +211,7 @@ def test_a_recovery_does_not_wait_for_a_warm_up(stock, tmp_path, monkeypatch):
 
 
 def wait_for_start_of_warm_up():
-    from everstep.trainer.megatron_loop.rank.rank import Rank
+    from everstep.trainer.rank.rank import Rank
 
     warm_up, mark = Rank.warm_up, Path("warming")
 

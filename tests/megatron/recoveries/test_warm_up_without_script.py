@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from everstep.trainer.emulator import start_costs
+from everstep.trainer.tools.emulator import start_costs
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.bad_data import write_text
@@ -117,7 +117,7 @@ def test_a_spare_opens_the_files_that_megatron_itself_reads(
 
 
 def die_in_warm_up():
-    from everstep.trainer.megatron_loop.adapter.warm_up import made_up
+    from everstep.trainer.features.warm_up import made_up
 
     made_up._loss = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 

@@ -6,9 +6,10 @@ from pkgutil import resolve_name
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter import features, names
-from everstep.trainer.megatron_loop.adapter.bridge.config import default_flags
-from everstep.trainer.megatron_loop.adapter.reduced_tp import limits, script
+from everstep.trainer.adapter import features
+from everstep.trainer.features.reduced_tp.guest_model import limits, script
+from everstep.trainer.hooks import names
+from everstep.trainer.hooks.bridge.config import default_flags
 
 TRANSFORMER = "megatron.core.transformer"
 MODELS = {"dense": (None, None), "MoE": (4, None), "MTP": (None, 1)}

@@ -33,7 +33,7 @@ def note_regions():
     """A patch: each rank writes what its share of a snapshot has to share-RANK.json."""
     import torch
 
-    from everstep.trainer.megatron_loop.snapshots import snapshots
+    from everstep.trainer.features.snapshots import snapshots
 
     lay_out = snapshots.lay_out
 
@@ -114,7 +114,7 @@ def test_a_frozen_parameter_that_no_checkpoint_has_is_in_the_snapshot(stock, tmp
 
 
 def change_base_once_loaded(folder):
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.training_begins
 

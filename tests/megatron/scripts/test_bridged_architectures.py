@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from everstep.trainer.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.families.table import FAMILIES
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.bridge_jobs import STOCK, everstep, write_base

@@ -17,7 +17,7 @@ SAVES = "--save saved --load saved --save-interval 3"
 
 def plant(owner, method, first_step):
     """A patch: from this step on, a method takes other arguments than everstep passes."""
-    from everstep.trainer.megatron_loop.adapter import library
+    from everstep.trainer.hooks import library
 
     kind = resolve_name(f"everstep.trainer.megatron_loop.{owner}")
     plain = getattr(kind, method)
@@ -79,7 +79,7 @@ def test_a_setup_with_an_averaged_model_costs_the_hooks_until_it_is_taken_out(st
 
 def refuse_copies(first_step):
     """A patch: from this step on, the driver refuses the copies of a snapshot."""
-    from everstep.trainer.megatron_loop.snapshots.snapshots import Snapshots
+    from everstep.trainer.features.snapshots.snapshots import Snapshots
 
     def take(snapshots, step, *args, plain=Snapshots.take):
         if step >= first_step:

@@ -23,7 +23,7 @@ needs_packages = pytest.mark.skipif(not PACKAGES.exists(), reason=how_to_install
 
 def ask_often():
     """A patch: the state is taken in the third step and the fifth, between their microbatches."""
-    from everstep.trainer.megatron_loop.adapter.snapshots import external_loaders
+    from everstep.trainer.features.snapshots.training_state import external_loaders
 
     external_loaders.READS_PER_STATE = 5
 

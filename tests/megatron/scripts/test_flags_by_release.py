@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.run_files.flag_texts import FLAGS_BY_RELEASE as STORED
+from everstep.trainer import hooks as adapter
 from everstep.trainer.config.versions import NEWEST_MEGATRON
-from everstep.trainer.megatron_loop import adapter
-from everstep.trainer.megatron_loop.adapter.names import imported_version
-from everstep.trainer.weights.flag_defaults import FlagDefaults
+from everstep.trainer.hooks.names import imported_version
+from everstep.trainer.tools.weights.flag_defaults import FlagDefaults
 
 NEWEST = NEWEST_MEGATRON.rpartition(".")[0]
 LIMITS = {it.parent.name: it for it in sorted(Path(adapter.__file__).parent.glob("*/limits.py"))}

@@ -7,7 +7,7 @@ from argparse import ArgumentParser
 from dataclasses import fields
 
 from everstep.elastic.config.command_line import field_name
-from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import _SCHEDULE_KEYS
+from everstep.trainer.features.checkpoints.checkpointing.hyperparameters import _SCHEDULE_KEYS
 from everstep.trainer.script.training_options import (
     is_hyperparameter,
     option_digests,

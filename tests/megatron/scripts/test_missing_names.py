@@ -10,7 +10,7 @@ from tests.megatron.support.jobs import check_same_bits, kill, run_job
 
 def remove_names(but_in=None):
     """A patch: Megatron lacks a name each for MIMO, snapshots and reduced TP in the ranks."""
-    from everstep.trainer.megatron_loop.rank.rank import Rank
+    from everstep.trainer.rank.rank import Rank
 
     run = Rank.run
 
@@ -45,7 +45,7 @@ def test_a_job_recovers_from_a_checkpoint_if_snapshots_lack_a_name(stock, tmp_pa
 
 def rank_0_comes_first():
     """A patch: it is always rank 1 that finds the difference."""
-    from everstep.trainer.megatron_loop.rank.generation import _InFullReplica
+    from everstep.trainer.rank.generation import _InFullReplica
 
     def check(generation, plain=_InFullReplica._check_same_features):
         if generation._assignment.rank:

@@ -32,7 +32,7 @@ def test_sft_continues_on_a_spare(stock, tmp_path):
 
 
 def record_random_states():
-    from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+    from everstep.trainer.features.snapshots.training_state.state import TrainingState
 
     load = TrainingState.load_random_states
 
@@ -75,7 +75,7 @@ def test_megatron_0_19_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
 
 def multiply_attention(times):
     """A patch: rank 1 has so many times the work in attention, as with longer conversations."""
-    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+    from everstep.trainer.features.hangs.watch import RankMonitor
 
     time_model = RankMonitor.time_model
 

@@ -10,7 +10,7 @@ FLAGS = *TINY, "--train-iters 100000 --save saved --load saved --save-interval 1
 REFUSES_EXCLUSIVE_FILES = """
 import errno, os, pathlib, sys
 
-has_hooks = "everstep.trainer.megatron_loop.rank.rank" in sys.modules
+has_hooks = "everstep.trainer.rank.rank" in sys.modules
 starts = pathlib.Path("plain starts of rank " + os.environ["RANK"])
 if not has_hooks and os.environ["TORCHELASTIC_RUN_ID"] != "read" and __name__ == "__main__":
     with starts.open("a") as file:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.workarounds import WORKAROUNDS
 from everstep.trainer.inspection.copies import in_forked_children
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
 from tests.gpu.stock_megatron.results import bit_differences

@@ -192,8 +192,8 @@ def save_checkpoint():
     print("saved:", get_args().world_size, get_args().data_parallel_size)
 
 training.save_checkpoint = save_checkpoint
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import feature, world
+from everstep.trainer.hooks import hooks
+from everstep.trainer.features.fewer_replicas import feature, world
 hooks.install([feature.FEWER_REPLICAS])
 world.attach(64)
 args = arguments.parse_and_validate_args()

@@ -22,7 +22,7 @@ DROPPING = {**OPTIONS, "settings": ["megatron.damaged_replicas=drop"]}
 
 def record_schedules(folder):
     """A patch: ranks write down the microbatch groups of each schedule that they run."""
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas import groups
+    from everstep.trainer.features.fewer_replicas import groups
 
     forward_order = groups.forward_order
 

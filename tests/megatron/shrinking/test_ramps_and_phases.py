@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.data.batches import find_batch
+from everstep.trainer.tools.data.batches import find_batch
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
@@ -84,7 +84,7 @@ def test_the_next_phase_begins_with_the_first_sample_of_its_blend(tmp_path):
 
 def fail_after_the_last_save():
     """A patch: the first ranks fail once they have reported their checkpoint, but not their end."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     leave = StepCoordinator.leave
 

@@ -75,7 +75,7 @@ def test_the_job_shrinks_and_grows_again(stock, tmp_path, flags, full, fewer):
 
 
 def scale_the_gradients():
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import _Step
+    from everstep.trainer.features.fewer_replicas.padding import _Step
 
     _Step.ratio = property(lambda step, plain=_Step.ratio.fget: 1.1 * plain(step))
 

@@ -69,7 +69,7 @@ def test_a_save_on_demand_is_complete_when_its_path_is_printed(tmp_path):
 
 def finish_saves_before(step):
     """A patch."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def begin(steps, number, plain=StepCoordinator.step_begins):
         from megatron.training import async_utils
@@ -99,7 +99,7 @@ def test_a_save_that_ends_after_the_last_snapshot_is_not_written_again(tmp_path)
 
 def obstruct_writers():
     """A patch. None reaches the writer processes, so directories are in the way of their files."""
-    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
+    from everstep.trainer.features.checkpoints.saves import RankSaver
 
     begin = RankSaver.begin
 
@@ -155,7 +155,7 @@ def test_a_rollback_abandons_a_save_that_has_just_begun(stock, tmp_path):
 
 def kill_saver():
     """A patch: rank 1's saver dies once it has taken the job's last save."""
-    from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
+    from everstep.trainer.features.checkpoints.checkpointing.save_errors import SaveErrors
 
     def attempt(self, *args, plain=SaveErrors._attempt):
         from megatron.training import async_utils, get_args
@@ -188,7 +188,7 @@ def test_a_saver_that_dies_fails_its_save_and_a_new_one_repeats_it(tmp_path):
 
 def stop_saver():
     """A patch: rank 1's saver is stopped before it has copied the job's first save."""
-    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
+    from everstep.trainer.features.checkpoints.saves import RankSaver
 
     def begin(saves, step, plain=RankSaver.begin, **kwargs):
         from megatron.training import async_utils, get_args
@@ -218,7 +218,7 @@ def test_a_saver_that_hangs_in_its_copy_costs_one_save_and_no_recovery(tmp_path)
 
 def kill_idle_saver():
     """A patch: the saver dies between the first two saves."""
-    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
+    from everstep.trainer.features.checkpoints.saves import RankSaver
 
     def begin(saves, step, plain=RankSaver.begin, **kwargs):
         from megatron.training import async_utils

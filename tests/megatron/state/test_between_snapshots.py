@@ -26,7 +26,7 @@ BOTH_REPLICAS = ["parallel.min_replicas=2"]
 
 def wait_for_the_test(step):
     """A patch: before `step`, the ranks create the file `waiting`, and wait for the file `go`."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def begin(steps, number, plain=StepCoordinator.step_begins):
         if number == step:
@@ -66,7 +66,7 @@ def plotted_iterations(folder):
 def count_buffers(*numbers):
     """A patch: before these steps, each rank lists its own snapshot buffers and its node's."""
     from everstep.elastic.snapshots.allocated import allocated, buffers_of
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def begin(steps, number, plain=StepCoordinator.step_begins):
         if number + 1 in numbers and (freed := steps._snapshots._freed):
@@ -139,7 +139,7 @@ def test_a_kill_on_two_nodes_is_recovered_and_checked_from_a_local_copy(stock, t
 
 def end_only_on_request(*numbers):
     """A patch: these steps last until a snapshot is requested. Rank 0 lists those that it takes."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def end(steps, step, is_last, plain=StepCoordinator.step_ends):
         if step in numbers:
@@ -156,7 +156,7 @@ def end_only_on_request(*numbers):
 def end_once_written(step, written):
     """A patch: `step` lasts until the snapshot of the step `written` is complete on disk."""
     from everstep.elastic.snapshots.files import newest_on_disk
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def end(steps, number, is_last, plain=StepCoordinator.step_ends):
         if number == step:
@@ -169,7 +169,7 @@ def end_once_written(step, written):
 def note_the_snapshot_before_a_save():
     """A patch: the file `written` gets the step that is on disk as a checkpoint begins."""
     from everstep.elastic.snapshots.files import newest_on_disk
-    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
+    from everstep.trainer.features.checkpoints.saves import RankSaver
 
     def begin(saver, step, plain=RankSaver.begin, **kwargs):
         Path("written").write_text(str(newest_on_disk("saved").step))
@@ -207,7 +207,7 @@ def test_a_warning_a_drain_and_sigterm_get_a_snapshot_of_their_step(stock, tmp_p
 
 def end_once_told_to_pause(step):
     """A patch: `step` lasts until the rank has the order to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     received = []
 

@@ -6,7 +6,7 @@ import sys
 from argparse import Namespace
 
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment, given, trains_nothing
-from everstep.trainer.megatron_loop.adapter.steps.arguments import remove_conflicts
+from everstep.trainer.hooks.arguments import remove_conflicts
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.bridge import with_bridge
 

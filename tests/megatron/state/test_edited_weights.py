@@ -34,7 +34,7 @@ def note_kinds():
     """A patch: each rank lists the kinds of tensors in each layout of its first snapshots."""
     import torch.distributed as dist
 
-    from everstep.trainer.megatron_loop.snapshots.snapshots import Snapshots
+    from everstep.trainer.features.snapshots.snapshots import Snapshots
 
     def update(snapshots, plain=Snapshots._update_layout):
         plain(snapshots)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.migration.export import EXPERT_PARALLEL, export
-from everstep.trainer.migration.training import DISTRIBUTED
-from everstep.trainer.weights.megatron_flags import FLAGS
+from everstep.trainer.tools.migration.export import EXPERT_PARALLEL, export
+from everstep.trainer.tools.migration.training import DISTRIBUTED
+from everstep.trainer.tools.weights.megatron_flags import FLAGS
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.megatron.support.jobs import kill, run_job

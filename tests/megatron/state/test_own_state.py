@@ -49,7 +49,7 @@ def test_an_added_entry_is_restored_around_transformer_engines_adam(stock, tmp_p
 
 def load_only_once():
     """A planted bug: what the script overwrites after the restore stays overwritten."""
-    from everstep.trainer.megatron_loop.snapshots.resume import Resume
+    from everstep.trainer.features.snapshots.resume import Resume
 
     Resume._repair = lambda *_: None
 
@@ -263,8 +263,8 @@ runpy.run_path("{FOCAL}", run_name="__main__")
 
 
 def save_and_exit_after_iteration_6():
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.votes.step_end import EXIT
+    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.votes.step_end import EXIT
 
     def count_vote(self, plain=StepCoordinator._count_vote):
         return plain(self) | {EXIT} if self.done == 5 else plain(self)

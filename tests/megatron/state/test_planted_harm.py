@@ -36,7 +36,7 @@ def clear_the_run_directory():
 
 
 def retain_no_checkpoint():
-    from everstep.trainer.megatron_loop.state.save_record import SaveRecord
+    from everstep.trainer.features.checkpoints.save_files.save_record import SaveRecord
 
     SaveRecord.begin = lambda record, iteration, *_, **__: record.extra.add(iteration)
     SaveRecord.is_permanent = lambda *_: False
@@ -64,7 +64,7 @@ def test_a_secret_in_the_copy_of_the_code_is_caught(tmp_path):
 
 def set_the_tracker_back_in_a_recovery():
     from everstep.elastic.checkpoint.megatron_tracker import point_tracker_at
-    from everstep.trainer.megatron_loop.rank import rank
+    from everstep.trainer.rank import rank
 
     def run_script(assignment, plain=rank._run_script):
         if assignment.plan.resume_step:
@@ -110,7 +110,7 @@ def test_a_rollback_that_destroys_a_checkpoint_of_the_same_launch_is_caught(tmp_
 
 
 def record_the_load_beside_its_checkpoint():
-    from everstep.trainer.megatron_loop.checkpoints import loading
+    from everstep.trainer.features.checkpoints import loading
 
     write = loading.write_last_load
     loading.write_last_load = lambda _, record: write("base", record)

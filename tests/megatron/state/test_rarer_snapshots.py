@@ -21,7 +21,7 @@ def limit_host_memory(snapshots, when_shrunk=0):
     """A patch: node 0 finds memory for this many snapshots, including those that exist."""
     from everstep.elastic.snapshots import host_memory
     from everstep.elastic.snapshots.allocated import allocated
-    from everstep.trainer.megatron_loop.snapshots.snapshot_memory import SnapshotMemory
+    from everstep.trainer.features.snapshots.snapshot_memory import SnapshotMemory
 
     def exchange(memory, size, plain=SnapshotMemory._exchange_sizes):
         plain(memory, size)
@@ -41,7 +41,7 @@ def slow_down_copies():
     """A patch: the GPU of rank 1 waits long for the copy of each snapshot."""
     import torch
 
-    from everstep.trainer.megatron_loop.snapshots.snapshots import Snapshots
+    from everstep.trainer.features.snapshots.snapshots import Snapshots
 
     def wait(snapshots, plain=Snapshots.before_update):
         if snapshots._launched is not None and os.environ["RANK"] == "1":
@@ -98,8 +98,8 @@ def offload_in_the_first_step(snapshots):
     """A patch: the first step of each plan leaves memory for this many copies of the state."""
     from everstep.elastic.snapshots import host_memory
     from everstep.elastic.snapshots.allocated import allocated
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.snapshots import snapshot_schedule
+    from everstep.trainer.features.snapshots import snapshot_schedule
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def updating(steps, plain=StepCoordinator.update_begins):
         total = int(snapshots * steps._schedule._memory._slot_bytes)
@@ -129,8 +129,8 @@ def grow_a_loader():
     """A patch: in the first plan, node 0 has used up its reserve from iteration 5 on."""
     from everstep.elastic.snapshots import host_memory
     from everstep.elastic.snapshots.allocated import allocated
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.snapshots import snapshot_memory
+    from everstep.trainer.features.snapshots import snapshot_memory
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def updating(steps, plain=StepCoordinator.update_begins, room=host_memory.room):
         job = steps._assignment
@@ -211,7 +211,7 @@ def leave_half_a_snapshot_free():
     """A patch: after a failure, that is all the memory beside a save and the snapshots."""
     from everstep.elastic.snapshots import host_memory
     from everstep.elastic.snapshots.allocated import allocated
-    from everstep.trainer.megatron_loop.snapshots.snapshot_memory import SnapshotMemory
+    from everstep.trainer.features.snapshots.snapshot_memory import SnapshotMemory
 
     def exchange(memory, size, plain=SnapshotMemory._exchange_sizes):
         plain(memory, size)
@@ -241,8 +241,8 @@ def test_a_job_frees_its_rollback_copies_before_it_gives_up_snapshots(tmp_path):
 
 def run_out_of_memory_at_pause():
     """A patch: the check that adds buffers finds no memory, just as the ranks agree to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.votes.step_end import PAUSE
+    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.votes.step_end import PAUSE
 
     def count(steps, plain=StepCoordinator._count_vote):
         if PAUSE in (agreed := plain(steps)):
@@ -298,7 +298,7 @@ def test_a_spike_between_rare_snapshots_is_rolled_back_from_host_memory(tmp_path
 
 def record_sizes():
     """A patch: the rank writes down the expected and the real size of its snapshots."""
-    from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
+    from everstep.trainer.features.snapshots.training_state.optimizer_state import OptimizerState
 
     sizes = {}
 

@@ -31,8 +31,8 @@ def record_reads():
     from torch.distributed.checkpoint import FileSystemReader
 
     from everstep.elastic.snapshots.client import SnapshotReader
-    from everstep.trainer.megatron_loop.checkpoints import read_ahead
-    from everstep.trainer.megatron_loop.worker import supervisor
+    from everstep.trainer.features.checkpoints import read_ahead
+    from everstep.trainer.worker import supervisor
 
     def reading(assignment, plain=read_ahead.read_ahead, read_part=read_ahead._read_part):
         def noting(part):
@@ -110,8 +110,8 @@ def test_node_reads_ahead_its_own_files_of_a_snapshot(tmp_path):
 
 
 def stall_reader():
-    from everstep.trainer.megatron_loop.checkpoints import read_ahead
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.features.checkpoints import read_ahead
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def stall(_):
         assert Path("/proc/thread-self/comm").read_text().strip() == READ_AHEAD

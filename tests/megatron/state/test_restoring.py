@@ -38,7 +38,7 @@ def bytes_read(job):
 def allocate_only_after_an_update():
     """A patch: a rank gets no buffer until it has finished a step, or has left its plan."""
     from everstep.elastic.snapshots.client import SnapshotWriter
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     trained = set()
 
@@ -55,7 +55,7 @@ def allocate_only_after_an_update():
 
 def begin_steps_after_copies():
     """A patch for steps that are much shorter than the transfer of their snapshot."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def beginning(steps, step, plain=StepCoordinator.step_begins):
         steps.commit_pending()
@@ -65,7 +65,7 @@ def begin_steps_after_copies():
 
 
 def kill_in_the_first_recovered_step():
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def updating(steps, plain=StepCoordinator.update_begins):
         if (steps._assignment.plan.generation, steps._assignment.rank) == (2, 1):
@@ -86,7 +86,7 @@ def test_recovery_reads_each_shard_once_and_updates_before_it_has_buffers(stock,
 
 def load_into_copies():
     """A patch: rank 1 loads its weights into copies, which is what `view` makes of MXFP8."""
-    from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
+    from everstep.trainer.features.snapshots.training_state.optimizer_state import (
         OptimizerState,
         _Shard,
     )

@@ -29,7 +29,7 @@ runpy.run_path("{focal}", run_name="__main__")
 
 def terminate_the_launcher(step, late_rank=None):
     """A patch: the ranks hear of SIGTERM in `step`, but `late_rank` only in the next one."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     held = []
 
@@ -50,7 +50,7 @@ def terminate_the_launcher(step, late_rank=None):
 
 
 def in_each_save(act):
-    from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
+    from everstep.trainer.features.checkpoints.saves import RankSaver
 
     def begin(saver, step, plain=RankSaver.begin, **kwargs):
         plain(saver, step, **kwargs)
@@ -127,7 +127,7 @@ runpy.run_path("{focal}", run_name="__main__")
 
 def shorten_the_exit():
     from everstep.elastic.worker import restarts
-    from everstep.trainer.megatron_loop.rank import exit_watch
+    from everstep.trainer.rank import exit_watch
 
     exit_watch.EXIT_SECONDS = restarts.HANDLER_SECONDS = 2
 

@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from everstep.trainer.emulator.environment import MAX_GPUS
+from everstep.trainer.tools.emulator.environment import MAX_GPUS
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL

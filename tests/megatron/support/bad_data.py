@@ -5,7 +5,7 @@ from pydoc_data.topics import topics
 
 import numpy as np
 
-from everstep.trainer.data.token_file import write_index
+from everstep.trainer.tools.data.token_file import write_index
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.megatron.support.installation import PLAIN, installed

@@ -21,8 +21,8 @@ def trained_on(run):
 
 def forget_abandoned_samples():
     """A patch: new ranks delete the records of the steps that they will do again."""
-    from everstep.trainer.megatron_loop.adapter.snapshots.state import counters
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.features.snapshots.training_state.state import counters
+    from everstep.trainer.rank.steps import StepCoordinator
 
     built = StepCoordinator.model_built
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.tools.selftest.commands import RunError
 from tests.megatron.support.jobs import kill, run_job
 from tests.megatron.support.numbered import SCRIPT
 
@@ -55,7 +55,7 @@ class _Bytes:
 
     def within(self, owner, method):
         """Return a context in which the traffic of this method counts."""
-        from everstep.trainer.emulator.nccl.communicator import Communicator
+        from everstep.trainer.tools.emulator.nccl.communicator import Communicator
 
         plain, launch = getattr(owner, method), Communicator.launch
 
@@ -79,8 +79,8 @@ class _Bytes:
 
 def _count_in_ranks(path):
     """A patch: ranks write down the healthy job's first step, and each step of the guest."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
+    from everstep.trainer.features.reduced_tp.guest import GuestRank
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, end, compute = (
         StepCoordinator.training_begins,

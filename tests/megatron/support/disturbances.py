@@ -37,7 +37,7 @@ def lose_memory_with_workers(*nodes):
 
 def complete_each_snapshot():
     """No step begins while a snapshot is on its way, however busy the machine is."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def beginning(steps, number, begin=StepCoordinator.step_begins):
         begin(steps, number)
@@ -48,7 +48,7 @@ def complete_each_snapshot():
 
 def wait_for_growth(step):
     """A job that lacks replicas waits before `step` until it is asked to pause for more."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, receive, received = (
         StepCoordinator.step_begins,
@@ -73,7 +73,7 @@ def wait_for_growth(step):
 
 def signal_the_job(step, number):
     """Before `step`, all processes get a signal, as from Slurm. The ranks wait for its effect."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin, receive, received = (
         StepCoordinator.step_begins,
@@ -120,7 +120,7 @@ def corrupt_shards(node, rank):
 
 def spoil_while_training(*files):
     """The files hold no Python any more, once the job has begun to train."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.training_begins
 
@@ -134,7 +134,7 @@ def spoil_while_training(*files):
 
 def cut_checkpoint(iteration):
     """A file of this checkpoint in the folder `saved` loses its end before Megatron loads it."""
-    from everstep.trainer.megatron_loop.adapter.steps.loads import MegatronLoads
+    from everstep.trainer.features.checkpoints.checkpointing.loads import MegatronLoads
 
     load = MegatronLoads.load_checkpoint
 
@@ -148,7 +148,7 @@ def cut_checkpoint(iteration):
 def wait_for_updates(step):
     """From `step` on the ranks take a step only to pause for an update, or to try it, until a file
     `go` exists. A job that has had an update does not wait."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
     from tests.e2e.torchrun.jobs import until
 
     begin = StepCoordinator.step_begins

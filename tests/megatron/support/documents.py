@@ -6,7 +6,7 @@ import numpy
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.data.token_file import write_index
+from everstep.trainer.tools.data.token_file import write_index
 
 
 def write_datasets(folder):

@@ -37,7 +37,7 @@ class Forcing:
 
 
 def force_replays(*, redoes=True):
-    from everstep.trainer.megatron_loop.adapter.replay.taped_steps import TapedSteps
+    from everstep.trainer.features.numerics.replay.taped_steps import TapedSteps
 
     def init(self, _handler, local, plain=TapedSteps.__init__):
         plain(self, Forcing(redoes), local)

@@ -5,7 +5,7 @@ from functools import partial
 
 def _instead_of_adding(add):
     """`add(plain)` takes the place of adding the guest's gradients."""
-    from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestExchange
+    from everstep.trainer.features.reduced_tp.guest_exchange import GuestExchange
 
     begin = GuestExchange.training_begins
 

@@ -64,8 +64,8 @@ def check_like_stock(job, stock, *, tolerance=1e-5, stages=1):
 
 def record_weights(folder):
     """A patch: in generations with guests, each rank writes down the weights of each step."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-    from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
+    from everstep.trainer.features.reduced_tp.guest import GuestRank
+    from everstep.trainer.rank.steps import StepCoordinator
 
     def write(rank, model):
         assignment, step = rank._assignment, rank._watch.step

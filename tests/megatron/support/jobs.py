@@ -12,8 +12,8 @@ from itertools import pairwise
 from pathlib import Path
 from unittest.mock import patch
 
-from everstep.trainer.emulator import hardware, reports
-from everstep.trainer.emulator.environment import MAX_GPUS
+from everstep.trainer.tools.emulator import hardware, reports
+from everstep.trainer.tools.emulator.environment import MAX_GPUS
 from tests.e2e.scripts.command import run_script
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron import results
@@ -126,7 +126,7 @@ def kill_removed_gpus(folder, gpus_per_node):
 
 def record_ranks(folder):
     """A patch: each rank whose script ends writes its results to `folder`/ranks-GENERATION."""
-    from everstep.trainer.megatron_loop.rank import generation, steps
+    from everstep.trainer.rank import generation, steps
 
     recorders, begin, end = [], steps.StepCoordinator.__init__, generation._exit_as_python_does
 

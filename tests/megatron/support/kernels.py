@@ -23,8 +23,8 @@ def pin_before_first_copy():
 
     Until then, the copy thread waits for its pageable copies, and a trace covers all threads.
     """
-    from everstep.trainer.megatron_loop.snapshots.pinned_buffers import OF_PROCESS
-    from everstep.trainer.megatron_loop.snapshots.snapshots import Snapshots
+    from everstep.trainer.features.snapshots.pinned_buffers import OF_PROCESS
+    from everstep.trainer.features.snapshots.snapshots import Snapshots
 
     def pinned(snapshots, number, plain=Snapshots._slot):
         slot = plain(snapshots, number)

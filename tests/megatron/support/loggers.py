@@ -38,7 +38,7 @@ def incidents(path):
 
 def await_first_goodput():
     """Hold each plan until its thread has read the run, which may outlast a few tiny iterations."""
-    from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
+    from everstep.trainer.features.metrics.run_follower import RunFollower
 
     start, poll = RunFollower.start, RunFollower.poll
     has_read = threading.Event()

@@ -36,7 +36,7 @@ from itertools import count
 
 from benchmarks.lib import fake_nvml
 from benchmarks.lib.fake_nvml import ACTION_EVENT, RECOVERY_ACTION, XID_EVENT
-from everstep.trainer.emulator import hardware
+from everstep.trainer.tools.emulator import hardware
 
 RESET, REBOOT, DRAIN_AND_RESET = 1, 2, 4
 GPU_IS_LOST = 15
@@ -47,7 +47,7 @@ def run_on(root, library):
     import torch
 
     from everstep.elastic.agent.hardware import NodeHardware
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     os.environ[hardware.FOLDER] = str(root.parent / "hardware")
     os.environ[hardware.HOST] = root.name

@@ -13,7 +13,7 @@ def wrong(step, replica=0, **args):
 
 def drift_apart():
     """A patch: rank 1 edits its weights in step 5 of the first plan, as no other replica does."""
-    from everstep.trainer.megatron_loop.watch.faults import RankFaults
+    from everstep.trainer.features.hangs.faults import RankFaults
 
     def edit(self, step, weights):
         if (self._assignment.plan.generation, self._assignment.rank, step) == (1, 1, 5):

@@ -26,7 +26,7 @@ def rollback(folder, words):
 
 def wait_for_request(step):
     """A patch: the job's first ranks begin `step` only once they are asked to pause."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 

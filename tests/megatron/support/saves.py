@@ -12,14 +12,14 @@ NO_EARLY_RETRY = ["checkpoint.timeout_seconds=100000"]
 
 def save_after_every_step():
     """A patch: everstep asks for a checkpoint of each step."""
-    from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
+    from everstep.trainer.features.snapshots.snapshot_schedule import SnapshotSchedule
 
     SnapshotSchedule.wants_checkpoint = lambda *_: True
 
 
 def fail_writes(*failures, times=1):
     """A patch. Each of `failures` is a rank, and a pattern of the paths that find the disk full."""
-    from everstep.trainer.megatron_loop.rank import rank
+    from everstep.trainer.rank import rank
 
     run_script = rank._run_script
 

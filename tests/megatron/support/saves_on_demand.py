@@ -21,7 +21,7 @@ def wait_for_request(step, is_ordered):
 
     If the save `is_ordered`, they wait for the order to reach them.
     """
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 

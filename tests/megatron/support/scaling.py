@@ -18,7 +18,7 @@ OPTIONS = {"script": SCRIPT, "transformer_engine": True}
 def wait_for_scaling(folder):
     """A patch: once the ranks have committed a step of theirs, they say so, and wait until they are
     to pause or the test lets them finish."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 

@@ -10,7 +10,7 @@ WITH_SCRIPT = ["megatron.warm_up=script"]
 
 def wait_before_step_4(has_happened):
     """A patch: the ranks wait until `has_happened` is true of the journal's text."""
-    from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
+    from everstep.trainer.rank.steps import StepCoordinator
 
     begin = StepCoordinator.step_begins
 

@@ -27,7 +27,7 @@ def slow_down_exactly():
 
     The CPU time of such tiny kernels varies by a third, and the fault's own sleeps would triple it.
     """
-    from everstep.trainer.megatron_loop.watch.faults import RankFaults
+    from everstep.trainer.features.hangs.faults import RankFaults
 
     factor = 1.0
 

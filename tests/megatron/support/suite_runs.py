@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import torch
 
-from everstep.trainer.emulator.reports import read_reports
 from everstep.trainer.script import user_files
+from everstep.trainer.tools.emulator.reports import read_reports
 from tests.gpu.stock_megatron.oracle import StockFailed, run_stock
 from tests.gpu.stock_megatron.results import read_run, reports_beyond
 from tests.megatron.support.jobs import check_same_bits, kill, run_job

@@ -13,7 +13,7 @@ def break_gpus(folder, faults):
 
     `faults` has, for each step, the rank whose GPU then breaks, the direction and the factor.
     """
-    from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+    from everstep.trainer.features.hangs.watch import RankMonitor
 
     def spoil(watch, _module, inputs):
         assignment = watch._assignment

@@ -28,6 +28,6 @@ def span_networks(links):
 threading.setprofile(note_name)
 runpy.run_path(str(Path(__file__).parents[2] / "emulator/startup/sitecustomize.py"))
 if {"MOUNTS_HAVE_NETWORK", "EMULATED_GPUS"} <= os.environ.keys():
-    from everstep.trainer.emulator.imports import after_import
+    from everstep.trainer.tools.emulator.imports import after_import
 
-    after_import("everstep.trainer.emulator.nccl.links", span_networks)
+    after_import("everstep.trainer.tools.emulator.nccl.links", span_networks)

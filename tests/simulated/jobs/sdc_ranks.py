@@ -26,22 +26,22 @@ from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.proofs import Proof, ProofKind
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.replay.step import Run
-from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.proofs import Proofs
-from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
-from everstep.trainer.megatron_loop.reruns import evidence, reruns
-from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Sender, Sign
-from everstep.trainer.megatron_loop.reruns.gate import RerunGate
-from everstep.trainer.megatron_loop.reruns.named_ranks import NamedRanks
-from everstep.trainer.megatron_loop.reruns.replays import Replays
-from everstep.trainer.numerics.culprit import FirstWrong
-from everstep.trainer.numerics.levels import INTERVAL
-from everstep.trainer.numerics.loss_curve import LossCurve
-from everstep.trainer.numerics.rank_result import RankResult
-from everstep.trainer.numerics.trigger import HUGE_RISE
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.numerics import evidence, reruns
+from everstep.trainer.features.numerics.culprits import Culprits, Sender, Sign
+from everstep.trainer.features.numerics.gate import RerunGate
+from everstep.trainer.features.numerics.judging.culprit import FirstWrong
+from everstep.trainer.features.numerics.judging.levels import INTERVAL
+from everstep.trainer.features.numerics.judging.loss_curve import LossCurve
+from everstep.trainer.features.numerics.judging.rank_result import RankResult
+from everstep.trainer.features.numerics.judging.trigger import HUGE_RISE
+from everstep.trainer.features.numerics.named_ranks import NamedRanks
+from everstep.trainer.features.numerics.proofs import Proofs
+from everstep.trainer.features.numerics.replay.step import Run
+from everstep.trainer.features.numerics.replays import Replays
+from everstep.trainer.features.numerics.rerun_hooks.machine import Checked, Finding
+from everstep.trainer.features.steps.step_reports import StepReports
+from everstep.trainer.hooks import hooks
 
 SETTLING_STEPS = 16
 """The number of quiet steps after a spike that the loss curve gets to see one by one."""

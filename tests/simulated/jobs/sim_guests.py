@@ -1,7 +1,7 @@
 """Simulated ranks of a generation that may have guests.
 
-`GuestRank` simulates `trainer.megatron_loop.reduced_tp.guest`, and `WholeRank` adds the behavior of
-`trainer.megatron_loop.reduced_tp.guest_exchange` to a `SimRank`. A guest holds no state, and takes
+`GuestRank` simulates `trainer.features.reduced_tp.guest`, and `WholeRank` adds the behavior of
+`trainer.features.reduced_tp.guest_exchange` to a `SimRank`. A guest holds no state, and takes
 part in no save and no vote. It waits for rank 0's order for each step, and the ranks of full
 replicas wait for its gradients.
 """

@@ -1,7 +1,7 @@
 """Simulated workers and ranks, with the real `Restarts`, `Pace` and `Commits`.
 
-`SimWorker` does what `trainer.megatron_loop.worker.supervisor` does, and `SimRank` what
-`trainer.megatron_loop.rank.steps` does, in virtual time. The real `decide_step_end` says what
+`SimWorker` does what `trainer.worker.supervisor` does, and `SimRank` what
+`trainer.rank.steps` does, in virtual time. The real `decide_step_end` says what
 follows each step. As with NCCL, a collective has no timeout: who waits for a dead rank gets an
 error in some jobs, and waits for ever in the others.
 """
@@ -63,8 +63,8 @@ from everstep.elastic.worker import restarts
 from everstep.health.error_causes import cause_in
 from everstep.health.hangs import StackSnapshot
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.votes import step_end
-from everstep.trainer.megatron_loop.votes.step_end import EXIT, PAUSE, SAVE, Facts, StepEnd, Then
+from everstep.trainer.votes import step_end
+from everstep.trainer.votes.step_end import EXIT, PAUSE, SAVE, Facts, StepEnd, Then
 
 if TYPE_CHECKING:
     from world import World

@@ -33,11 +33,11 @@ from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.messages import Anomaly, RollbackRequested
 from everstep.elastic.snapshots.commits import Commits
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
-from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict, Run, diagnose
-from everstep.trainer.megatron_loop.reruns.policy import Policy
-from everstep.trainer.numerics.loss_curve import Point, Reading
-from everstep.trainer.numerics.verdict import Evidence, Replay, Verdict, verdict_on
+from everstep.trainer.features.numerics.diagnosis import RerunVerdict, Run, diagnose
+from everstep.trainer.features.numerics.judging.loss_curve import Point, Reading
+from everstep.trainer.features.numerics.judging.verdict import Evidence, Replay, Verdict, verdict_on
+from everstep.trainer.features.numerics.policy import Policy
+from everstep.trainer.features.numerics.rerun_hooks.machine import Finding
 
 PATIENCE = 2
 IN_RERUN = "the loss was high in the rerun too"

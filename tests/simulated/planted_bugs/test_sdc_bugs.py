@@ -19,9 +19,9 @@ from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.state.anomalies import Anomalies
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.plan import PendingRerun
-from everstep.trainer.megatron_loop.reruns.reruns import Reruns
-from everstep.trainer.numerics import trigger
-from everstep.trainer.numerics.verdict import Evidence, Verdict
+from everstep.trainer.features.numerics.judging import trigger
+from everstep.trainer.features.numerics.judging.verdict import Evidence, Verdict
+from everstep.trainer.features.numerics.reruns import Reruns
 
 
 def violation_in(world):

@@ -3,8 +3,8 @@
 import pytest
 from violations import first_violation
 
-from everstep.trainer.megatron_loop.votes import step_end
-from everstep.trainer.megatron_loop.votes.step_end import Then
+from everstep.trainer.votes import step_end
+from everstep.trainer.votes.step_end import Then
 
 UNFINISHED = "completed, but the script ended with"
 UNASKED = "Megatron exited after iteration"

@@ -50,7 +50,7 @@ inline string shared_path(const string& name) {
   return folder + "/" + name;
 }
 
-// Adds a line to the file of trainer/emulator/reports.py. It has no Python stack, because the caller
+// Adds a line to the file of trainer/tools/emulator/reports.py. It has no Python stack, because the caller
 // may hold a lock for which the thread with the GIL waits. `text` must need no escapes in JSON.
 inline void report(const string& kind, const string& text) {
   string where = "  in process " + to_string(getpid());

@@ -30,7 +30,7 @@ from everstep.health.probes.nvml import Nvml, NvmlEvents, NvmlReadings, nvlink_d
 from everstep.health.probes.user_check import UserCheck
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message, Reading
-from everstep.trainer.megatron_loop.worker.nvlink import domain_of
+from everstep.trainer.worker.nvlink import domain_of
 
 pynvml = pytest.importorskip("pynvml")
 FIRST, SECOND = DeviceId(0, 0), DeviceId(0, 1)

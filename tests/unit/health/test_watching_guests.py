@@ -16,7 +16,7 @@ from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity, Heartbeat, Span
 from everstep.health.liveness import Liveness
-from everstep.trainer.megatron_loop.worker.stand_in import StandIn
+from everstep.trainer.worker.stand_in import StandIn
 
 SETTINGS = HealthConfig(progress_floor_seconds=10.0, progress_initial_seconds=60.0)
 

@@ -4,30 +4,28 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.bridge.config import VALIDATE
-from everstep.trainer.megatron_loop.adapter.bridge.fewer_replicas import FullJob
-from everstep.trainer.megatron_loop.adapter.bridge.library import (
-    SETUP_MIMO,
-    TRAIN_MIMO,
-    Bridge,
-    silence_errors,
+from everstep.trainer.adapter.bridge_loop.loop import BridgeLoop
+from everstep.trainer.adapter.bridge_loop.mimo_loop import MimoLoop
+from everstep.trainer.features.checkpoints.checkpointing.bridge_loads import (
+    BridgeLoads,
+    load_base_model,
 )
-from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads, load_base_model
-from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
-from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
-from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop, resize
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import NEEDS_ALL_GPUS
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
-from everstep.trainer.megatron_loop.adapter.reduced_tp.loop_changes import LoopChanges
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
-from everstep.trainer.megatron_loop.adapter.steps import workarounds
-from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
-from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
-from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
-from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
+from everstep.trainer.features.checkpoints.checkpointing.finished_data import FinishedData
+from everstep.trainer.features.checkpoints.checkpointing.retention import MostRecent
+from everstep.trainer.features.fewer_replicas.feature import NEEDS_ALL_GPUS
+from everstep.trainer.features.fewer_replicas.on_bridge import FullJob
+from everstep.trainer.features.fewer_replicas.padding import Padding
+from everstep.trainer.features.hangs.probes.waits import Waits
+from everstep.trainer.features.metrics.logging_hooks.writers import LoggerHooks
+from everstep.trainer.features.reduced_tp.guest_model.feature import REDUCED_TP
+from everstep.trainer.features.reduced_tp.guest_model.loop_changes import LoopChanges
+from everstep.trainer.features.reduced_tp.guest_model.model import PaddedModel
+from everstep.trainer.features.reduced_tp.guest_model.on_bridge import BridgeGuestLoop, resize
+from everstep.trainer.hooks import workarounds
+from everstep.trainer.hooks.bridge.config import VALIDATE
+from everstep.trainer.hooks.bridge.library import SETUP_MIMO, TRAIN_MIMO, Bridge, silence_errors
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 _DATA = "megatron.bridge.data"
 _TRAINING = "megatron.bridge.training"

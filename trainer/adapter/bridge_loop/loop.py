@@ -8,15 +8,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
-from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import IS_RELOADED
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps.loop import (
-    Listener,
-    Logged,
-    TrainingLoop,
-)
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.snapshots.training_state.optimizer_state import IS_RELOADED
+from everstep.trainer.features.snapshots.training_state.state import TrainingState
+from everstep.trainer.features.steps.loop import Listener, Logged, TrainingLoop
+from everstep.trainer.hooks.bridge.library import bridge
+from everstep.trainer.hooks.wrapping import Call
 
 SAMPLED_ELEMENTS = 256
 """The number of elements of each parameter that go into the checksum of a base model."""

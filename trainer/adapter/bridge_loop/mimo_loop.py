@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.bridge import mimo_calls
-from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
-from everstep.trainer.megatron_loop.adapter.steps.loop import Listener
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base import sigterm
+from everstep.trainer.adapter.bridge_loop.loop import BridgeLoop
+from everstep.trainer.base import sigterm
+from everstep.trainer.features.steps.loop import Listener
+from everstep.trainer.hooks.bridge import mimo_calls
+from everstep.trainer.hooks.wrapping import Call
 
 
 class MimoLoop(BridgeLoop):

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.planning.shape.module_grids import BatchSegment, Bridge
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.hooks.wrapping import Call, around
 
 _SPLIT_SIZES = "_mimo_bridge_split_sizes"
 """The attribute of a tensor that tells Megatron's bridge communicator between MIMO modules how many

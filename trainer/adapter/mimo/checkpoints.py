@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 _FLAG: Final = "everstep_module_replicas"
 

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
+from everstep.trainer.features.fewer_replicas import audit
 
 _OF_ROUTERS = "moe_aux_loss_coeff", "moe_z_loss_coeff", "moe_router_enable_expert_bias"
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import CONTAINER
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.mimo.checkpoints import ModuleSizes
-from everstep.trainer.megatron_loop.adapter.mimo.fewer_replicas import FullJob, MimoRank
-from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
-from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids, without_nccl
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
+from everstep.trainer.adapter.mimo.checkpoints import ModuleSizes
+from everstep.trainer.adapter.mimo.fewer_replicas import FullJob, MimoRank
+from everstep.trainer.adapter.mimo.grids import SmallerGrids
+from everstep.trainer.adapter.mimo.reading import Grids, without_nccl
+from everstep.trainer.features.fewer_replicas.world import CONTAINER
+from everstep.trainer.hooks import torch_names
+from everstep.trainer.hooks.arguments import VALIDATE
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 _GRID = "megatron.core.hyper_comm_grid:HyperCommGrid"
 _MODEL = "megatron.core.models.mimo:MimoModel"

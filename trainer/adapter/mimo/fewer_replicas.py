@@ -1,6 +1,6 @@
 """Runs a MIMO job on fewer replicas of some modules, if each module has its own GPUs.
 
-As in `adapter.fewer_replicas`, all code that counts samples sees the job's original size, and the
+As in `features.fewer_replicas`, all code that counts samples sees the job's original size, and the
 language model pads its steps with dummy microbatches. The script gets smaller `HyperCommGrid`s
 (grids.py) and the original batches (loaders.py). Its encoders send the embeddings that the language
 model needs for each microbatch (bridges.py).
@@ -16,17 +16,16 @@ from math import gcd
 from typing import Any
 
 from everstep.elastic.planning.shape.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import pin_bucket_size
-from everstep.trainer.megatron_loop.adapter.mimo import bridges as mimo_bridges
-from everstep.trainer.megatron_loop.adapter.mimo import encoders
-from everstep.trainer.megatron_loop.adapter.mimo.checkpoints import ModuleSizes
-from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
-from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import DealtLoader
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.adapter.mimo import bridges as mimo_bridges
+from everstep.trainer.adapter.mimo import encoders
+from everstep.trainer.adapter.mimo.checkpoints import ModuleSizes
+from everstep.trainer.adapter.mimo.grids import SmallerGrids
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.features.fewer_replicas.padding import Padding
+from everstep.trainer.features.fewer_replicas.world import pin_bucket_size
+from everstep.trainer.features.snapshots.training_state.mimo_loaders import DealtLoader
+from everstep.trainer.hooks import arguments, hooks
+from everstep.trainer.hooks.wrapping import Call
 
 
 def attach(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[], Replicas]:

@@ -17,9 +17,9 @@ from unittest.mock import patch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import collectives
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import LayoutUnfit
+from everstep.trainer.base.errors import LayoutUnfit
+from everstep.trainer.features.fewer_replicas import collectives
+from everstep.trainer.hooks.wrapping import Call
 
 _WITHIN_REPLICA = frozenset({"tp", "cp", "pp", "expt_tp"})
 

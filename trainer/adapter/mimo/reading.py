@@ -14,11 +14,11 @@ from math import lcm, prod
 from typing import Any, Final
 
 from everstep.elastic.planning.shape.module_grids import LANGUAGE, ModuleGrid
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import limits as fewer_replicas_limits
-from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
-from everstep.trainer.megatron_loop.adapter.mimo.grids import replica_axis
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.adapter.mimo.grids import replica_axis
+from everstep.trainer.features.fewer_replicas import cuda_graphs
+from everstep.trainer.features.fewer_replicas import limits as fewer_replicas_limits
+from everstep.trainer.hooks.given_flags import given_flags
+from everstep.trainer.hooks.wrapping import Call
 
 _FLAGS: Final = {
     "mimo_encoder_prefetch": "runs the encoder within a single data loader",

@@ -28,8 +28,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 from everstep.elastic.checkpoint.retries import StorageUnreadable, is_transient
 from everstep.elastic.checkpoint.storage_client import PACKAGE, package
 from everstep.health.error_causes import OF_BUCKET
-from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.base.errors import causes_of, is_lost_peer
+from everstep.trainer.base.errors import causes_of, is_lost_peer
+from everstep.trainer.features.steps.loop import CheckpointUnusable
 from everstep.trainer.model.megatron_checkpoints import TORCH, Stored, stored_at, verify
 from everstep.trainer.script.tracebacks import is_device_error
 

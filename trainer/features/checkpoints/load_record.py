@@ -20,9 +20,9 @@ from everstep.elastic.checkpoint.last_load import (
 from everstep.elastic.checkpoint.megatron_tracker import iterations, tracked_iteration
 from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.run_files.output import say
+from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.config.checkpoint_flags import SAVE, just_resumes, load_flags
 from everstep.trainer.config.parallel_sizes import parallel_sizes
-from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.training_data import initial_weights, training_data
 from everstep.trainer.script.training_options import content_digests, option_digests

@@ -28,18 +28,18 @@ from everstep.elastic.checkpoint.skipped import (
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
-from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
-from everstep.trainer.megatron_loop.checkpoints.load_record import is_by_flags, record_load
-from everstep.trainer.megatron_loop.state.repeated_saves import Seals
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.features.checkpoints.checkpointing.bridge_loads import BridgeLoads
+from everstep.trainer.features.checkpoints.checkpointing.loads import Folders, MegatronLoads
+from everstep.trainer.features.checkpoints.load_errors import diagnosed
+from everstep.trainer.features.checkpoints.load_record import is_by_flags, record_load
+from everstep.trainer.features.checkpoints.save_files.repeated_saves import Seals
+from everstep.trainer.features.snapshots.training_state.state import TrainingState
+from everstep.trainer.features.steps.loop import CheckpointUnusable
+from everstep.trainer.hooks import hooks
 from everstep.trainer.script.torchrun_flags import how_to_skip
+from everstep.trainer.votes.votes import Votes
 
 T = TypeVar("T")
 MAX_VERIFIERS: Final = 64

@@ -30,8 +30,8 @@ from everstep.elastic.linux import numa_nodes
 from everstep.elastic.linux.storage_waits import READ_AHEAD
 from everstep.elastic.linux.system_calls import is_cached
 from everstep.elastic.snapshots import files, host_memory
+from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.config.parallel_sizes import parallel_sizes
-from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.model.torch_records import read_records
 
 STREAMS: Final = 16

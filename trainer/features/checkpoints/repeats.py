@@ -8,13 +8,13 @@ from pathlib import Path
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, tracked_iteration
 from everstep.elastic.linux.file_systems import refresh_names
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.state.repeated_saves import (
+from everstep.trainer.features.checkpoints.save_files.repeated_saves import (
     Seals,
     interrupted_saves,
     partial_files,
     unlink_files,
 )
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
+from everstep.trainer.features.checkpoints.save_files.save_writer import SaveWriter
 from everstep.trainer.model.megatron_checkpoints import looks_whole
 
 

@@ -15,16 +15,16 @@ from everstep.elastic.protocol.messages import SaveRequested, SnapshotRequested
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter.steps.loop import TrainingLoop
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
-from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
-from everstep.trainer.megatron_loop.checkpoints.saves import RankSaver
-from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
-from everstep.trainer.megatron_loop.votes.step_end import EXIT, SAVE, StepEnd
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.exit_signal import exit_signal
+from everstep.trainer.features.checkpoints.save_watch import SaveWatch
+from everstep.trainer.features.checkpoints.saves import RankSaver
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.steps.loop import TrainingLoop
+from everstep.trainer.features.steps.step_reports import StepReports
+from everstep.trainer.votes.step_end import EXIT, SAVE, StepEnd
+from everstep.trainer.votes.votes import Votes
 
 UNSAVED: Final = "unsaved iterations"
 """The key of `RankSaver.unsaved` among a snapshot's values."""

@@ -14,10 +14,9 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
 from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.protocol.own_files import OwnFiles
-from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.interruption import Interruption, in_background
-from everstep.trainer.megatron_loop.state.own_files import (
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import Interruption, in_background
+from everstep.trainer.features.checkpoints.save_files.own_files import (
     Listing,
     Moment,
     SavedFiles,
@@ -25,8 +24,13 @@ from everstep.trainer.megatron_loop.state.own_files import (
     example_of,
     kind_of,
 )
-from everstep.trainer.megatron_loop.state.own_files_record import OwnFilesRecord, SaveKind
-from everstep.trainer.megatron_loop.state.registered_files import is_named_after
+from everstep.trainer.features.checkpoints.save_files.own_files_record import (
+    OwnFilesRecord,
+    SaveKind,
+)
+from everstep.trainer.features.snapshots.added_state import audit
+from everstep.trainer.features.snapshots.added_state.registered_files import is_named_after
+from everstep.trainer.features.snapshots.training_state import outputs
 
 T = TypeVar("T")
 

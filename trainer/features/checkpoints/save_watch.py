@@ -25,32 +25,36 @@ from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.output import say
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.checkpoints.save_verdicts import (
-    MAX_PATTERNS,
-    Report,
-    SaveVerdicts,
-    from_storage,
-)
-from everstep.trainer.megatron_loop.state.file_writes import FileWrites
-from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
-from everstep.trainer.megatron_loop.state.own_files import (
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.checkpoints.save_files.file_writes import FileWrites
+from everstep.trainer.features.checkpoints.save_files.own_files import (
     Moment,
     is_outside,
     may_be_log,
     pattern_of,
 )
-from everstep.trainer.megatron_loop.state.own_files_record import OwnFilesRecord, SaveKind
-from everstep.trainer.megatron_loop.state.registered_files import (
+from everstep.trainer.features.checkpoints.save_files.own_files_record import (
+    OwnFilesRecord,
+    SaveKind,
+)
+from everstep.trainer.features.checkpoints.save_verdicts import (
+    MAX_PATTERNS,
+    Report,
+    SaveVerdicts,
+    from_storage,
+)
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.snapshots.added_state import audit
+from everstep.trainer.features.snapshots.added_state.harmless_files import HarmlessFiles
+from everstep.trainer.features.snapshots.added_state.registered_files import (
     Value,
     holds_only,
     registered_values,
 )
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+from everstep.trainer.features.snapshots.training_state import outputs
+from everstep.trainer.hooks import hooks, library
 from everstep.trainer.script.registered_state import registered
+from everstep.trainer.votes.votes import Votes
 
 IN_SNAPSHOT: Final = "own files"
 """The key of the record among a snapshot's values."""

@@ -31,25 +31,30 @@ from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import OWN_EXITS, is_lost_peer
+from everstep.trainer.base.interruption import in_background
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
-from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
-from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
-from everstep.trainer.megatron_loop.adapter.steps.saver_watch import Patience
-from everstep.trainer.megatron_loop.adapter.steps.savers import Savers
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import OWN_EXITS, is_lost_peer
-from everstep.trainer.megatron_loop.base.interruption import in_background
-from everstep.trainer.megatron_loop.checkpoints.repeats import Repeats
-from everstep.trainer.megatron_loop.state.kept_checkpoints import (
+from everstep.trainer.features.checkpoints.checkpointing.retention import MostRecent
+from everstep.trainer.features.checkpoints.checkpointing.save_errors import SaveErrors
+from everstep.trainer.features.checkpoints.checkpointing.save_queue import SaveQueue
+from everstep.trainer.features.checkpoints.checkpointing.saver_watch import Patience
+from everstep.trainer.features.checkpoints.checkpointing.savers import Savers
+from everstep.trainer.features.checkpoints.repeats import Repeats
+from everstep.trainer.features.checkpoints.save_files.kept_checkpoints import (
     KeptCheckpoints,
     remove_repeated_non_persistent,
 )
-from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+from everstep.trainer.features.checkpoints.save_files.save_folder import (
+    LOST,
+    SAVED,
+    UNTRACKED,
+    SaveFolder,
+)
+from everstep.trainer.features.checkpoints.save_files.save_writer import SaveWriter
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.votes.votes import Votes
 
 # The time between two attempts at a last save, which doubles.
 FIRST_PAUSE_SECONDS = 1.0

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.exits.later_calls import LaterCalls
-from everstep.trainer.megatron_loop.adapter.hooks import Feature, Table
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base import unwinding
+from everstep.trainer.base import unwinding
+from everstep.trainer.features.exits.later_calls import LaterCalls
+from everstep.trainer.hooks.hooks import Feature, Table
+from everstep.trainer.hooks.wrapping import Call
 
 _WRAPPED_BY_SCRIPTS: Final = (
     *("setup_model_and_optimizer?", "build_train_valid_test_data_iterators?", "train?"),

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 import torch
 
 from everstep.health.error_causes import device_error
-from everstep.trainer.megatron_loop.adapter.steps.loop import is_exit_of_loop
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.steps.loop import is_exit_of_loop
+from everstep.trainer.hooks.wrapping import Call
 
 
 class Listener(Protocol):

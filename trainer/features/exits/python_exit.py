@@ -26,10 +26,10 @@ from everstep.elastic.run_files.output import STDERR
 from everstep.elastic.run_files.script_output import write_lines
 from everstep.elastic.worker.restarts import HANDLER_SECONDS
 from everstep.health.probes.process import STACKS_BEGIN, STACKS_END
-from everstep.trainer.megatron_loop.adapter.in_place import runs
-from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
-from everstep.trainer.megatron_loop.adapter.in_place.owners import package_of
-from everstep.trainer.megatron_loop.base import sigterm, unwinding
+from everstep.trainer.base import sigterm, unwinding
+from everstep.trainer.features.in_place import runs
+from everstep.trainer.hooks.cleanup import is_users
+from everstep.trainer.hooks.owners import package_of
 
 _LOGGERS: Final = frozenset({"wandb", "tensorboard", "tensorboardX", "mlflow", "comet_ml"})
 """The packages whose exit handlers only deliver what has been logged."""
@@ -71,7 +71,7 @@ def follow() -> None:
     def exit_at_once(status: int) -> NoReturn:
         is_in_script = (os.getpid(), threading.get_ident()) == rank and _is_called_by_user()
         if status == 0 and is_in_script and not sigterm.handled.is_set():
-            from everstep.trainer.megatron_loop.base.errors import ExitedAtOnce
+            from everstep.trainer.base.errors import ExitedAtOnce
 
             unwinding.leave(ExitedAtOnce())
         plain_exit(status)

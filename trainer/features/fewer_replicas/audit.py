@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import Dependence
+from everstep.trainer.features.fewer_replicas.dependence import Dependence
 
 current: Audit | None = None
 """The audit of this plan, or None if the job has its original size."""

@@ -18,7 +18,7 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.hooks import hooks
 
 Listener = Callable[[str, object], None]
 """Gets the name of a collective, and the tensors that receive its result."""

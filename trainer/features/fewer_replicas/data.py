@@ -9,10 +9,10 @@ from inspect import unwrap
 from itertools import repeat
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.sampler import DealtSampler
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.features.fewer_replicas.sampler import DealtSampler
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.wrapping import Call
 
 
 class Loaders:

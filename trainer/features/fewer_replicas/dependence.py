@@ -27,8 +27,8 @@ from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import collectives
-from everstep.trainer.megatron_loop.adapter.snapshots.additions import is_scripts
+from everstep.trainer.features.fewer_replicas import collectives
+from everstep.trainer.features.snapshots.added_state.additions import is_scripts
 
 _TO_PYTHON: Final = re.compile(
     "item|tolist|numpy|equal|allclose|is_nonzero|__(bool|int|float|index|array|contains)__"

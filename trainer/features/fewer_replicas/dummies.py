@@ -25,14 +25,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import collectives
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import storages_of
-from everstep.trainer.megatron_loop.adapter.model_calls import (
-    bypasses,
-    is_in_other_context,
-    outputs_in,
-)
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
+from everstep.trainer.features.fewer_replicas import collectives
+from everstep.trainer.features.fewer_replicas.dependence import storages_of
+from everstep.trainer.hooks.model_calls import bypasses, is_in_other_context, outputs_in
+from everstep.trainer.hooks.wrapping import Call, wrap
 
 _NEGLIGIBLE: Final = 2.0**-40
 """A weight that vanishes in any sum with a real microbatch, but causes no division by zero."""

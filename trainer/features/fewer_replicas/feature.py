@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import groups, padding
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches import VaryingBatches
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import BATCH_PARALLEL_SIZE, World
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
+from everstep.trainer.features.fewer_replicas import groups, padding
+from everstep.trainer.features.fewer_replicas.data import Loaders
+from everstep.trainer.features.fewer_replicas.padding import Padding
+from everstep.trainer.features.fewer_replicas.varying_batches import VaryingBatches
+from everstep.trainer.features.fewer_replicas.world import BATCH_PARALLEL_SIZE, World
+from everstep.trainer.hooks import torch_names
+from everstep.trainer.hooks.arguments import VALIDATE
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 _GRAPHS = "megatron.core.transformer.cuda_graphs"
 _FULL_GRAPH = "megatron.core.full_cuda_graph:FullCudaGraphWrapper"

@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 from everstep.elastic.protocol.interleaving import forward_order
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.wrapping import Call
 
 
 class _LargestGroup(int):

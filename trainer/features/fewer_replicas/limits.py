@@ -6,9 +6,9 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
-from everstep.trainer.megatron_loop.adapter.layer_patterns import HYBRID_MODEL, pattern_of
-from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.hooks.given_flags import given_flags
+from everstep.trainer.hooks.layer_patterns import HYBRID_MODEL, pattern_of
+from everstep.trainer.hooks.names import Name
 
 _PACKS = "distributes sequences by the number of replicas"
 _SHARDS = "shards the model so that only the same number of replicas can load it"

@@ -13,13 +13,13 @@ from itertools import repeat
 from types import SimpleNamespace
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs, rank_capacity
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.sampler import DealtSampler, DealtSteps
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.fewer_replicas import cuda_graphs, rank_capacity
+from everstep.trainer.features.fewer_replicas.batch import BatchPlan, Replicas
+from everstep.trainer.features.fewer_replicas.padding import Padding
+from everstep.trainer.features.fewer_replicas.sampler import DealtSampler, DealtSteps
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.bridge.library import bridge
+from everstep.trainer.hooks.wrapping import Call
 
 
 def attach(full_world_size: int, plan: BatchPlan) -> Callable[[], Replicas]:

@@ -17,19 +17,13 @@ from unittest.mock import patch
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, collectives, groups
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.dummies import (
-    LastMicrobatch,
-    loss_of_script,
-)
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.random_numbers import (
-    RandomNumbers,
-    Sizes,
-)
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.recomputation import recomputing
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.fewer_replicas import audit, collectives, groups
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.features.fewer_replicas.dummies import LastMicrobatch, loss_of_script
+from everstep.trainer.features.fewer_replicas.random_numbers import RandomNumbers, Sizes
+from everstep.trainer.features.fewer_replicas.recomputation import recomputing
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.wrapping import Call
 
 _MARK = "everstep_is_padding"
 """The attribute that marks the outputs of a dummy microbatch for its backward pass."""

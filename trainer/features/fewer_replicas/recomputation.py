@@ -16,11 +16,8 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.gpu_memory import Recomputed
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import (
-    keeps_swiglu,
-    why_no_recomputation,
-)
-from everstep.trainer.megatron_loop.adapter.layer_patterns import lacks_pattern, model_classes
+from everstep.trainer.features.fewer_replicas.limits import keeps_swiglu, why_no_recomputation
+from everstep.trainer.hooks.layer_patterns import lacks_pattern, model_classes
 
 
 @contextmanager

@@ -16,8 +16,8 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.features.fewer_replicas import audit
+from everstep.trainer.features.fewer_replicas.batch import Replicas
 
 _Stream = Iterator[list[int] | None]
 """Microbatches, with None at the end of each epoch."""

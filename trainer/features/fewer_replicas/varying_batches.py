@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.wrapping import Call
 
 
 class VaryingBatches:

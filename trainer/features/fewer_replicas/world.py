@@ -18,14 +18,13 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs, rank_capacity
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.fewer_replicas import cuda_graphs, rank_capacity
+from everstep.trainer.features.fewer_replicas.batch import BatchPlan, Replicas
+from everstep.trainer.features.fewer_replicas.data import Loaders
+from everstep.trainer.features.fewer_replicas.limits import why_not
+from everstep.trainer.features.fewer_replicas.padding import Padding
+from everstep.trainer.hooks import arguments, hooks, library
+from everstep.trainer.hooks.wrapping import Call
 
 CONTAINER: Final = "megatron.training.config.container:PretrainConfigContainer"
 BATCH_PARALLEL_SIZE: Final = (

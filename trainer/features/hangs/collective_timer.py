@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from everstep.trainer.megatron_loop.communicators.status import GroupTimeout
+from everstep.trainer.features.in_place.communicators.status import GroupTimeout
 
 
 class CollectiveTimer:

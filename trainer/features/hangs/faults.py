@@ -27,7 +27,7 @@ from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.protocol.messages import FaultFired, FaultFiredNotice, HealRequested, NewFault
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.ntp.common.gpu_sleep import cycles_per_millisecond
-from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
+from everstep.trainer.base.assignment import Gpu, RankContext
 
 DEFAULT_BIT: Final = 20
 DEFAULT_PRODUCT_BIT: Final = 25

@@ -20,12 +20,12 @@ import torch
 
 from everstep.elastic.worker.stack_frames import FRAMES, training_frames
 from everstep.health.hangs import StackSnapshot
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.communicators import status
-from everstep.trainer.megatron_loop.watch.collective_timer import CollectiveTimer
-from everstep.trainer.megatron_loop.watch.host_work import HostWork
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.features.hangs.collective_timer import CollectiveTimer
+from everstep.trainer.features.hangs.host_work import HostWork
+from everstep.trainer.features.in_place.communicators import status
+from everstep.trainer.hooks.wrapping import Call, around
 
 _PYTHON: Final = re.compile(rf"<|{re.escape(sysconfig.get_path('stdlib'))}/(?!\w+-packages/)")
 _PLUMBING: Final = re.compile(

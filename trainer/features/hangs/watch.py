@@ -48,18 +48,18 @@ from everstep.health.error_causes import ErrorCause
 from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import UNLIMITED_SECONDS, Activity, ActivityLog, Heartbeat
 from everstep.health.policy import patience_after_hangs, progress_deadline
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps.attention import time_attention
-from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
-from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
-from everstep.trainer.megatron_loop.base.assignment import Gpu, RankContext
-from everstep.trainer.megatron_loop.base.host_copies import current_stream
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.communicators.status import failed_groups
-from everstep.trainer.megatron_loop.watch.faults import RankFaults
-from everstep.trainer.megatron_loop.watch.own_time import OwnTime
-from everstep.trainer.megatron_loop.watch.stack_snapshot import Locator, identity_of
-from everstep.trainer.process.profiler import Profiler
+from everstep.trainer.base.assignment import Gpu, RankContext
+from everstep.trainer.base.host_copies import current_stream
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.hangs.faults import RankFaults
+from everstep.trainer.features.hangs.own_time import OwnTime
+from everstep.trainer.features.hangs.probes.attention import time_attention
+from everstep.trainer.features.hangs.probes.fault_points import FaultPoints
+from everstep.trainer.features.hangs.probes.waits import Waits
+from everstep.trainer.features.hangs.stack_snapshot import Locator, identity_of
+from everstep.trainer.features.in_place.communicators.status import failed_groups
+from everstep.trainer.features.metrics.gpu_usage.profiler import Profiler
+from everstep.trainer.hooks import hooks
 
 COLD_STEPS: Final = 2
 """The number of first steps that compile kernels and open connections, so that their duration does

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import psutil
 
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners
-from everstep.trainer.megatron_loop.base.errors import CannotStay
+from everstep.trainer.base.errors import CannotStay
+from everstep.trainer.hooks.owners import Owners
 
 THREAD_SECONDS: Final = 1.0
 """The time that the script's threads get to end by themselves."""

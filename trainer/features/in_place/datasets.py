@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.trainer.megatron_loop.adapter.in_place.records import Names
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.in_place.records import Names
+from everstep.trainer.hooks.wrapping import Call
 from everstep.trainer.script.code_archive import Stamp
 
 READERS: Final = "megatron.core.datasets.indexed_dataset"
@@ -49,7 +49,7 @@ class KeptData:
 
     def files(self) -> DataFiles:
         """Return what another process can open in the same way."""
-        from everstep.trainer.megatron_loop.adapter import data_indexes
+        from everstep.trainer.hooks import data_indexes
 
         known = data_indexes.files_of(it for each in self._indexes.values() for it in each)
         return DataFiles(
@@ -65,7 +65,7 @@ class KeptData:
         """Open another process's `files`, while this object is attached. This writes nothing."""
         from megatron.core.datasets.indexed_dataset import IndexedDataset
 
-        from everstep.trainer.megatron_loop.adapter import data_indexes
+        from everstep.trainer.hooks import data_indexes
 
         try:
             for given in files.tokens:

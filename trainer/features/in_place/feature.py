@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
+from everstep.trainer.features.in_place.datasets import KeptData
+from everstep.trainer.hooks.hooks import Feature
 
 _FLAGS = "megatron.training.argument_utils:ArgumentGroupFactory"
 _DATASETS = "megatron.core.datasets"

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of, homes_of
-from everstep.trainer.megatron_loop.base.errors import CannotStay
+from everstep.trainer.base.errors import CannotStay
+from everstep.trainer.features.in_place.limits import why_not_in_place
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.owners import Owners, globals_of, homes_of
 
 MAX_LEFT: Final = 0.01
 """The share of the peak memory that may stay allocated, for the workspaces of kernels."""

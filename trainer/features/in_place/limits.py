@@ -6,7 +6,7 @@ from argparse import Namespace
 from collections.abc import Mapping
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.dispatchers import expert_ranks, flex_backend
+from everstep.trainer.hooks.dispatchers import expert_ranks, flex_backend
 
 DEEPEP_PEERS: Final = 8
 """DeepEP's NUM_MAX_NVL_PEERS. So many ranks open each other's buffers through CUDA IPC."""

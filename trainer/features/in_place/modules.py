@@ -20,23 +20,11 @@ from random import Random
 from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import origins
-from everstep.trainer.megatron_loop.adapter.imports import is_library
-from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
-from everstep.trainer.megatron_loop.adapter.in_place.owners import (
-    OF_KERNELS,
-    Owners,
-    globals_of,
-    homes_of,
-    package_of,
-)
-from everstep.trainer.megatron_loop.adapter.in_place.records import (
-    ABSENT,
-    Items,
-    LibraryNames,
-    Names,
-    Slots,
-)
+from everstep.trainer.features.in_place.records import ABSENT, Items, LibraryNames, Names, Slots
+from everstep.trainer.hooks import origins
+from everstep.trainer.hooks.cleanup import is_users
+from everstep.trainer.hooks.imports import is_library
+from everstep.trainer.hooks.owners import OF_KERNELS, Owners, globals_of, homes_of, package_of
 
 _DEEPEST: Final = 4
 """The levels of objects and containers below a global that are reset with it."""

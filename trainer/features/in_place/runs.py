@@ -21,11 +21,11 @@ from typing import Any, Final
 from unittest.mock import patch
 from weakref import WeakSet
 
-from everstep.trainer.megatron_loop.adapter.imports import is_library
-from everstep.trainer.megatron_loop.adapter.in_place import cleanup
-from everstep.trainer.megatron_loop.adapter.in_place.modules import Modules
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, package_of
-from everstep.trainer.megatron_loop.adapter.in_place.settings import Settings
+from everstep.trainer.features.in_place.modules import Modules
+from everstep.trainer.features.in_place.settings import Settings
+from everstep.trainer.hooks import cleanup
+from everstep.trainer.hooks.imports import is_library
+from everstep.trainer.hooks.owners import Owners, package_of
 from everstep.trainer.script.entry_point import own_package
 from everstep.trainer.script.registered_state import registered
 
@@ -120,9 +120,9 @@ class ScriptRuns:
 
     def undo(self) -> None:
         """Free the model and undo the run, once its process groups are gone. Raises CannotStay."""
-        from everstep.trainer.megatron_loop.adapter import hooks, library
-        from everstep.trainer.megatron_loop.adapter.in_place import background, gpu, switches
-        from everstep.trainer.megatron_loop.base.errors import CannotStay
+        from everstep.trainer.base.errors import CannotStay
+        from everstep.trainer.features.in_place import background, gpu, switches
+        from everstep.trainer.hooks import hooks, library
 
         if not self._is_running or self._settings is None:
             return

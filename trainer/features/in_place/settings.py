@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.in_place.records import Items
-from everstep.trainer.megatron_loop.adapter.preloading import set_variables
+from everstep.trainer.features.in_place.records import Items
+from everstep.trainer.hooks.preloading import set_variables
 
 
 class Settings:

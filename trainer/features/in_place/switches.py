@@ -11,7 +11,7 @@ from typing import Final
 
 import torch
 
-from everstep.trainer.megatron_loop.base.errors import CannotStay
+from everstep.trainer.base.errors import CannotStay
 
 _SWITCHES: Final = (
     "cuda.matmul.allow_tf32",

@@ -18,11 +18,11 @@ import msgspec
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter.inputs.values import Values, changed, describe
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.interruption import in_background
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import in_background
+from everstep.trainer.base.refusal import MustNotTrain
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.features.inputs.values import Values, changed, describe
 
 STORAGE_SECONDS: Final = 5.0
 """How long rank 0 waits for the record. A recovery from memory must not depend on storage."""

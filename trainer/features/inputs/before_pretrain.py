@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.wrapping import Call
 
 
 class UneditedFlags:

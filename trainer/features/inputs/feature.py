@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.inputs.before_pretrain import (
-    NewOptimizers,
-    UneditedFlags,
-)
-from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import InitialWeights
-from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
-from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
-from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
+from everstep.trainer.features.inputs.before_pretrain import NewOptimizers, UneditedFlags
+from everstep.trainer.features.inputs.initial_weights import InitialWeights
+from everstep.trainer.features.inputs.same_inputs import SameInputs
+from everstep.trainer.features.inputs.world import PlannedWorld
+from everstep.trainer.hooks.arguments import VALIDATE
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.hooks import Feature
 
 _BUILDER = "megatron.core.datasets.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder"
 _NAME = "keeping the flags and data of the start"

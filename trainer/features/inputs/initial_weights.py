@@ -10,11 +10,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from everstep.elastic.run_files.output import say
+from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import corrections
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.hooks import arguments, corrections
+from everstep.trainer.hooks.wrapping import Call
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,10 @@ from functools import reduce
 from typing import Any, Final
 
 from everstep.elastic.run_files.redaction import has_secrets, secrets_of_environment
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
-from everstep.trainer.megatron_loop.adapter.inputs.values import Values, is_path, literals
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.inputs.baseline import Baseline
+from everstep.trainer.features.inputs.values import Values, is_path, literals
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 from everstep.trainer.script.training_data import TOKENIZER_FLAGS, checksum, fingerprint
 from everstep.trainer.script.training_options import is_hyperparameter
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
+from everstep.trainer.base.refusal import MustNotTrain
+from everstep.trainer.hooks.wrapping import Call
 
 
 @dataclass(frozen=True)

@@ -31,15 +31,13 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.rollbacks import read_record
 from everstep.elastic.run_files.speed import speed_scalars
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import CannotStay
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps, Mark, Rows
-from everstep.trainer.megatron_loop.metrics.mlflow_runs import RUN_FILE, MlflowRun
-from everstep.trainer.megatron_loop.metrics.run_follower import RunFollower
-from everstep.trainer.megatron_loop.metrics.wandb_client import (
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import CannotStay
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.metrics.logged_steps import Attempt, LoggedSteps, Mark, Rows
+from everstep.trainer.features.metrics.mlflow_runs import RUN_FILE, MlflowRun
+from everstep.trainer.features.metrics.run_follower import RunFollower
+from everstep.trainer.features.metrics.wandb_client import (
     RESUME_SECONDS,
     RETRY_SECONDS,
     Client,
@@ -47,13 +45,15 @@ from everstep.trainer.megatron_loop.metrics.wandb_client import (
     first_line,
     kill_uploader,
 )
-from everstep.trainer.megatron_loop.metrics.wandb_runs import (
+from everstep.trainer.features.metrics.wandb_runs import (
     Request,
     StoredRun,
     WandbRun,
     choose,
     new_id,
 )
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.wrapping import Call, around, wrap
 from everstep.trainer.script.training_options import training_options
 
 PATIENCE_SECONDS = 2.0

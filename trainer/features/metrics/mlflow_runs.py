@@ -12,9 +12,9 @@ from contextlib import suppress
 from typing import Any
 
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
-from everstep.trainer.megatron_loop.metrics.wandb_client import first_line
+from everstep.trainer.features.metrics.wandb_client import first_line
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.wrapping import Call, wrap
 
 RUN_FILE = "mlflow-run.json"
 

@@ -19,9 +19,9 @@ from typing import Any, Final
 import psutil
 
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.metrics.logged_steps import Rows
-from everstep.trainer.megatron_loop.metrics.wandb_runs import Request, WandbRun, new_id
+from everstep.trainer.features.metrics.logged_steps import Rows
+from everstep.trainer.features.metrics.wandb_runs import Request, WandbRun, new_id
+from everstep.trainer.hooks.wrapping import Call
 
 RESUME_SECONDS = 10.0
 """The time that W&B gets to open the run of a job that has trained before, while all GPUs wait."""

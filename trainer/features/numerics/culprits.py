@@ -27,14 +27,14 @@ from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.ownership import CHECKSUMS, remove
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.adapter import hooks, repeatability
-from everstep.trainer.megatron_loop.adapter.reruns.passes import Recorder, RepeatedRuns
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.interruption import in_background
-from everstep.trainer.megatron_loop.state.traces import Pass, first_difference, first_overflow
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
-from everstep.trainer.numerics.culprit import FirstWrong, find_culprit
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import in_background
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.numerics.judging.culprit import FirstWrong, find_culprit
+from everstep.trainer.features.numerics.rerun_hooks.passes import Recorder, RepeatedRuns
+from everstep.trainer.features.numerics.traces import Pass, first_difference, first_overflow
+from everstep.trainer.hooks import hooks, repeatability
+from everstep.trainer.votes.votes import Votes
 
 OTHER_MASKS: Final = 1.0
 """The relative difference that other dropout masks may cause. Unrelated values differ by 1.4."""

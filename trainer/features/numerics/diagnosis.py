@@ -26,8 +26,8 @@ from typing import Final, NamedTuple
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
-from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
-from everstep.trainer.numerics.loss_curve import Reading
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
+from everstep.trainer.features.numerics.rerun_hooks.machine import Finding
 
 NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
 MAX_FAILURES: Final = 16

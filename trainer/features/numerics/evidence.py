@@ -6,10 +6,10 @@ import math
 from collections.abc import Callable
 
 from everstep.elastic.protocol.topology import Member
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.numerics.rank_result import RankResult
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.numerics.judging.rank_result import RankResult
+from everstep.trainer.features.numerics.rerun_hooks.local_results import LocalResults
+from everstep.trainer.hooks import hooks
 
 GuestResults = Callable[[int], list[RankResult]]
 """Returns the results of a step for the ranks of all guests, in the order of these ranks."""

@@ -12,12 +12,12 @@ from typing import Protocol
 
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.metrics.readings import readings_in
-from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict
-from everstep.trainer.megatron_loop.reruns.reruns import Reruns
-from everstep.trainer.megatron_loop.votes.votes import VoteResult, Votes
-from everstep.trainer.numerics.loss_curve import Reading
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.numerics.diagnosis import RerunVerdict
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
+from everstep.trainer.features.numerics.readings import readings_in
+from everstep.trainer.features.numerics.reruns import Reruns
+from everstep.trainer.votes.votes import VoteResult, Votes
 
 
 class Withheld(Exception):

@@ -21,9 +21,9 @@ import msgspec
 from everstep.elastic.run_files.lines import DamagedFile, lines_forward, parse
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.run_dir import STEPS
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.numerics.loss_curve import LossCurve, Point
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.numerics.judging.loss_curve import LossCurve, Point
+from everstep.trainer.hooks import library
 
 LOSS_CURVE: Final = "loss curve"
 """The name of the curve's points among a snapshot's values."""

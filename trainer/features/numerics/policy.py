@@ -9,9 +9,9 @@ from typing import Final
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, RerunVerdict
-from everstep.trainer.numerics.loss_curve import Reading
-from everstep.trainer.numerics.policy import remedy_for
+from everstep.trainer.features.numerics.diagnosis import NOT_FINITE, RerunVerdict
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
+from everstep.trainer.features.numerics.judging.policy import remedy_for
 
 _REPEAT: Final = RerunVerdict(Diagnosis.UNDECIDED, Remedy.REDO, (), "the step is repeated")
 

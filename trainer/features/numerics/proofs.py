@@ -17,8 +17,8 @@ from everstep.elastic.protocol.proofs import (
     ScrutinyChanged,
 )
 from everstep.elastic.worker.link import AgentLink, Received
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import Interruption
 
 USUAL_SHARE: Final = 0.01
 RAISED_SHARE: Final = 0.1

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.protocol.messages import StepMetrics
-from everstep.trainer.numerics.loss_curve import Reading
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
 
 METRICS: Final = msgspec.msgpack.Decoder(dict[int, tuple[StepMetrics, Reading]])
 

@@ -18,17 +18,12 @@ from typing import Final
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.proofs import ENOUGH_PROOFS
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.trainer.megatron_loop.adapter.products.products import Products
-from everstep.trainer.megatron_loop.adapter.replay.step import Run, Step
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict
-from everstep.trainer.megatron_loop.reruns.named_ranks import NamedRanks
-from everstep.trainer.megatron_loop.reruns.reruns import Reruns
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
-from everstep.trainer.numerics.loss_curve import Reading
-from everstep.trainer.numerics.trigger import LARGE_RISE, Trigger
-from everstep.trainer.numerics.verdict import (
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.numerics.diagnosis import RerunVerdict
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
+from everstep.trainer.features.numerics.judging.trigger import LARGE_RISE, Trigger
+from everstep.trainer.features.numerics.judging.verdict import (
     SAME_SPIKE,
     Evidence,
     Replay,
@@ -36,13 +31,18 @@ from everstep.trainer.numerics.verdict import (
     distance,
     verdict_on,
 )
+from everstep.trainer.features.numerics.named_ranks import NamedRanks
+from everstep.trainer.features.numerics.products.products import Products
+from everstep.trainer.features.numerics.replay.step import Run, Step
+from everstep.trainer.features.numerics.reruns import Reruns
+from everstep.trainer.votes.votes import Votes
 
 WATCHED_STEPS: Final = 1000
 """For how long after a wrong result or a large rise each step is worth a wait for the GPU."""
 
 
 class Replays:
-    """A rank's `adapter.replay.taped_steps.Handler`. `newest` is the same on all ranks."""
+    """A rank's `features.numerics.replay.taped_steps.Handler`. `newest` is the same on all ranks."""
 
     def __init__(
         self,

@@ -15,18 +15,18 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.layout.ranges import Range, merged, subtract
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.reruns.culprits import Culprits
-from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, RerunVerdict, Run, diagnose
-from everstep.trainer.megatron_loop.reruns.evidence import GuestResults, ReplicaEvidence
-from everstep.trainer.megatron_loop.reruns.named_ranks import NamedRanks
-from everstep.trainer.megatron_loop.reruns.policy import Policy
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
-from everstep.trainer.numerics.loss_curve import Reading
-from everstep.trainer.numerics.trigger import HUGE_RISE
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.numerics.culprits import Culprits
+from everstep.trainer.features.numerics.diagnosis import NOT_FINITE, RerunVerdict, Run, diagnose
+from everstep.trainer.features.numerics.evidence import GuestResults, ReplicaEvidence
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
+from everstep.trainer.features.numerics.judging.trigger import HUGE_RISE
+from everstep.trainer.features.numerics.named_ranks import NamedRanks
+from everstep.trainer.features.numerics.policy import Policy
+from everstep.trainer.features.numerics.rerun_hooks.machine import Checked, Finding, RerunMachine
+from everstep.trainer.hooks import hooks
+from everstep.trainer.votes.votes import Votes
 
 BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE, BY_REPLAYS, BY_RERUN = range(5)
 """The numbers of a step's anomalies. The controller keeps the first report with each number."""
@@ -55,7 +55,7 @@ class Progress(Protocol):
 class Reruns:
     """Handles the anomalies that replays, Megatron's checks and the loss curve show.
 
-    It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
+    It implements `features.numerics.rerun_hooks.machine.Judge`. Create it before the script runs.
     """
 
     def __init__(

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import pad
 
-from everstep.trainer.numerics.culprit import CLEARLY, FirstWrong
+from everstep.trainer.features.numerics.judging.culprit import CLEARLY, FirstWrong
 
 SUMS: Final = 32
 """The length of a checksum, with which it estimates a distance to about 13%."""

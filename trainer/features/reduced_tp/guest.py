@@ -24,20 +24,20 @@ from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.padded.guest_link import OneByOne, buffer_for
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.products.products import Products
-from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
-from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
-from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Sums
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
-from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import Dismissed, GuestUnfit, Paused
-from everstep.trainer.megatron_loop.communicators import keeper
-from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import Dismissed, GuestUnfit, Paused
+from everstep.trainer.features.fewer_replicas import audit
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.in_place.communicators import keeper
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import peak_memory
+from everstep.trainer.features.numerics.products.products import Products
+from everstep.trainer.features.reduced_tp.guest_model.blocks import Shards
+from everstep.trainer.features.reduced_tp.guest_model.loop import GuestLoop
+from everstep.trainer.features.reduced_tp.guest_model.metrics import Buffers, Sums
+from everstep.trainer.features.reduced_tp.guest_model.model import PaddedModel
+from everstep.trainer.features.reduced_tp.guest_model.on_bridge import BridgeGuestLoop
+from everstep.trainer.features.reduced_tp.guest_rendezvous import (
     BUFFERS,
     FROZEN,
     GRADIENTS,
@@ -45,16 +45,16 @@ from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
     WEIGHTS,
     GuestRendezvous,
 )
-from everstep.trainer.megatron_loop.reduced_tp.guest_reruns import GuestReruns
-from everstep.trainer.megatron_loop.votes.soundness import Soundness
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
-from everstep.trainer.process.gpu_metrics import peak_memory
+from everstep.trainer.features.reduced_tp.guest_reruns import GuestReruns
+from everstep.trainer.features.snapshots.training_state.state import Progress
+from everstep.trainer.hooks import hooks
+from everstep.trainer.votes.soundness import Soundness
 
 
 class GuestRank:
     """The training loop of a rank in a reduced-TP guest replica. Create it before the script runs.
 
-    It implements `adapter.reduced_tp.loop.Listener`. `replicas` tells which microbatches the guest
+    It implements `features.reduced_tp.guest_model.loop.Listener`. `replicas` tells which microbatches the guest
     runs. `has_computed` is true after its first step.
     """
 

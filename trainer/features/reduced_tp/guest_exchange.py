@@ -17,17 +17,16 @@ from everstep.elastic.protocol.messages import GuestsRefused, StepDone
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.padded.guest_link import AllAtOnce
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.reduced_tp import script
-from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
-from everstep.trainer.megatron_loop.adapter.reduced_tp.loop_changes import LoopChanges
-from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Reports, Sums
-from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import StepsWithGuests, Vocabulary
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, progress_at
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
-from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.features.numerics.judging.rank_result import RankResult
+from everstep.trainer.features.reduced_tp.guest_model import script
+from everstep.trainer.features.reduced_tp.guest_model.blocks import Shards
+from everstep.trainer.features.reduced_tp.guest_model.loop_changes import LoopChanges
+from everstep.trainer.features.reduced_tp.guest_model.metrics import Buffers, Reports, Sums
+from everstep.trainer.features.reduced_tp.guest_model.steps import StepsWithGuests, Vocabulary
+from everstep.trainer.features.reduced_tp.guest_rendezvous import (
     BUFFERS,
     FROZEN,
     GRADIENTS,
@@ -36,8 +35,9 @@ from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
     GuestRendezvous,
     Order,
 )
-from everstep.trainer.megatron_loop.votes.soundness import Soundness
-from everstep.trainer.numerics.rank_result import RankResult
+from everstep.trainer.features.snapshots.training_state.state import TrainingState, progress_at
+from everstep.trainer.hooks import hooks
+from everstep.trainer.votes.soundness import Soundness
 
 
 class GuestCheck:
@@ -115,7 +115,7 @@ class GuestCheck:
 class GuestExchange(GuestCheck):
     """The hooks with which a full-TP rank exchanges weights and gradients with reduced-TP guests.
 
-    This is the rank's `adapter.reduced_tp.steps.Listener`. Create it before the script runs.
+    This is the rank's `features.reduced_tp.guest_model.steps.Listener`. Create it before the script runs.
     """
 
     def __init__(

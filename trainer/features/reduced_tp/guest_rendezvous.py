@@ -17,17 +17,13 @@ from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.guest_link import Held, Link, Route, in_planned_order, routes
 from everstep.ntp.padded.guest_routes import Block, coverage_error
 from everstep.ntp.padded.pipelines import linked_places
-from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.communicators import keeper
-from everstep.trainer.megatron_loop.reduced_tp.guest_tables import (
-    Table,
-    await_tables,
-    publish_table,
-)
-from everstep.trainer.numerics.rank_result import RankResult
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.features.in_place.communicators import keeper
+from everstep.trainer.features.numerics.judging.rank_result import RankResult
+from everstep.trainer.features.reduced_tp.guest_tables import Table, await_tables, publish_table
+from everstep.trainer.features.snapshots.training_state.state import Progress
 
 WEIGHTS = "weights"
 FROZEN = "frozen"

@@ -17,14 +17,14 @@ from torch import nn
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.worker.link import AgentLink
-from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
-from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
-from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import GuestRendezvous
-from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Suspects
-from everstep.trainer.megatron_loop.votes.votes import Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.numerics.culprits import Culprits, Suspects
+from everstep.trainer.features.numerics.rerun_hooks.local_results import LocalResults
+from everstep.trainer.features.reduced_tp.guest_model.metrics import Reports
+from everstep.trainer.features.reduced_tp.guest_rendezvous import GuestRendezvous
+from everstep.trainer.votes.votes import Votes
 
 
 class GuestReruns:

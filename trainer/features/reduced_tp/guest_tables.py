@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from everstep.ntp.padded.guest_routes import Block
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore, Tampered
+from everstep.trainer.base.signed_store import SignedStore, Tampered
 
 PIECE_BYTES: Final = 4 << 20
 """The TCPStore refuses to write more than 8 MiB at once."""

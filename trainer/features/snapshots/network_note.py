@@ -11,7 +11,7 @@ from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.channel import CopyRate
 from everstep.elastic.snapshots.client import copy_rate_of
 from everstep.elastic.snapshots.copy_rate import steps_lost
-from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.base.assignment import RankContext
 
 TIMED_STEPS: Final = 2
 """The least number of steps to time. The shortest counts, since the first ones compile kernels."""

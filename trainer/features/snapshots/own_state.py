@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter.snapshots.additions import Addition
-from everstep.trainer.megatron_loop.base.errors import StateChanged, describe, is_lost_peer
-from everstep.trainer.megatron_loop.state.checksums import checksum_of
-from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
+from everstep.trainer.base.errors import StateChanged, describe, is_lost_peer
+from everstep.trainer.features.snapshots.added_state.additions import Addition
+from everstep.trainer.features.snapshots.shards.checksums import checksum_of
+from everstep.trainer.features.snapshots.shards.plain_values import from_plain, to_plain
 from everstep.trainer.script.registered_state import Stateful, registered, watchers
 from everstep.trainer.script.tracebacks import is_device_error
 

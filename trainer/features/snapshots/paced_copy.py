@@ -10,8 +10,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.base.host_copies import current_stream, marker
-from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.base.host_copies import current_stream, marker
+from everstep.trainer.base.interruption import Interruption
 
 PIECES_IN_FLIGHT: Final = 3
 """Training's own small copies wait for all that is queued on the same copy engine, so this is as

@@ -19,8 +19,8 @@ import torch
 from everstep.elastic.linux import numa_nodes
 from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.buffers import NAME_PREFIX, Buffers
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.state.snapshot_layout import SEGMENT_BYTES
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.features.snapshots.shards.snapshot_layout import SEGMENT_BYTES
 
 PIECE_BYTES = 4 * SEGMENT_BYTES
 """CUDA rejects a copy that spans two registrations, so a piece consists of whole segments."""

@@ -19,13 +19,13 @@ from typing import Final
 from torch import Tensor
 from xxhash import xxh3_64_hexdigest
 
-from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
+from everstep.trainer.base.host_copies import HostCopies, stream_for
+from everstep.trainer.features.snapshots.shards.state_entries import StateUnsupported
+from everstep.trainer.features.snapshots.training_state.optimizer_state import (
     OptimizerState,
     Replicated,
 )
-from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
-from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.votes.votes import Votes
 
 SAMPLED_ELEMENTS: Final = 64
 TOLERANCE: Final = 0.02

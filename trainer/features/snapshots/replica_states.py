@@ -11,16 +11,11 @@ from hashlib import sha256
 from typing import Any, Final
 
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import LayoutUnfit
-from everstep.trainer.megatron_loop.snapshots.own_state import (
-    OwnState,
-    Parts,
-    is_registered,
-    take_parts,
-)
-from everstep.trainer.megatron_loop.state.checksums import checksums
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import LayoutUnfit
+from everstep.trainer.features.snapshots.own_state import OwnState, Parts, is_registered, take_parts
+from everstep.trainer.features.snapshots.shards.checksums import checksums
+from everstep.trainer.votes.votes import Votes
 
 REMEDY: Final = "keep it the same in all of them, or add spares"
 

@@ -21,23 +21,23 @@ from torch import Tensor
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import say
 from everstep.elastic.snapshots.client import SnapshotReader
-from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import ReplicaLoaders
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.errors import LayoutUnfit, StateChanged
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.snapshots import replica_states
-from everstep.trainer.megatron_loop.snapshots.own_state import (
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.errors import LayoutUnfit, StateChanged
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.snapshots import replica_states
+from everstep.trainer.features.snapshots.own_state import (
     OwnState,
     Parts,
     is_of_optimizer,
     is_registered,
     take_parts,
 )
-from everstep.trainer.megatron_loop.state.checksums import checksum_of, checksums
-from everstep.trainer.megatron_loop.state.restore import Restore
-from everstep.trainer.megatron_loop.state.snapshot_layout import Index
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.features.snapshots.shards.checksums import checksum_of, checksums
+from everstep.trainer.features.snapshots.shards.restore import Restore
+from everstep.trainer.features.snapshots.shards.snapshot_layout import Index
+from everstep.trainer.features.snapshots.training_state.mimo_loaders import ReplicaLoaders
+from everstep.trainer.features.snapshots.training_state.state import TrainingState
+from everstep.trainer.votes.votes import Votes
 
 _GENERATORS: Final = "the GPU's generators"
 

@@ -19,7 +19,7 @@ from statistics import fmean
 import torch
 
 from everstep.elastic.snapshots.commits import SLOTS
-from everstep.trainer.megatron_loop.base.host_copies import current_stream
+from everstep.trainer.base.host_copies import current_stream
 
 RECENT_SNAPSHOTS = 16
 """The number of snapshots whose delays are averaged. A long interval adds only one to them."""

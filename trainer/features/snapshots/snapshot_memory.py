@@ -13,10 +13,10 @@ from everstep.elastic.snapshots.client import drop_older
 from everstep.elastic.snapshots.commits import LOCAL_SLOTS, MAX_SLOTS, SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.snapshots import pinned_buffers
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.snapshots import pinned_buffers
+from everstep.trainer.votes.votes import Votes
 
 LATE_STEPS: Final = 2
 """The number of steps by which the detection of a spike may lag behind its first step."""

@@ -21,21 +21,21 @@ from everstep.elastic.snapshots.commits import LOCAL_SLOTS, MIN_SLOTS, SLOTS, Co
 from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.snapshots.limits import offloads
-from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
-from everstep.trainer.megatron_loop.adapter.wrapping import around
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers
-from everstep.trainer.megatron_loop.snapshots import pinned_buffers
-from everstep.trainer.megatron_loop.snapshots.network_note import NetworkNote
-from everstep.trainer.megatron_loop.snapshots.replica_check import ReplicaCheck
-from everstep.trainer.megatron_loop.snapshots.snapshot_cost import SnapshotCost
-from everstep.trainer.megatron_loop.snapshots.snapshot_memory import HostMemoryShort, SnapshotMemory
-from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
-from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
-from everstep.trainer.megatron_loop.votes.votes import VoteResult, Votes
-from everstep.trainer.megatron_loop.watch.watch import RankMonitor
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.hangs.watch import RankMonitor
+from everstep.trainer.features.metrics.loggers import Loggers
+from everstep.trainer.features.snapshots import pinned_buffers
+from everstep.trainer.features.snapshots.network_note import NetworkNote
+from everstep.trainer.features.snapshots.replica_check import ReplicaCheck
+from everstep.trainer.features.snapshots.shards.state_entries import StateUnsupported
+from everstep.trainer.features.snapshots.snapshot_cost import SnapshotCost
+from everstep.trainer.features.snapshots.snapshot_memory import HostMemoryShort, SnapshotMemory
+from everstep.trainer.features.snapshots.snapshots import SmallState, Snapshots
+from everstep.trainer.features.snapshots.training_state.limits import offloads
+from everstep.trainer.features.snapshots.training_state.optimizer_state import OptimizerState
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import around
+from everstep.trainer.votes.votes import VoteResult, Votes
 
 NO_SNAPSHOTS = "no snapshots"
 NO_OLDER = "no older snapshots"

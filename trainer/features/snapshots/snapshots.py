@@ -32,22 +32,12 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.snapshots.checksums import MAX_INDEX_BYTES
 from everstep.elastic.snapshots.commits import LOCAL_SLOTS
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.base.host_copies import (
-    HostCopies,
-    current_stream,
-    stream_for,
-)
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.snapshots import pinned_buffers
-from everstep.trainer.megatron_loop.snapshots.paced_copy import copy_pieces
-from everstep.trainer.megatron_loop.snapshots.weight_check import (
-    WeightCheck,
-    is_checked,
-    sum_of,
-    weights_first,
-)
-from everstep.trainer.megatron_loop.state.snapshot_layout import (
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.base.host_copies import HostCopies, current_stream, stream_for
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.snapshots import pinned_buffers
+from everstep.trainer.features.snapshots.paced_copy import copy_pieces
+from everstep.trainer.features.snapshots.shards.snapshot_layout import (
     Entry,
     Index,
     Region,
@@ -57,7 +47,13 @@ from everstep.trainer.megatron_loop.state.snapshot_layout import (
     lay_out_bulky,
     view_of,
 )
-from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
+from everstep.trainer.features.snapshots.shards.state_entries import StateUnsupported
+from everstep.trainer.features.snapshots.weight_check import (
+    WeightCheck,
+    is_checked,
+    sum_of,
+    weights_first,
+)
 
 FINISHING_SECONDS = 0.25
 """The time that a rank which leaves its plan still gives a snapshot that is in host memory."""

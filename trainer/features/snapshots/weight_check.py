@@ -9,7 +9,12 @@ from itertools import groupby, pairwise
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.state.snapshot_layout import WEIGHT, Entry, Region, view_of
+from everstep.trainer.features.snapshots.shards.snapshot_layout import (
+    WEIGHT,
+    Entry,
+    Region,
+    view_of,
+)
 
 
 def weights_first(regions: Iterable[Region]) -> list[Region]:

@@ -7,16 +7,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.arguments import PARSE
-from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
-from everstep.trainer.megatron_loop.adapter.steps.loop import TrainingLoop
-from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
-from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
-from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
+from everstep.trainer.features.metrics.logging_hooks.writers import LoggerHooks
+from everstep.trainer.features.steps.loop import TrainingLoop
+from everstep.trainer.features.steps.phases import Phases
+from everstep.trainer.features.steps.schedules import ScheduleLookup
+from everstep.trainer.features.steps.skips import Skips
+from everstep.trainer.hooks import arguments, torch_names
+from everstep.trainer.hooks.arguments import PARSE
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 _BUILDER = "megatron.core.datasets.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder"
 _ITERATOR = "megatron.core.rerun_state_machine:RerunDataIterator"

@@ -18,24 +18,24 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 from torch import Tensor
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
-from everstep.trainer.megatron_loop.adapter import copies, hooks, library
-from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import warn_of_checkpoint
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
-from everstep.trainer.megatron_loop.adapter.steps.order import (
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.errors import Stopped
+from everstep.trainer.features.metrics.logging_hooks.tokens import tokens_of
+from everstep.trainer.features.snapshots.training_state.external_loaders import warn_of_checkpoint
+from everstep.trainer.features.snapshots.training_state.state import TrainingState, counters
+from everstep.trainer.features.steps.order import (
     LOAD_BYPASSED,
     SAVE_BYPASSED,
     Bypassed,
     StepOrder,
     why_not_followed,
 )
-from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
-from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
-from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.errors import Stopped
+from everstep.trainer.features.steps.schedules import ScheduleLookup
+from everstep.trainer.hooks import copies, hooks, library
+from everstep.trainer.hooks.imports import MEGATRON_LOOP
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.setup_results import stock_results
+from everstep.trainer.hooks.wrapping import Call
 
 CLOCK_SKEW_SECONDS: Final = 60.0
 """How much sooner than this rank another may find that --exit-duration-in-mins is over."""

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import copies, hooks, library, origins
-from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.hooks import copies, hooks, library, origins
+from everstep.trainer.hooks.names import Name
 
 USE_TESTED: Final = "use a version of Megatron that this everstep was tested with"
 _IN_CHECKPOINTS: Final = "so everstep cannot tell what its checkpoints keep"

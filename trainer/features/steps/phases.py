@@ -20,8 +20,8 @@ from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
 from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 
 class BlendRepeated(RuntimeError):

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.wrapping import Call
 
 
 class ScheduleLookup:

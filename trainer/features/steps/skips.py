@@ -15,10 +15,10 @@ from importlib import import_module
 from typing import Any, Final
 
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.megatron_loop.adapter import copies, library
-from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import copies, library
+from everstep.trainer.hooks.given_flags import given_flags
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.wrapping import Call
 
 _OWN_BATCHES: Final = dict.fromkeys(
     (

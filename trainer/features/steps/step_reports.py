@@ -21,15 +21,20 @@ from torch import Tensor
 from everstep.elastic.protocol.messages import StepDone, StepMetrics, StepTrained
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.worker.link import AgentLink
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
-from everstep.trainer.megatron_loop.metrics import loss_history
-from everstep.trainer.megatron_loop.metrics.readings import METRICS
-from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
-from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.base.host_copies import HostCopies, stream_for
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import (
+    MemoryGauge,
+    gpus_of,
+    peak_flops,
+    peak_memory,
+)
+from everstep.trainer.features.numerics import loss_history
+from everstep.trainer.features.numerics.judging.loss_curve import LossCurve, Point, Reading
+from everstep.trainer.features.numerics.readings import METRICS
+from everstep.trainer.features.steps.loop import Logged
+from everstep.trainer.hooks import library
 
 GRAD_NORM = "grad norm"
 VALID_LOSS = "validation loss"

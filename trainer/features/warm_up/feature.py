@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
-from everstep.trainer.megatron_loop.adapter.data_indexes import INDEX_BUILDERS
-from everstep.trainer.megatron_loop.adapter.hooks import Feature, Table
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
-from everstep.trainer.megatron_loop.adapter.warm_up.single_step import CachedIndexes, SingleStep
-from everstep.trainer.megatron_loop.base.errors import CannotStay
+from everstep.trainer.base.errors import CannotStay
+from everstep.trainer.features.warm_up.single_step import CachedIndexes, SingleStep
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.arguments import VALIDATE
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.bridge.library import Bridge
+from everstep.trainer.hooks.data_indexes import INDEX_BUILDERS
+from everstep.trainer.hooks.hooks import Feature, Table
+from everstep.trainer.hooks.names import in_module
 
 _BRIDGE = "megatron.bridge.training"
 _FSDP = "megatron.core.distributed.fsdp.src.megatron_fsdp.param_and_grad_buffer"

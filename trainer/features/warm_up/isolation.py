@@ -36,7 +36,7 @@ import psutil
 
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.run_files.output import STDERR, STDOUT
-from everstep.trainer.megatron_loop.base import unwinding
+from everstep.trainer.base import unwinding
 from everstep.trainer.script.file_changes import WRITING, changed_paths
 
 _COMPILER: Final = re.compile(

@@ -16,8 +16,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d as c10d
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
-from everstep.trainer.megatron_loop.warm_up.isolation import Isolation
+from everstep.trainer.features.warm_up.isolation import Isolation
+from everstep.trainer.hooks.wrapping import Call, wrap
 
 _BACKEND: Final = "everstep_local"
 _MAX_REMEMBERED_BYTES: Final = 1 << 20

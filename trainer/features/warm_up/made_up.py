@@ -19,16 +19,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.dispatchers import without_flex
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import imported_version
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
-from everstep.trainer.megatron_loop.adapter.warm_up.recipe import Recipe
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import CannotStay
+from everstep.trainer.base.errors import CannotStay
+from everstep.trainer.features.warm_up.recipe import Recipe
+from everstep.trainer.hooks import arguments, hooks, library
+from everstep.trainer.hooks.arguments import VALIDATE
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.dispatchers import without_flex
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import imported_version
+from everstep.trainer.hooks.wrapping import Call
 
 
 class MadeUp:

@@ -25,8 +25,8 @@ from everstep.elastic.linux.threads import Threads
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.output import say
 from everstep.health.heartbeat import DEFAULT_TIMEOUT_SECONDS
+from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.base.assignment import RankContext
 from everstep.trainer.script import code_archive
 
 FILE: Final = "first_iteration.json"

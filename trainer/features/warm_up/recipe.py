@@ -24,13 +24,13 @@ from typing import Any, Final
 import torch
 
 from everstep.elastic.run_files import redaction
-from everstep.trainer.megatron_loop.adapter import library, preloading
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
-from everstep.trainer.megatron_loop.adapter.in_place.datasets import READERS, DataFiles, KeptData
-from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
-from everstep.trainer.megatron_loop.adapter.layer_patterns import model_classes
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.in_place.datasets import READERS, DataFiles, KeptData
+from everstep.trainer.features.in_place.runs import ScriptRuns
+from everstep.trainer.hooks import library, preloading
+from everstep.trainer.hooks.cleanup import is_users
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.layer_patterns import model_classes
+from everstep.trainer.hooks.wrapping import Call
 
 _PLAIN: Final = {type(None), bool, int, float, str, tuple, list, set, frozenset}
 _MAPPINGS: Final = {dict, OrderedDict, defaultdict}

@@ -17,7 +17,7 @@ from typing import Final
 
 from everstep.elastic.linux.threads import Threads
 from everstep.elastic.run_files.lines import replace_file
-from everstep.trainer.megatron_loop.base.assignment import RankContext, WarmUp
+from everstep.trainer.base.assignment import RankContext, WarmUp
 
 FILE: Final = "warm_up.recipe"
 WAIT_SECONDS: Final = 10.0

@@ -28,15 +28,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from everstep.health.formatting import gist
+from everstep.trainer.base import variables
+from everstep.trainer.base.assignment import WarmUp
+from everstep.trainer.base.moved import MOVED
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop.adapter.imports import when_imported
-from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
-from everstep.trainer.megatron_loop.base import variables
-from everstep.trainer.megatron_loop.base.assignment import WarmUp
-from everstep.trainer.megatron_loop.base.moved import MOVED
-from everstep.trainer.megatron_loop.warm_up import payoff
-from everstep.trainer.megatron_loop.warm_up.isolation import Isolation
-from everstep.trainer.megatron_loop.warm_up.record import Record
+from everstep.trainer.features.in_place.datasets import KeptData
+from everstep.trainer.features.warm_up import payoff
+from everstep.trainer.features.warm_up.isolation import Isolation
+from everstep.trainer.features.warm_up.record import Record
+from everstep.trainer.hooks.imports import when_imported
 
 VARIABLE: Final = "EVERSTEP_WARM_UP"
 """The environment variable that tells a script that it only pretends to be its rank."""
@@ -65,7 +65,7 @@ def warm_up(config: RunConfig, gpu: int, run_script: RunScript, stage: int | Non
 
 def warm_up_model(order: WarmUp, gpu: int, run_alone: RunAlone, data: KeptData) -> str:
     """Do as `warm_up`, but without the script. Megatron must be imported."""
-    from everstep.trainer.megatron_loop.adapter.warm_up import made_up, recipe
+    from everstep.trainer.features.warm_up import made_up, recipe
 
     record = Record.of(order)
     if not (content := record.await_content()):
@@ -154,7 +154,7 @@ def _isolate_torch(isolation: Isolation) -> None:
     import safetensors.torch
     import torch
 
-    from everstep.trainer.megatron_loop.warm_up.local_groups import Peers
+    from everstep.trainer.features.warm_up.local_groups import Peers
 
     def open_archive(plain: Callable[..., Any], file: Any) -> Any:
         is_discarded = isinstance(file, str | os.PathLike) and not isolation.may_change(file)
@@ -174,7 +174,7 @@ def _isolate_torch(isolation: Isolation) -> None:
 
 
 def _attach_hooks(isolation: Isolation, step_seconds: list[float], *, is_spare: bool) -> None:
-    from everstep.trainer.megatron_loop.adapter.warm_up import feature
+    from everstep.trainer.features.warm_up import feature
 
     feature.attach(isolation.refuse, step_seconds.append, is_spare=is_spare)
 
@@ -188,7 +188,7 @@ def _forget_peak_memory() -> None:
 
 
 def _describe(error: BaseException, what: str) -> str:
-    from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
+    from everstep.trainer.base.errors import CannotStay, describe
     from everstep.trainer.script.tracebacks import users_frames
 
     if isinstance(error, CannotStay):

@@ -9,13 +9,12 @@ from typing import Any, Final, NoReturn
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter import data_indexes, library
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.snapshots import audit
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base import unwinding
-from everstep.trainer.megatron_loop.base.errors import Interrupted
+from everstep.trainer.base import unwinding
+from everstep.trainer.base.errors import Interrupted
+from everstep.trainer.features.snapshots.added_state import audit
+from everstep.trainer.hooks import arguments, data_indexes, library
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.wrapping import Call
 
 _FLAGS_OFF: Final = (
     *("moe_use_upcycling", "log_straggler", "run_workload_inspector_server"),

@@ -15,14 +15,13 @@ from typing import Any, Final, NoReturn
 
 from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.config.base import MAX_STEPS
-from everstep.trainer.megatron_loop.adapter import installation
-from everstep.trainer.megatron_loop.adapter.bridge import mimo_config
-from everstep.trainer.megatron_loop.adapter.container import SECTIONS, Fields
-from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, when_imported
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.hooks import arguments, installation
+from everstep.trainer.hooks.bridge import mimo_config
+from everstep.trainer.hooks.container import SECTIONS, Fields
+from everstep.trainer.hooks.imports import BRIDGE_LOOP, when_imported
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.tripwires import NoHooks
+from everstep.trainer.hooks.wrapping import Call, around
 
 VALIDATE: Final = "runtime_config_update(cfg)"
 PRETRAIN_MIMO: Final = "megatron.bridge.training.pretrain_megatron_mimo"

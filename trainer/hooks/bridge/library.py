@@ -5,12 +5,12 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Any, ClassVar, Final
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.bridge import mimo_calls
-from everstep.trainer.megatron_loop.adapter.bridge.config import PRETRAIN_MIMO
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.bridge import config as bridge_config
+from everstep.trainer.hooks.bridge import mimo_calls
+from everstep.trainer.hooks.bridge.config import PRETRAIN_MIMO
+from everstep.trainer.hooks.names import in_module
+from everstep.trainer.hooks.wrapping import Call
 
 SETUP_MIMO: Final = "megatron.bridge.training.setup_megatron_mimo"
 TRAIN_MIMO: Final = "megatron.bridge.training.train_megatron_mimo"

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from functools import wraps
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.wrapping import Call
 
 _schedule: ContextVar[Call] = ContextVar("the loop's call of its schedule")
 

@@ -19,8 +19,8 @@ from itertools import dropwhile
 from pathlib import Path
 from typing import Final
 
+from everstep.trainer.base import variables
 from everstep.trainer.config.script import Form, Script
-from everstep.trainer.megatron_loop.base import variables
 
 _PYTHON: Final = re.compile(r"(.*/)?python[\d.]*")
 _SHEBANG: Final = re.compile(r"""#!/bin/sh\n'''exec' (.+) "\$0" "\$@"\n|#!(.+)""")

@@ -1,6 +1,6 @@
 """Tells from its source that a script cannot reach Megatron, so that it is never run to be read.
 
-In doubt the script is read, and `adapter.tripwires` stops it if it trains by itself.
+In doubt the script is read, and `hooks.tripwires` stops it if it trains by itself.
 """
 
 from __future__ import annotations

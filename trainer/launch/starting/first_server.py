@@ -18,7 +18,7 @@ from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.trainer.launch.gpu_count import count_accelerators
 
-PRELOAD: Final = ("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main")
+PRELOAD: Final = ("everstep.trainer.worker.preload", "everstep.trainer.cli.main")
 LATE_VARIABLES: Final = {
     "EVERSTEP_CODE",
     "EVERSTEP_HOST_PIPES",

@@ -32,10 +32,10 @@ from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.reading.last_read import last_code
 from everstep.trainer.launch.starting import first_server
 from everstep.trainer.launch.starting.first_server import LATE_VARIABLES, FirstServer
-from everstep.trainer.megatron_loop.worker import early_test, shared_imports
 from everstep.trainer.model import reader
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.code_archive import CodeSnapshot, Import
+from everstep.trainer.worker import early_test, shared_imports
 
 
 class HeadStart:

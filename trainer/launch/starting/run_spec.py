@@ -16,6 +16,7 @@ from everstep.elastic.run_files.attention import Attention
 from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_variables
 from everstep.elastic.run_files.run_dir import resume_command
 from everstep.elastic.run_files.status import JobStatus
+from everstep.trainer.base.accelerators import absent_gpus, accelerator_of
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.worker_settings import for_workers
@@ -27,13 +28,12 @@ from everstep.trainer.launch.reading.hints import job_code
 from everstep.trainer.launch.reading.job_code import final_code, unread_code
 from everstep.trainer.launch.starting import first_server, head_start
 from everstep.trainer.launch.starting.command_digest import command_digest
-from everstep.trainer.megatron_loop import entry
-from everstep.trainer.megatron_loop.worker.early_test import Order
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.obstacles import obstacles_of
-from everstep.trainer.process.accelerators import absent_gpus, accelerator_of
 from everstep.trainer.script import code_archive
 from everstep.trainer.views.run_name import run_name
+from everstep.trainer.worker import entry
+from everstep.trainer.worker.early_test import Order
 
 
 def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> RunSpec:

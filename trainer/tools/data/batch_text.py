@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
 from everstep.health.formatting import counted
-from everstep.trainer.data.megatron_indexes import Passage
-from everstep.trainer.data.token_file import open_tokens
+from everstep.trainer.tools.data.megatron_indexes import Passage
+from everstep.trainer.tools.data.token_file import open_tokens
 
 EXCERPT_TOKENS = 40
 

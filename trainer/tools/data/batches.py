@@ -1,4 +1,4 @@
-"""Finds a step's samples in the log that rank 0 keeps (`trainer.data.batch_log`)."""
+"""Finds a step's samples in the log that rank 0 keeps (`trainer.features.inputs.batch_log`)."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from pathlib import Path
 
 from everstep.elastic.run_files.lines import parse, read_lines
 from everstep.elastic.run_files.run_dir import BATCHES
-from everstep.trainer.data.batch_log import POSITIONS, Position, TrainingData
-from everstep.trainer.data.errors import DataError
+from everstep.trainer.features.inputs.batch_log import POSITIONS, Position, TrainingData
+from everstep.trainer.tools.data.errors import DataError
 
 
 def find_batch(run_dir: Path, step: int) -> tuple[TrainingData, range]:

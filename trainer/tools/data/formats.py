@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, Final, TextIO
 
-from everstep.trainer.data.errors import DataError, Unreadable
+from everstep.trainer.tools.data.errors import DataError, Unreadable
 
 HEAD_BYTES: Final = 1 << 16
 DECOMPRESSORS: Final = {

@@ -16,7 +16,7 @@ from typing import Final
 
 from everstep.elastic.config.paths import located
 from everstep.elastic.run_files.output import say
-from everstep.trainer.data.errors import DataError
+from everstep.trainer.tools.data.errors import DataError
 
 REPORT_SECONDS: Final = (2.0, 15.0)
 """The delay before a download first logs its progress, and the interval after that."""

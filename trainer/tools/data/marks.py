@@ -10,9 +10,9 @@ from typing import Final
 import numpy as np
 
 from everstep.elastic.config.paths import located
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.record import read_record
-from everstep.trainer.data.token_file import TokenFile, open_tokens
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.record import read_record
+from everstep.trainer.tools.data.token_file import TokenFile, open_tokens
 
 MARKS: Final = ".marks"
 

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from everstep.trainer.data.batch_log import Source, TrainingData
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.token_file import open_tokens
+from everstep.trainer.features.inputs.batch_log import Source, TrainingData
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.token_file import open_tokens
 
 
 class Passage(NamedTuple):

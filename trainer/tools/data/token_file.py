@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from everstep.elastic.config.paths import located
-from everstep.trainer.data.errors import DataError
+from everstep.trainer.tools.data.errors import DataError
 
 Tokens = npt.NDArray[Any]
 """An array of token ids, in the integer dtype of their file."""

@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 _WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
 def install() -> None:
-    module = "everstep.trainer.megatron_loop.adapter.sums.bit_sums"
+    module = "everstep.trainer.features.numerics.sums.bit_sums"
     after_import(module, lambda it: setattr(it.Layout, "launch", launch))
 
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from everstep.trainer.emulator.missing import PIP_INSTALL
+from everstep.trainer.tools.emulator.missing import PIP_INSTALL
 
 SOURCES = Path(__file__).with_name("native")
 CACHE = "EMULATOR_CACHE"

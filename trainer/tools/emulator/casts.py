@@ -6,11 +6,11 @@ from typing import Any
 
 import torch
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 
 def install() -> None:
-    module = "everstep.trainer.megatron_loop.adapter.snapshots.casts"
+    module = "everstep.trainer.features.snapshots.training_state.casts"
     after_import(module, lambda it: setattr(it.Table, "launch", launch))
 
 

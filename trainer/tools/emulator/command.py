@@ -15,8 +15,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from everstep.trainer.emulator import build, environment, foreground, missing
-from everstep.trainer.emulator.environment import ENGINE, ENGINE_VERSION, INSTALL_ENGINE
+from everstep.trainer.tools.emulator import build, environment, foreground, missing
+from everstep.trainer.tools.emulator.environment import ENGINE, ENGINE_VERSION, INSTALL_ENGINE
 
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127

@@ -17,9 +17,9 @@ from typing import Self
 
 import torch._C as _C
 
-from everstep.trainer.emulator import hardware, memory, start_costs
-from everstep.trainer.emulator.library import Hold, library
-from everstep.trainer.emulator.reports import report
+from everstep.trainer.tools.emulator import hardware, memory, start_costs
+from everstep.trainer.tools.emulator.library import Hold, library
+from everstep.trainer.tools.emulator.reports import report
 
 CUDA = 1
 """torch's number for the device type."""
@@ -27,8 +27,8 @@ CYCLES_PER_SECOND = 2e9
 NCCL_VERSION = (2, 28, 9)
 _IN_BETWEEN = (
     "torch.",
-    "everstep.trainer.emulator.",
-    "everstep.trainer.megatron_loop.adapter.own_gpu",
+    "everstep.trainer.tools.emulator.",
+    "everstep.trainer.hooks.own_gpu",
 )
 
 

@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from everstep.trainer.emulator import build, reports
-from everstep.trainer.emulator.missing import PIP_INSTALL
+from everstep.trainer.tools.emulator import build, reports
+from everstep.trainer.tools.emulator.missing import PIP_INSTALL
 
 GPUS = "EMULATED_GPUS"
 MAX_GPUS = 16

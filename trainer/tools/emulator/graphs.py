@@ -17,9 +17,9 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from everstep.trainer.emulator.imports import after_import
-from everstep.trainer.emulator.nccl.communicator import Communicator
-from everstep.trainer.emulator.nccl.operations import Operation
+from everstep.trainer.tools.emulator.imports import after_import
+from everstep.trainer.tools.emulator.nccl.communicator import Communicator
+from everstep.trainer.tools.emulator.nccl.operations import Operation
 
 _launch = Communicator.launch
 _open: list[_Capture] = []

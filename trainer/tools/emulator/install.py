@@ -6,8 +6,8 @@ import os
 from importlib import import_module
 from typing import Any
 
-from everstep.trainer.emulator import missing
-from everstep.trainer.emulator.imports import after_import, before_import
+from everstep.trainer.tools.emulator import missing
+from everstep.trainer.tools.emulator.imports import after_import, before_import
 
 
 def install() -> None:
@@ -23,7 +23,7 @@ def install_device() -> None:
     _install_after("torch", "nccl.c10d")
     _install_after("torch", "graphs")
     # A kernel runs as it is launched, so this GPU would always seem to wait for its host.
-    timing = "everstep.trainer.megatron_loop.watch.own_time"
+    timing = "everstep.trainer.features.hangs.own_time"
     after_import(timing, lambda it: vars(it).update(has_begun=lambda _: False))
 
 

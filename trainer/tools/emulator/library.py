@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from ctypes import c_bool, c_char_p, c_int64, c_void_p
 from typing import TYPE_CHECKING
 
-from everstep.trainer.emulator import hardware
-from everstep.trainer.emulator.build import built_library
-from everstep.trainer.emulator.reports import report
+from everstep.trainer.tools.emulator import hardware
+from everstep.trainer.tools.emulator.build import built_library
+from everstep.trainer.tools.emulator.reports import report
 
 if TYPE_CHECKING:  # This module is imported in the middle of torch's own import.
     from torch import Tensor

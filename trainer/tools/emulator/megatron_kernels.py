@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 WITH_TRITON = (
     "fusions.fused_row_copy",

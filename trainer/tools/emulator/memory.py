@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from everstep.trainer.emulator import hardware
-from everstep.trainer.emulator.library import library
+from everstep.trainer.tools.emulator import hardware
+from everstep.trainer.tools.emulator.library import library
 
 SIZE = "EMULATED_GPU_BYTES"
 """The variable that makes GPUs smaller. Tensors can then run out of memory, which a process finds

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.modules.utils import _single
 
-from everstep.trainer.emulator.imports import after_import, before_import
+from everstep.trainer.tools.emulator.imports import after_import, before_import
 
 Kernels = dict[str, list[Callable[..., object]]]
 """Functions and classes, by the name of the module that would have them."""

@@ -49,7 +49,7 @@ def report(kind: str, text: str) -> None:
 
 def _is_own(file: str) -> bool:
     """Whether a file is part of this package, or of what the tests add to it."""
-    return "/trainer/emulator/" in file or "/tests/emulator/" in file
+    return "/trainer/tools/emulator/" in file or "/tests/emulator/" in file
 
 
 def read_reports(path: Path) -> list[Report]:

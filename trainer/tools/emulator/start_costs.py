@@ -28,7 +28,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from everstep.trainer.emulator.hardware import write_natively
+from everstep.trainer.tools.emulator.hardware import write_natively
 
 if TYPE_CHECKING:  # This module is imported in the middle of torch's own import.
     from torch import Tensor

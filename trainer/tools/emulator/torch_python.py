@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator import memory
-from everstep.trainer.emulator.library import library
+from everstep.trainer.tools.emulator import memory
+from everstep.trainer.tools.emulator.library import library
 
 ALIGNMENT = 16
 _STORAGE: Any = torch.UntypedStorage

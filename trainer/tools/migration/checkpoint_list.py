@@ -6,9 +6,14 @@ from collections import Counter
 from collections.abc import Callable
 
 from everstep.elastic.checkpoint.folder import join, open_location
-from everstep.trainer.migration.manifest import MANIFEST, DamagedCheckpoint, Manifest, read_manifest
-from everstep.trainer.migration.verify import verify
 from everstep.trainer.model.frozen_checkpoints import folders
+from everstep.trainer.tools.migration.manifest import (
+    MANIFEST,
+    DamagedCheckpoint,
+    Manifest,
+    read_manifest,
+)
+from everstep.trainer.tools.migration.verify import verify
 from everstep.trainer.views.plan_formatting import amount
 
 HEADINGS = ("checkpoint", "written", "size", "layout")

@@ -32,14 +32,14 @@ import yaml
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.config.manual import MANUAL
-from everstep.trainer.migration.locations import checkpoint_of, run_of
-from everstep.trainer.migration.manifest import StateKind, read_manifest
-from everstep.trainer.migration.model import fields_of, is_built_by_code
-from everstep.trainer.migration.tensors import StoredTensors, megatron_name, megatron_shape
-from everstep.trainer.migration.training import DISTRIBUTED, Training
-from everstep.trainer.weights.megatron_flags import FLAGS, flags_of, why_not_megatron
-from everstep.trainer.weights.new_folder import check_new, progress, whole_or_absent
-from everstep.trainer.weights.torch_dist import VERSION, TorchDistWriter
+from everstep.trainer.tools.migration.locations import checkpoint_of, run_of
+from everstep.trainer.tools.migration.manifest import StateKind, read_manifest
+from everstep.trainer.tools.migration.model import fields_of, is_built_by_code
+from everstep.trainer.tools.migration.tensors import StoredTensors, megatron_name, megatron_shape
+from everstep.trainer.tools.migration.training import DISTRIBUTED, Training
+from everstep.trainer.tools.weights.megatron_flags import FLAGS, flags_of, why_not_megatron
+from everstep.trainer.tools.weights.new_folder import check_new, progress, whole_or_absent
+from everstep.trainer.tools.weights.torch_dist import VERSION, TorchDistWriter
 
 EXPERT_PARALLEL: Final = "expert_parallel"
 """The directory in an export that --load needs under expert parallelism."""

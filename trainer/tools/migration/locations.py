@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 from everstep.elastic.checkpoint.folder import join
-from everstep.trainer.migration.manifest import DamagedCheckpoint, read_manifest
 from everstep.trainer.model.frozen_checkpoints import (
     absolute,
     checkpoint_id,
@@ -13,6 +12,7 @@ from everstep.trainer.model.frozen_checkpoints import (
     folders,
     locations_of,
 )
+from everstep.trainer.tools.migration.manifest import DamagedCheckpoint, read_manifest
 
 
 def checkpoint_of(where: str | Path, step: int | None) -> str:

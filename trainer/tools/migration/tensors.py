@@ -12,7 +12,7 @@ from torch import Tensor
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import join, open_file
-from everstep.trainer.migration.manifest import (
+from everstep.trainer.tools.migration.manifest import (
     ChunkRecord,
     DamagedCheckpoint,
     Manifest,

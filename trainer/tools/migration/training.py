@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import torch
 
-from everstep.trainer.migration.manifest import Manifest
-from everstep.trainer.migration.schedule import stages_of
+from everstep.trainer.tools.migration.manifest import Manifest
+from everstep.trainer.tools.migration.schedule import stages_of
 
 DISTRIBUTED: Final = "--use-distributed-optimizer"
 """The flag that Transformer Engine's Adam needs, and that torch's must not have. Without it

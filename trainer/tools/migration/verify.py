@@ -9,7 +9,7 @@ from typing import BinaryIO
 from xxhash import xxh3_64, xxh3_64_hexdigest
 
 from everstep.elastic.checkpoint.folder import join, open_file
-from everstep.trainer.migration.manifest import (
+from everstep.trainer.tools.migration.manifest import (
     MANIFEST,
     ChunkRecord,
     DamagedCheckpoint,

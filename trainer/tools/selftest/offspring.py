@@ -13,7 +13,7 @@ import signal
 from collections.abc import Iterator
 
 from everstep.elastic.linux.system_calls import adopt_orphans
-from everstep.trainer.selftest.commands import children_of
+from everstep.trainer.tools.selftest.commands import children_of
 
 
 @contextlib.contextmanager

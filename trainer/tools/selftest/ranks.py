@@ -18,8 +18,8 @@ from typing import Any
 from everstep.elastic.agent.spawn import Child, ForkServer
 from everstep.elastic.linux.stacks import allow_stack_dumps, dump_stacks
 from everstep.elastic.run_files.output import open_log
-from everstep.trainer.selftest.commands import RunError, log_tail
-from everstep.trainer.selftest.rendezvous import serve
+from everstep.trainer.tools.selftest.commands import RunError, log_tail
+from everstep.trainer.tools.selftest.rendezvous import serve
 
 LOOPBACK = "127.0.0.1"
 

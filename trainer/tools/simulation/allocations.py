@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from math import ceil, inf
 
 from everstep.elastic.allocation import requeues
-from everstep.trainer.simulation.damage import Change
-from everstep.trainer.simulation.scenario import Scenario
+from everstep.trainer.tools.simulation.damage import Change
+from everstep.trainer.tools.simulation.scenario import Scenario
 
 
 class Allocations:

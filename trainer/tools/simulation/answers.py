@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 from math import ceil, inf, sqrt
 from statistics import fmean, stdev
 
-from everstep.trainer.simulation.costs import LOW_OVERHEAD
-from everstep.trainer.simulation.engine import LOSSES
-from everstep.trainer.simulation.failures import DAY
-from everstep.trainer.simulation.policies import why_not
-from everstep.trainer.simulation.scenario import OURS, PEERS, Policy, Scenario
-from everstep.trainer.simulation.spares import Track, Trials
+from everstep.trainer.tools.simulation.costs import LOW_OVERHEAD
+from everstep.trainer.tools.simulation.engine import LOSSES
+from everstep.trainer.tools.simulation.failures import DAY
+from everstep.trainer.tools.simulation.policies import why_not
+from everstep.trainer.tools.simulation.scenario import OURS, PEERS, Policy, Scenario
+from everstep.trainer.tools.simulation.spares import Track, Trials
 
 # A larger job has more failures in each run, so the sweep over sizes gives it fewer seeds.
 ALL_SEEDS_GPUS = 8192

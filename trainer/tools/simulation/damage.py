@@ -8,8 +8,8 @@ from functools import cache, reduce
 from operator import or_
 from typing import NamedTuple
 
-from everstep.trainer.simulation.failures import DAY, Failure
-from everstep.trainer.simulation.scenario import Scenario
+from everstep.trainer.tools.simulation.failures import DAY, Failure
+from everstep.trainer.tools.simulation.scenario import Scenario
 
 
 class Change(NamedTuple):

@@ -14,12 +14,12 @@ from itertools import groupby
 from math import inf, sqrt
 from operator import attrgetter
 
-from everstep.trainer.simulation.allocations import Allocations
-from everstep.trainer.simulation.damage import Change, History
-from everstep.trainer.simulation.failures import DAY, Failure
-from everstep.trainer.simulation.layouts import Layout
-from everstep.trainer.simulation.policies import Strategy, strategy, why_not
-from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
+from everstep.trainer.tools.simulation.allocations import Allocations
+from everstep.trainer.tools.simulation.damage import Change, History
+from everstep.trainer.tools.simulation.failures import DAY, Failure
+from everstep.trainer.tools.simulation.layouts import Layout
+from everstep.trainer.tools.simulation.policies import Strategy, strategy, why_not
+from everstep.trainer.tools.simulation.scenario import Batch, Policy, Scenario
 
 LOSSES = {
     "overhead": "slower steps",

@@ -18,8 +18,8 @@ from everstep.elastic.planning.costs.step import plan_step
 from everstep.elastic.planning.placing.full_replicas import fewest_replicas
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.planning.shape.model_sizes import GuestSize
-from everstep.trainer.simulation.layouts import Layout
-from everstep.trainer.simulation.scenario import Scenario
+from everstep.trainer.tools.simulation.layouts import Layout
+from everstep.trainer.tools.simulation.scenario import Scenario
 
 
 class EstimatedLayouts:

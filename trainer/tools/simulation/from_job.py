@@ -14,10 +14,10 @@ from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import is_deterministic, job_shape
-from everstep.trainer.operations.failure_traces.reader import decode_trace, read_trace
-from everstep.trainer.simulation.failures import DAY, PRESETS, Poisson, Trace
-from everstep.trainer.simulation.policies import why_not
-from everstep.trainer.simulation.scenario import Policy, Scenario
+from everstep.trainer.tools.simulation.failure_traces.reader import decode_trace, read_trace
+from everstep.trainer.tools.simulation.failures import DAY, PRESETS, Poisson, Trace
+from everstep.trainer.tools.simulation.policies import why_not
+from everstep.trainer.tools.simulation.scenario import Policy, Scenario
 
 STATE_BYTES_PER_GIB = 750 * 10**6
 """What the training state may take of a GPU where activations are not counted: 60 GB of 80 GiB."""

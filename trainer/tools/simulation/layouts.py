@@ -2,7 +2,7 @@
 
 The planner is asked what the healthy job does if it loses all currently failed GPUs at once. So a
 layout depends on which GPUs have failed, and not on the order of the failures. A plan for 2,048
-GPUs takes about 10 ms, so larger jobs use `trainer.simulation.estimates` instead.
+GPUs takes about 10 ms, so larger jobs use `trainer.tools.simulation.estimates` instead.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.topology import Member, RankPlacement
 from everstep.health.events import DeviceId
-from everstep.trainer.simulation.scenario import Scenario
+from everstep.trainer.tools.simulation.scenario import Scenario
 
 Degrees = tuple[tuple[int, int], ...]
 """Each TP degree with its number of replicas, the highest degree first."""
@@ -138,7 +138,7 @@ def cluster_of(scenario: Scenario, shape: JobShape) -> Cluster:
 class PlannedLayouts:
     """A tracker of failed GPUs that gets the job's layouts from the real planner.
 
-    It has the same interface as `trainer.simulation.estimates.EstimatedLayouts`.
+    It has the same interface as `trainer.tools.simulation.estimates.EstimatedLayouts`.
     """
 
     block = 1

@@ -14,17 +14,17 @@ from functools import cache
 
 from everstep.elastic.planning.shape.model_sizes import GuestSize
 from everstep.elastic.planning.waiting import Timings
-from everstep.trainer.simulation import groups
-from everstep.trainer.simulation.costs import (
+from everstep.trainer.tools.simulation import groups
+from everstep.trainer.tools.simulation.costs import (
     COMPILING,
     CONTEXT,
     HANGS,
     RESTART_GROUPS,
     slower_among,
 )
-from everstep.trainer.simulation.failures import Failure
-from everstep.trainer.simulation.layouts import Layout
-from everstep.trainer.simulation.scenario import Scenario
+from everstep.trainer.tools.simulation.failures import Failure
+from everstep.trainer.tools.simulation.layouts import Layout
+from everstep.trainer.tools.simulation.scenario import Scenario
 
 
 class Pauses:

@@ -17,13 +17,18 @@ from everstep.elastic.planning.planner import is_better
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.planning.waiting import time_lost
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.simulation.costs import CONTEXT, FREE, HANDOVER_SECONDS
-from everstep.trainer.simulation.damage import changes
-from everstep.trainer.simulation.estimates import EstimatedLayouts
-from everstep.trainer.simulation.failures import Failure
-from everstep.trainer.simulation.layouts import Layout, PlannedLayouts, cluster_of, without_replicas
-from everstep.trainer.simulation.pauses import Pauses
-from everstep.trainer.simulation.scenario import OURS, Batch, Policy, Scenario
+from everstep.trainer.tools.simulation.costs import CONTEXT, FREE, HANDOVER_SECONDS
+from everstep.trainer.tools.simulation.damage import changes
+from everstep.trainer.tools.simulation.estimates import EstimatedLayouts
+from everstep.trainer.tools.simulation.failures import Failure
+from everstep.trainer.tools.simulation.layouts import (
+    Layout,
+    PlannedLayouts,
+    cluster_of,
+    without_replicas,
+)
+from everstep.trainer.tools.simulation.pauses import Pauses
+from everstep.trainer.tools.simulation.scenario import OURS, Batch, Policy, Scenario
 
 
 class Strategy(ABC):

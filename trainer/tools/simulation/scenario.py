@@ -13,8 +13,8 @@ from numpy.random import default_rng
 from everstep.elastic.planning.costs.memory import snapshot_bytes, whole_peak
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.snapshots.pace import Limit, is_cheap, snapshot_interval
-from everstep.trainer.simulation import groups
-from everstep.trainer.simulation.costs import (
+from everstep.trainer.tools.simulation import groups
+from everstep.trainer.tools.simulation.costs import (
     COPY_SECONDS,
     FREE,
     HOST_LINK_BYTES,
@@ -22,7 +22,15 @@ from everstep.trainer.simulation.costs import (
     Costs,
     costs_at,
 )
-from everstep.trainer.simulation.failures import DAY, HOUR, PRESETS, Failure, Poisson, Scope, Trace
+from everstep.trainer.tools.simulation.failures import (
+    DAY,
+    HOUR,
+    PRESETS,
+    Failure,
+    Poisson,
+    Scope,
+    Trace,
+)
 
 MAX_FAILURES = 2_000_000
 """The most failures in one simulated run. More would take several GB of memory."""
@@ -38,7 +46,7 @@ TOLERANCE = 0.02
 
 
 class Policy(StrEnum):
-    """The way in which a job recovers from a failure (`trainer.simulation.policies`)."""
+    """The way in which a job recovers from a failure (`trainer.tools.simulation.policies`)."""
 
     MEGATRON = "megatron-loop"
     TOLERANT = "megatron-tolerant"

@@ -10,10 +10,10 @@ from itertools import accumulate
 from math import ceil
 from statistics import fmean
 
-from everstep.trainer.simulation.damage import History
-from everstep.trainer.simulation.engine import Result, play
-from everstep.trainer.simulation.failures import DAY, Trace
-from everstep.trainer.simulation.scenario import SHRINKING, Batch, Policy, Scenario
+from everstep.trainer.tools.simulation.damage import History
+from everstep.trainer.tools.simulation.engine import Result, play
+from everstep.trainer.tools.simulation.failures import DAY, Trace
+from everstep.trainer.tools.simulation.scenario import SHRINKING, Batch, Policy, Scenario
 
 Track = Callable[[str, Sequence[int]], Iterable[int]]
 """A progress display that takes a label and the seeds to simulate, and yields the seeds."""

@@ -13,13 +13,13 @@ from rich.text import Text
 
 from everstep.elastic.planning.explain import few
 from everstep.health.formatting import counted, duration
-from everstep.trainer.simulation.answers import Answer, Comparison, Summary
-from everstep.trainer.simulation.costs import LOW_OVERHEAD, SOURCES, UNITLESS
-from everstep.trainer.simulation.engine import LOSSES
-from everstep.trainer.simulation.failures import Scope, Trace
-from everstep.trainer.simulation.layouts import Layout
-from everstep.trainer.simulation.scenario import TOLERANCE, Batch, Policy, Scenario
-from everstep.trainer.simulation.verify import Check, agree
+from everstep.trainer.tools.simulation.answers import Answer, Comparison, Summary
+from everstep.trainer.tools.simulation.costs import LOW_OVERHEAD, SOURCES, UNITLESS
+from everstep.trainer.tools.simulation.engine import LOSSES
+from everstep.trainer.tools.simulation.failures import Scope, Trace
+from everstep.trainer.tools.simulation.layouts import Layout
+from everstep.trainer.tools.simulation.scenario import TOLERANCE, Batch, Policy, Scenario
+from everstep.trainer.tools.simulation.verify import Check, agree
 from everstep.trainer.views.row_table import row_table
 
 NAMES = {

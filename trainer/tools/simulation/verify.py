@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from numpy.random import Generator, default_rng
 
-from everstep.trainer.simulation.layouts import Layout, cluster_of
-from everstep.trainer.simulation.policies import layout_after, why_not
-from everstep.trainer.simulation.scenario import OURS, Policy, Scenario
+from everstep.trainer.tools.simulation.layouts import Layout, cluster_of
+from everstep.trainer.tools.simulation.policies import layout_after, why_not
+from everstep.trainer.tools.simulation.scenario import OURS, Policy, Scenario
 
 MAX_DAMAGED = 0.03
 """The largest fraction of nodes with failures in a randomly drawn check. The mean in the

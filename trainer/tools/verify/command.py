@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.trainer.verify.orders import PLACEHOLDER
+from everstep.trainer.tools.verify.orders import PLACEHOLDER
 
 _FLAGS: Final = ("module", "no_python", "run_path")
 _PROTECTED: Final = (

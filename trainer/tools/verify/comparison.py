@@ -20,10 +20,10 @@ from everstep.elastic.protocol.journal.recovery import (
     WaitingForDevicesEntry,
 )
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
-from everstep.trainer.verify.orders import Schedule
-from everstep.trainer.verify.records import Process
-from everstep.trainer.verify.report import Result, Row, Trial
-from everstep.trainer.verify.run import Run, peak_bytes, step_seconds
+from everstep.trainer.tools.verify.orders import Schedule
+from everstep.trainer.tools.verify.records import Process
+from everstep.trainer.tools.verify.report import Result, Row, Trial
+from everstep.trainer.tools.verify.run import Run, peak_bytes, step_seconds
 
 FLOAT32_TOLERANCES: Final = {"loss": 1e-4, "gradient norm": 2e-3}
 HALF_TOLERANCES: Final = {"loss": 5e-3, "gradient norm": 5e-2}

@@ -25,8 +25,8 @@ from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.output import unprefixed
 from everstep.elastic.run_files.ownership import check_verification
 from everstep.elastic.store.private_etcd import temporary_directory
-from everstep.trainer.verify import records
-from everstep.trainer.verify.orders import PLACEHOLDER, VARIABLE, Orders
+from everstep.trainer.tools.verify import records
+from everstep.trainer.tools.verify.orders import PLACEHOLDER, VARIABLE, Orders
 
 STARTUP: Final = Path(__file__).parent / "probe" / "startup"
 _POLL_SECONDS: Final = 0.5

@@ -12,7 +12,7 @@ from typing import TypeVar
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, FaultInjectedEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
-from everstep.trainer.verify.records import Process
+from everstep.trainer.tools.verify.records import Process
 
 Entry = TypeVar("Entry", bound=JournalEntry)
 

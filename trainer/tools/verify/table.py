@@ -10,7 +10,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from everstep.elastic.protocol.recovery_checks import CheckOutcome
-from everstep.trainer.verify.report import Report, Result, Row, Trial
+from everstep.trainer.tools.verify.report import Report, Result, Row, Trial
 
 TITLES: Final = {
     Trial.TORCHRUN: "torchrun again",

@@ -27,14 +27,14 @@ from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.obstacles import obstacles_of
-from everstep.trainer.verify import records
-from everstep.trainer.verify.command import Command
-from everstep.trainer.verify.comparison import Reference, skipped
-from everstep.trainer.verify.jobs import Node
-from everstep.trainer.verify.orders import Orders, Schedule
-from everstep.trainer.verify.report import Report, Result, Row, Trial
-from everstep.trainer.verify.run import Run
-from everstep.trainer.verify.writable import writable_folders
+from everstep.trainer.tools.verify import records
+from everstep.trainer.tools.verify.command import Command
+from everstep.trainer.tools.verify.comparison import Reference, skipped
+from everstep.trainer.tools.verify.jobs import Node
+from everstep.trainer.tools.verify.orders import Orders, Schedule
+from everstep.trainer.tools.verify.report import Report, Result, Row, Trial
+from everstep.trainer.tools.verify.run import Run
+from everstep.trainer.tools.verify.writable import writable_folders
 
 _FAILED = "an earlier run went wrong"
 

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from everstep.trainer.verify.command import Command
+from everstep.trainer.tools.verify.command import Command
 
 _OF_SYSTEM: Final = ("/dev", "/proc", "/sys")
 _IN_HOME: Final = (".cache", ".nv", ".triton")

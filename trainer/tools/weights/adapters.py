@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.trainer.data.hub import model_location
-from everstep.trainer.megatron_loop.adapter.bridge import export as bridge_export
-from everstep.trainer.weights.bridge import has_bridge, hf_source
-from everstep.trainer.weights.megatron_model import read_run_config
+from everstep.trainer.tools.data.hub import model_location
+from everstep.trainer.tools.weights import bridge_export
+from everstep.trainer.tools.weights.bridge import has_bridge, hf_source
+from everstep.trainer.tools.weights.megatron_model import read_run_config
 
 ROW_PARALLEL: Final = ("linear_proj", "linear_fc2")
 

@@ -7,10 +7,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from everstep.trainer.data.hub import model_location
-from everstep.trainer.megatron_loop.adapter.bridge import export as bridge_export
-from everstep.trainer.weights.megatron_model import read_run_config
-from everstep.trainer.weights.torch_dist import TorchDistReader
+from everstep.trainer.tools.data.hub import model_location
+from everstep.trainer.tools.weights import bridge_export
+from everstep.trainer.tools.weights.megatron_model import read_run_config
+from everstep.trainer.tools.weights.torch_dist import TorchDistReader
 
 
 def has_bridge() -> bool:

@@ -11,9 +11,9 @@ from unittest.mock import patch
 import torch
 from safetensors.torch import load_file, save_file
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.workarounds import WORKAROUNDS
+from everstep.trainer.hooks.wrapping import Call, around
 
 LORA: Final = ("megatron.bridge.peft.lora.LoRA", "megatron.bridge.peft.lora.VLMLoRA")
 DORA: Final = "megatron.bridge.peft.dora.DoRA"

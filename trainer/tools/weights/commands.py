@@ -15,22 +15,22 @@ import torch
 
 from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.checkpoint.paths import BucketPath
-from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer, open_tokenizer
-from everstep.trainer.weights.adapters import Adapters
-from everstep.trainer.weights.bridge import write_bridges_checkpoint
-from everstep.trainer.weights.families.table import FAMILIES
-from everstep.trainer.weights.find_checkpoint import find_checkpoint, hf_folder, hf_model
-from everstep.trainer.weights.hf_export import write_hf
-from everstep.trainer.weights.hf_reader import read_config
-from everstep.trainer.weights.hf_tensors import bytes_of
-from everstep.trainer.weights.hf_tokenizer import GENERIC_CLASS, HfTokenizer
-from everstep.trainer.weights.megatron_model import saved_by_bridge
-from everstep.trainer.weights.new_folder import check_new, whole_or_absent
-from everstep.trainer.weights.pretrained import export_pretrained
-from everstep.trainer.weights.sample import continued, export_in_transformers, in_transformers
-from everstep.trainer.weights.trained import Trained, open_trained
-from everstep.trainer.weights.trained_tokens import tokens_of, tokens_of_pretrained
-from everstep.trainer.weights.unknown_flags import unknown_flags
+from everstep.trainer.tools.data.builder.tokenizers import Bytes, Tokenizer, open_tokenizer
+from everstep.trainer.tools.weights.adapters import Adapters
+from everstep.trainer.tools.weights.bridge import write_bridges_checkpoint
+from everstep.trainer.tools.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.find_checkpoint import find_checkpoint, hf_folder, hf_model
+from everstep.trainer.tools.weights.hf_export import write_hf
+from everstep.trainer.tools.weights.hf_reader import read_config
+from everstep.trainer.tools.weights.hf_tensors import bytes_of
+from everstep.trainer.tools.weights.hf_tokenizer import GENERIC_CLASS, HfTokenizer
+from everstep.trainer.tools.weights.megatron_model import saved_by_bridge
+from everstep.trainer.tools.weights.new_folder import check_new, whole_or_absent
+from everstep.trainer.tools.weights.pretrained import export_pretrained
+from everstep.trainer.tools.weights.sample import continued, export_in_transformers, in_transformers
+from everstep.trainer.tools.weights.trained import Trained, open_trained
+from everstep.trainer.tools.weights.trained_tokens import tokens_of, tokens_of_pretrained
+from everstep.trainer.tools.weights.unknown_flags import unknown_flags
 
 
 def export(

@@ -1,4 +1,4 @@
-"""Derives the config.json of a trained model, as the inverse of `trainer.weights.hf_fields`.
+"""Derives the config.json of a trained model, as the inverse of `trainer.tools.weights.hf_fields`.
 
 Each model family writes its own keys. The result is parsed again, and is accepted only if it
 describes the trained model. The code of a family therefore needs no checks for unsupported
@@ -15,9 +15,9 @@ from textwrap import shorten
 from typing import Any, Final
 
 from everstep.elastic.config.manual import MANUAL
-from everstep.trainer.weights.families.family import ACTIVATIONS, Ours, Theirs
-from everstep.trainer.weights.families.table import FAMILIES
-from everstep.trainer.weights.hf_fields import SIZES, fields_of, text_model
+from everstep.trainer.tools.weights.families.family import ACTIVATIONS, Ours, Theirs
+from everstep.trainer.tools.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.hf_fields import SIZES, fields_of, text_model
 
 _UNSET = """
     activation_func_clamp_value activation_func_tanh_clamp_scale

@@ -11,10 +11,10 @@ from typing import Any, Final
 import torch
 from safetensors.torch import save_file
 
-from everstep.trainer.weights.hf_reader import INDEX
-from everstep.trainer.weights.hf_tensors import Weight, bytes_of
-from everstep.trainer.weights.new_folder import progress
-from everstep.trainer.weights.trained import Trained
+from everstep.trainer.tools.weights.hf_reader import INDEX
+from everstep.trainer.tools.weights.hf_tensors import Weight, bytes_of
+from everstep.trainer.tools.weights.new_folder import progress
+from everstep.trainer.tools.weights.trained import Trained
 
 SHARD_BYTES: Final = 128 << 20
 """The target size of a safetensors shard, which is held in memory while it is written."""

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from everstep.elastic.config.limits import MAX_DIMENSION, MAX_EXPERTS, MAX_LAYERS
 from everstep.elastic.config.yaml_file import shown
-from everstep.trainer.weights.families.family import ACTIVATIONS, Keys, Ours, Theirs
-from everstep.trainer.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.families.family import ACTIVATIONS, Keys, Ours, Theirs
+from everstep.trainer.tools.weights.families.table import FAMILIES
 
 SIZES: Final = {
     "num_layers": "num_hidden_layers",

@@ -10,9 +10,9 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from everstep.elastic.config.limits import MAX_HF_CONFIG_BYTES, MAX_INDEX_BYTES
-from everstep.trainer.data.hub import local_path, main_file, model_file, optional_file
-from everstep.trainer.weights.hf_fields import text_model
-from everstep.trainer.weights.hf_tokenizer import read_object
+from everstep.trainer.tools.data.hub import local_path, main_file, model_file, optional_file
+from everstep.trainer.tools.weights.hf_fields import text_model
+from everstep.trainer.tools.weights.hf_tokenizer import read_object
 
 SINGLE: Final = "model.safetensors"
 INDEX: Final = f"{SINGLE}.index.json"

@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.config.limits import MAX_INDEX_BYTES, read_json, read_limited
-from everstep.trainer.data.builder.tokenizers import (
+from everstep.trainer.tools.data.builder.tokenizers import (
     END_OF_TEXT,
     Ranks,
     hf_file,
     open_tokenizer,
     tokenizer_name,
 )
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.hub import optional_file
-from everstep.trainer.weights import tokenizer_json
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.hub import optional_file
+from everstep.trainer.tools.weights import tokenizer_json
 
 GENERIC_CLASS: Final = "PreTrainedTokenizerFast"
 """The tokenizer class that follows tokenizer.json in both versions of transformers. In version 5 a

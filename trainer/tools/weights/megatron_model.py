@@ -20,7 +20,7 @@ from everstep.elastic.config.limits import read_limited
 from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.model.megatron_checkpoints import COMMON_ENTRY, COMMON_FILE
 from everstep.trainer.model.torch_records import read_records, read_saved
-from everstep.trainer.weights.hf_config import hf_config
+from everstep.trainer.tools.weights.hf_config import hf_config
 
 DEFAULT_ROPE_FACTOR: Final = 8.0
 _OWN_LAYERS: Final = (

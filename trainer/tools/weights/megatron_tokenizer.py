@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from everstep.elastic.config.limits import MAX_INDEX_BYTES, read_json, read_limited
 from everstep.elastic.config.paths import located
-from everstep.trainer.data.builder.tokenizers import END_OF_TEXT, O200K_WORDS, WORDS
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.weights import tokenizer_json
-from everstep.trainer.weights.hf_tokenizer import HfTokenizer, read_object, read_tokenizer
+from everstep.trainer.tools.data.builder.tokenizers import END_OF_TEXT, O200K_WORDS, WORDS
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.weights import tokenizer_json
+from everstep.trainer.tools.weights.hf_tokenizer import HfTokenizer, read_object, read_tokenizer
 
 Arguments = Mapping[str, Any]
 """A Megatron script's arguments, by their names in Megatron's parser."""

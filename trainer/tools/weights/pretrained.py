@@ -14,15 +14,15 @@ import torch
 
 from everstep.elastic.config.manual import MANUAL
 from everstep.elastic.config.yaml_file import shown
-from everstep.trainer.weights.families.family import Ours
-from everstep.trainer.weights.families.table import FAMILIES
-from everstep.trainer.weights.hf_fields import family_of, fields_of
-from everstep.trainer.weights.hf_reader import HfReader, read_config
-from everstep.trainer.weights.hf_tensors import bytes_of, check_shapes, weights_of
-from everstep.trainer.weights.megatron_flags import FLAGS, flags_of, write_flags
-from everstep.trainer.weights.new_folder import check_new, progress, whole_or_absent
-from everstep.trainer.weights.torch_dist import HF_CONFIG, RELEASE, TOKENIZER, TorchDistWriter
-from everstep.trainer.weights.trained_tokens import tokens_of_pretrained
+from everstep.trainer.tools.weights.families.family import Ours
+from everstep.trainer.tools.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.hf_fields import family_of, fields_of
+from everstep.trainer.tools.weights.hf_reader import HfReader, read_config
+from everstep.trainer.tools.weights.hf_tensors import bytes_of, check_shapes, weights_of
+from everstep.trainer.tools.weights.megatron_flags import FLAGS, flags_of, write_flags
+from everstep.trainer.tools.weights.new_folder import check_new, progress, whole_or_absent
+from everstep.trainer.tools.weights.torch_dist import HF_CONFIG, RELEASE, TOKENIZER, TorchDistWriter
+from everstep.trainer.tools.weights.trained_tokens import tokens_of_pretrained
 
 
 def export_pretrained(model: str, out: Path, dtype: str | None, tokenizer: str | None) -> None:

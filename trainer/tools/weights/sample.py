@@ -12,8 +12,8 @@ import torch
 from rich.console import Console
 from rich.progress import Progress
 
-from everstep.trainer.weights.trained import Trained
-from everstep.trainer.weights.trained_tokens import BOS, EOS, PAD
+from everstep.trainer.tools.weights.trained import Trained
+from everstep.trainer.tools.weights.trained_tokens import BOS, EOS, PAD
 
 
 def in_transformers(trained: Trained) -> Any:

@@ -10,19 +10,19 @@ from typing import Any
 
 import torch
 
-from everstep.trainer.weights.families.table import FAMILIES
-from everstep.trainer.weights.hf_config import hf_config
-from everstep.trainer.weights.hf_fields import fields_of
-from everstep.trainer.weights.hf_tensors import EMBEDDING, Weight, check_shapes, weights_of
-from everstep.trainer.weights.hf_tokenizer import read_object
-from everstep.trainer.weights.megatron_model import (
+from everstep.trainer.tools.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.hf_config import hf_config
+from everstep.trainer.tools.weights.hf_fields import fields_of
+from everstep.trainer.tools.weights.hf_tensors import EMBEDDING, Weight, check_shapes, weights_of
+from everstep.trainer.tools.weights.hf_tokenizer import read_object
+from everstep.trainer.tools.weights.megatron_model import (
     hf_config_of,
     read_run_config,
     saved_by_bridge,
     saved_settings,
 )
-from everstep.trainer.weights.megatron_tokenizer import Arguments, of_hf_tokenizer
-from everstep.trainer.weights.torch_dist import HF_CONFIG, TOKENIZER, TorchDistReader
+from everstep.trainer.tools.weights.megatron_tokenizer import Arguments, of_hf_tokenizer
+from everstep.trainer.tools.weights.torch_dist import HF_CONFIG, TOKENIZER, TorchDistReader
 
 
 @dataclass(frozen=True, slots=True)

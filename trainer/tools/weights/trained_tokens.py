@@ -20,13 +20,13 @@ from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.trainer.data.hub import optional_file
-from everstep.trainer.data.marks import open_marks
-from everstep.trainer.data.record import SetRecord, read_record
-from everstep.trainer.data.token_file import open_tokens
-from everstep.trainer.weights import megatron_tokenizer
-from everstep.trainer.weights.hf_tokenizer import HfTokenizer, read_object, read_tokenizer
-from everstep.trainer.weights.megatron_tokenizer import Arguments
+from everstep.trainer.tools.data.hub import optional_file
+from everstep.trainer.tools.data.marks import open_marks
+from everstep.trainer.tools.data.record import SetRecord, read_record
+from everstep.trainer.tools.data.token_file import open_tokens
+from everstep.trainer.tools.weights import megatron_tokenizer
+from everstep.trainer.tools.weights.hf_tokenizer import HfTokenizer, read_object, read_tokenizer
+from everstep.trainer.tools.weights.megatron_tokenizer import Arguments
 
 BOS = "bos_token_id"
 EOS = "eos_token_id"

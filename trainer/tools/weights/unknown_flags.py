@@ -13,9 +13,9 @@ from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.run_files.flag_texts import megatrons_flags
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.trainer.script.code_archive import read_archive
-from everstep.trainer.weights.flag_defaults import FlagDefaults
-from everstep.trainer.weights.hf_config import MODEL_FIELDS
-from everstep.trainer.weights.megatron_model import saved_arguments
+from everstep.trainer.tools.weights.flag_defaults import FlagDefaults
+from everstep.trainer.tools.weights.hf_config import MODEL_FIELDS
+from everstep.trainer.tools.weights.megatron_model import saved_arguments
 
 _NO_FLAGS: Final = """
     batch_parallel_size consumed_train_bins consumed_train_samples consumed_valid_samples

@@ -9,8 +9,8 @@ from megatron.training.datasets.data_samplers import (
 )
 from megatron.training.training import cyclic_iter
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.sampler import DealtSampler
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.features.fewer_replicas.sampler import DealtSampler
 
 FULL, FEWER, STEPS = 4, 3, 9
 

@@ -6,18 +6,18 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding as fewer_replicas_padding
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
+from everstep.trainer.features.fewer_replicas import audit
+from everstep.trainer.features.fewer_replicas import padding as fewer_replicas_padding
+from everstep.trainer.features.fewer_replicas import world as fewer_replicas
+from everstep.trainer.features.fewer_replicas.batch import BatchPlan
+from everstep.trainer.hooks import hooks
 
 # A planted bug: the wrapper of this name lets padding count.
 if planted := os.environ.get("PADDING_COUNTS_IN"):
     assert hasattr(fewer_replicas_padding, planted)
     setattr(fewer_replicas_padding, planted, lambda step, call: call())
 
-feature = import_module("everstep.trainer.megatron_loop.adapter.fewer_replicas.feature")
+feature = import_module("everstep.trainer.features.fewer_replicas.feature")
 hooks.install([feature.DUMMY_MICROBATCHES, feature.FEWER_REPLICAS])
 fewer_replicas.attach(int(sys.argv[1]), BatchPlan(keeps_graphs="KEEPS_GRAPHS" in os.environ))
 sys.argv = sys.argv[2:]

@@ -15,7 +15,7 @@ import torch
 from megatron.core.models.gpt import GPTModel
 from megatron.training.global_vars import get_train_state
 
-from everstep.trainer.emulator.engine import gemm
+from everstep.trainer.tools.emulator.engine import gemm
 
 RANK = int(os.environ["RANK"])
 SPIKES = [pair.split(":") for pair in os.environ["SPIKES"].split()][RANK::2]

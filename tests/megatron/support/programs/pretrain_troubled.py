@@ -23,7 +23,7 @@ from megatron.core.models.gpt import GPTModel
 from megatron.core.optimizer.optimizer import ChainedOptimizer
 from megatron.training.global_vars import get_train_state
 
-from everstep.trainer.emulator.nccl.words import OUT_OF_MEMORY
+from everstep.trainer.tools.emulator.nccl.words import OUT_OF_MEMORY
 
 TROUBLE = os.environ["TROUBLE"]
 

@@ -4,8 +4,8 @@ import runpy
 import sys
 from pathlib import Path
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps.workarounds import WORKAROUNDS
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.workarounds import WORKAROUNDS
 
 hooks.install(WORKAROUNDS)
 sys.argv = sys.argv[1:]

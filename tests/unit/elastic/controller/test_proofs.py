@@ -36,8 +36,8 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.hardware_faults import is_hardware_fault
 from everstep.elastic.run_files.proof_history import ProofHistory
 from everstep.health.events import DeviceId, FaultKind
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.base.proofs import RAISED_SHARE, USUAL_SHARE, Proofs
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.numerics.proofs import RAISED_SHARE, USUAL_SHARE, Proofs
 from everstep.trainer.views.event_text import describe
 from everstep.trainer.views.spikes_text import spike_rows
 

@@ -16,9 +16,9 @@ from msgspec import inspect
 from everstep.elastic.allocation.node_membership import NodeInfo, NodeMembership
 from everstep.elastic.protocol.messages import AgentMessage, StepDone, StoreMessage, WorkerMessage
 from everstep.elastic.snapshots import channel
-from everstep.trainer.data.record import SetRecord
-from everstep.trainer.megatron_loop.state.snapshot_layout import Entry, Index
+from everstep.trainer.features.snapshots.shards.snapshot_layout import Entry, Index
 from everstep.trainer.script.code_archive import CodeSnapshot
+from everstep.trainer.tools.data.record import SetRecord
 
 PINNED = Path(__file__).with_name("encodings.txt")
 RECORDS = {

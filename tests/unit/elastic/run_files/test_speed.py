@@ -13,7 +13,7 @@ from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.speed import Speed, speed_of
 from everstep.elastic.run_files.steps import StepAssembler
 from everstep.trainer.config.file import load
-from everstep.trainer.process.gpu_metrics import (
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import (
     PEAK_TFLOPS,
     gpus_of,
     listed_peak,

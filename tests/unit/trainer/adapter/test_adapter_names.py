@@ -10,9 +10,9 @@ from types import ModuleType
 
 import pytest
 
+from everstep.trainer.adapter import features
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.megatron_loop.adapter import features, library, names
-from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.hooks import arguments, library, names
 
 ADAPTER = Path(names.__file__).parent
 

@@ -7,8 +7,8 @@ from types import ModuleType
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
+from everstep.trainer.adapter.own_bugs import bug_in
+from everstep.trainer.hooks import hooks
 
 FORK = """
 def step(model): return 1 / model, "loss"

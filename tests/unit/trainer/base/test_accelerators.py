@@ -4,7 +4,7 @@ import pytest
 
 from everstep.elastic.config.cluster import ClusterConfig
 from everstep.health.events import DeviceId
-from everstep.trainer.process.accelerators import absent_gpus, accelerator_of
+from everstep.trainer.base.accelerators import absent_gpus, accelerator_of
 
 CLUSTER = ClusterConfig(nodes=2, devices_per_node=4)
 DEVICES = [DeviceId(node, index) for node in range(2) for index in range(4)]

@@ -4,7 +4,7 @@ import random
 
 import numpy as np
 
-from everstep.trainer.megatron_loop.base.numpy_state import numpy_state
+from everstep.trainer.base.numpy_state import numpy_state
 
 
 def test_the_state_follows_draws_gaussians_and_seeds():

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from everstep.trainer.megatron_loop.worker.command_exits import fatal_network_error
-from everstep.trainer.process import errors
+from everstep.trainer.base import crash_record as errors
+from everstep.trainer.worker.command_exits import fatal_network_error
 
 CUBLAS = "CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling cublasGemmEx"
 CONTAINED = "CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"

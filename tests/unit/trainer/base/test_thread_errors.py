@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from everstep.health.formatting import duration
-from everstep.trainer.process.errors import recording_errors
+from everstep.trainer.base.crash_record import recording_errors
 
 
 class Tracked(threading.Thread):

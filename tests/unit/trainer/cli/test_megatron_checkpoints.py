@@ -19,11 +19,11 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.checksums import checksums_of
 from everstep.trainer.cli.main import app
-from everstep.trainer.weights.families.table import FAMILIES
-from everstep.trainer.weights.find_checkpoint import find_checkpoint
-from everstep.trainer.weights.hf_fields import fields_of
-from everstep.trainer.weights.hf_tensors import weights_of
-from everstep.trainer.weights.megatron_model import hf_config_of, saved_settings
+from everstep.trainer.tools.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.find_checkpoint import find_checkpoint
+from everstep.trainer.tools.weights.hf_fields import fields_of
+from everstep.trainer.tools.weights.hf_tensors import weights_of
+from everstep.trainer.tools.weights.megatron_model import hf_config_of, saved_settings
 
 LLAMA = {
     "num_layers": 2, "hidden_size": 8, "num_attention_heads": 2, "ffn_hidden_size": 16,

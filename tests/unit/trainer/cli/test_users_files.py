@@ -13,9 +13,9 @@ from everstep.trainer.launch import preflight
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.starting import run_spec
 from everstep.trainer.launch.starting.prepare import RunRefused, prepare
-from everstep.trainer.selftest.demo.jobs import run_and_compare
-from everstep.trainer.selftest.gpu_check.results import Results
-from everstep.trainer.verify.jobs import Node
+from everstep.trainer.tools.selftest.demo.jobs import run_and_compare
+from everstep.trainer.tools.selftest.gpu_check.results import Results
+from everstep.trainer.tools.verify.jobs import Node
 
 RUN = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run"
 REPORT = "report", RUN, "--output"

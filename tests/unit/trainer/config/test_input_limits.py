@@ -27,9 +27,9 @@ from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.schema import FaultsError
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import ConfigError, load
-from everstep.trainer.data.builder import readers
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.formats import source_of
+from everstep.trainer.tools.data.builder import readers
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.formats import source_of
 
 PROPERTY = settings(derandomize=True, max_examples=60)
 DEEP = "[" * 50_000 + "]" * 50_000
@@ -201,7 +201,7 @@ def test_a_line_that_is_too_long_takes_no_other_with_it(
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.multiple(readers, MAX_RECORD_BYTES=40, PIECE=7),
-        patch("everstep.trainer.data.formats.InputFile.can_be_cut", is_cut),
+        patch("everstep.trainer.tools.data.formats.InputFile.can_be_cut", is_cut),
     ):
         found = documents_of(Path(folder, "a.jsonl"), "".join(lines), cut)
     expected = [json.loads(line)["text"] if len(line) <= 40 else None for line in lines]

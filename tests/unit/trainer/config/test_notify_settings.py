@@ -14,7 +14,7 @@ from everstep.trainer.config.file import ConfigError, load, load_settings
 from everstep.trainer.config.schema import with_entries
 from everstep.trainer.config.worker_settings import for_workers
 from everstep.trainer.launch.starting.prepare import _inputs, all_settings
-from everstep.trainer.verify.command import Command
+from everstep.trainer.tools.verify.command import Command
 from everstep.trainer.views.status import status_now
 
 JOB = {

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import startup
+from everstep.trainer.hooks import command_startup as startup
 
 LISTS = """
 class SafeDCPUnpickler:

@@ -5,9 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.container import View
-from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.hooks import arguments, hooks, library
+from everstep.trainer.hooks.container import View
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
 from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
 
-from everstep.trainer.megatron_loop.adapter import data_indexes, hooks
-from everstep.trainer.megatron_loop.adapter.data_indexes import DATA_INDEXES
+from everstep.trainer.hooks import data_indexes, hooks
+from everstep.trainer.hooks.data_indexes import DATA_INDEXES
 
 
 def build(folder: Path, cache: str) -> dict[str, bytes]:

@@ -7,8 +7,8 @@ from types import ModuleType
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import definitions, hooks, names
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.hooks import definitions, hooks, names
+from everstep.trainer.hooks.hooks import Feature
 
 LOOP = "megatron.training.training"
 SAVING = "megatron.training.saving"

@@ -4,8 +4,8 @@ from argparse import Namespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.dispatchers import flex_backend, without_flex
-from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
+from everstep.trainer.features.in_place.limits import why_not_in_place
+from everstep.trainer.hooks.dispatchers import flex_backend, without_flex
 
 TYPE, BACKEND, RANKS = (
     "moe_token_dispatcher_type",

@@ -7,8 +7,8 @@ from types import ModuleType
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.hooks import Feature
 
 SOURCE = """
 def run(): return step()

@@ -5,7 +5,7 @@ from argparse import Namespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import installation
+from everstep.trainer.hooks import installation
 
 
 @pytest.mark.parametrize("has_kernel", [False, True])

@@ -4,8 +4,8 @@ from argparse import Namespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import why_no_guests, why_same_stages
-from everstep.trainer.megatron_loop.adapter.reduced_tp.pipeline import pipeline_flags
+from everstep.trainer.features.reduced_tp.guest_model.limits import why_no_guests, why_same_stages
+from everstep.trainer.features.reduced_tp.guest_model.pipeline import pipeline_flags
 
 
 @pytest.mark.parametrize("pattern", ["*-*-", "*-|*E/*E", "+-+E"])

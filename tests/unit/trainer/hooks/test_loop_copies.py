@@ -7,9 +7,9 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import copies, hooks, imports, library
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
+from everstep.trainer.hooks import copies, hooks, imports, library
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.setup_results import stock_results
 
 LOOP = """
 import os as mpu

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import imports, preloading
+from everstep.trainer.hooks import imports, preloading
 from everstep.trainer.script.code_archive import CodeSnapshot
 
 LOOP = "import megatron.training"

@@ -10,9 +10,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter import features, names, torch_names
-from everstep.trainer.megatron_loop.base import host_copies
-from everstep.trainer.megatron_loop.communicators import backends, c10d
+from everstep.trainer.adapter import features
+from everstep.trainer.base import host_copies
+from everstep.trainer.features.in_place.communicators import backends, c10d
+from everstep.trainer.hooks import names, torch_names
 
 DECLARED = {name: it for name, it in vars(torch_names).items() if name.startswith("FOR_")}
 PRIVATE = re.compile(r"(_?torch|dist|distributed_c10d|cuda)(\.\w+)*\._(?!_)\w+")

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.wrapping import around
+from everstep.trainer.hooks.wrapping import around
 
 
 def wrapped_with(**changes):

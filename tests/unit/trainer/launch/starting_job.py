@@ -17,12 +17,12 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.snapshots.files import shard_name, shards_on_disk
 from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
+from everstep.trainer.features.checkpoints.loading import move_skipped
 from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.reading import flags as megatron_flags
 from everstep.trainer.launch.reading.flags import Flags, job_settings
 from everstep.trainer.launch.starting.prepare import prepare
-from everstep.trainer.megatron_loop.checkpoints.loading import move_skipped
 from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
 

@@ -24,9 +24,9 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.features.checkpoints import loading
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.resuming.history import History
-from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.script.training_options import content_digests
 from tests.run_settings import write_settings
 from tests.unit.trainer.launch.starting_job import (

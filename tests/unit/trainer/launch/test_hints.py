@@ -29,7 +29,7 @@ from everstep.trainer.launch.reading import earlier_facts
 from everstep.trainer.launch.reading.job_code import open_script
 from everstep.trainer.launch.resuming.resume import look_at_save
 from everstep.trainer.launch.starting.prepare import RunRefused, all_settings, prepare
-from everstep.trainer.megatron_loop.rank.differences import Comparison
+from everstep.trainer.rank.differences import Comparison
 from tests.unit.trainer.launch.launch_clock import clock  # noqa: F401
 from tests.unit.trainer.launch.read_facts import FACTS, config_of, loads, saves
 from tests.unit.trainer.launch.starting_job import (

@@ -22,10 +22,10 @@ from everstep.elastic.run_files.run_dir import LOCK, write_missing
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.updated import with_settings
+from everstep.trainer.features.checkpoints import loading
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.resuming.stored_run import may_have_saved_after
 from everstep.trainer.launch.starting.prepare import RunRefused
-from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.script.torchrun_flags import skip_flags
 from tests.unit.trainer.launch.starting_job import (
     ATTEMPT,

@@ -43,6 +43,8 @@ from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.parallel_sizes import unfollowed_changes
 from everstep.trainer.config.script import Script
+from everstep.trainer.features.checkpoints import load_record
+from everstep.trainer.features.snapshots.shards.snapshot_layout import Index
 from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading.flags import read_flags
@@ -51,8 +53,6 @@ from everstep.trainer.launch.resuming.history import History
 from everstep.trainer.launch.resuming.resume import look_at_save
 from everstep.trainer.launch.resuming.saved_states import SavedStates
 from everstep.trainer.launch.starting.prepare import RunRefused
-from everstep.trainer.megatron_loop.checkpoints import load_record
-from everstep.trainer.megatron_loop.state.snapshot_layout import Index
 from everstep.trainer.model.job_shape import job_shape
 from tests.unit.trainer.launch.starting_job import (
     WHOLE,
@@ -94,8 +94,8 @@ def refuse(stage):
 def test_the_run_has_its_workers_entry_and_the_users_code(job, monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS")
     run = job.prepare().run
-    assert run.worker_main.args[1].__module__ == "everstep.trainer.megatron_loop.entry"
-    assert run.preload[0] == "everstep.trainer.megatron_loop.preload"
+    assert run.worker_main.args[1].__module__ == "everstep.trainer.worker.entry"
+    assert run.preload[0] == "everstep.trainer.worker.preload"
     assert list(run.code.digests) == ["pretrain.py"]
     assert list(run.inputs) == ["config.yaml"]
     assert os.environ["OMP_NUM_THREADS"] == "1", "as under torchrun"

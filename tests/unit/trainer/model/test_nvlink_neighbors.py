@@ -4,13 +4,13 @@ from argparse import Namespace
 
 import pytest
 
+from everstep.trainer.adapter.nvlink_neighbors import neighbor_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.reading.flags import (
     job_settings,
     without_hooks,
 )
-from everstep.trainer.megatron_loop.adapter.nvlink_neighbors import neighbor_settings
 from everstep.trainer.model.job_shape import job_shape
 
 MOE = {

@@ -8,9 +8,9 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from everstep.health.error_causes import ErrorCause, device_error
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit, classify
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
-from everstep.trainer.megatron_loop.rank.error_reports import report_of
+from everstep.trainer.base.errors import GuestUnfit, classify
+from everstep.trainer.base.refusal import MustNotTrain
+from everstep.trainer.rank.error_reports import report_of
 
 IO_ERROR = OSError(errno.EIO, "the server is away")
 MISSING = FileNotFoundError("index.npy")

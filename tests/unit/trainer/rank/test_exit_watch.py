@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 
 from everstep.elastic.protocol.messages import SaveRequested
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.rank.exit_watch import EXIT_SECONDS, ExitWatch
+from everstep.trainer.base import sigterm
+from everstep.trainer.hooks import library
+from everstep.trainer.rank.exit_watch import EXIT_SECONDS, ExitWatch
 
 LONG = 5 * EXIT_SECONDS
 

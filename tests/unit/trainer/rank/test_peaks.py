@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from everstep.elastic.protocol.messages import PeakSettled
-from everstep.trainer.megatron_loop.adapter import cuda_variables
-from everstep.trainer.megatron_loop.rank.peaks import Peaks
+from everstep.trainer.hooks import cuda_variables
+from everstep.trainer.rank.peaks import Peaks
 
 
 @pytest.fixture

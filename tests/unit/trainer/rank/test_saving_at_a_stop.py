@@ -10,12 +10,12 @@ import pytest
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Notice
 from everstep.elastic.protocol.messages import Quiesce, SaveRequested, SnapshotRequested
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.base.exit_signal import exit_signal
-from everstep.trainer.megatron_loop.checkpoints.save_schedule import NO_STATE, SaveSchedule
-from everstep.trainer.megatron_loop.rank.steps import StepCoordinator
-from everstep.trainer.megatron_loop.votes.step_end import SAVE
+from everstep.trainer.base import sigterm
+from everstep.trainer.base.exit_signal import exit_signal
+from everstep.trainer.features.checkpoints.save_schedule import NO_STATE, SaveSchedule
+from everstep.trainer.hooks import arguments
+from everstep.trainer.rank.steps import StepCoordinator
+from everstep.trainer.votes.step_end import SAVE
 
 REQUESTS = {
     "a stop": (SaveRequested(1, 5, "", last=True), True),
@@ -32,7 +32,7 @@ REQUESTS = {
 def new_process(monkeypatch):
     for name in "saves_at_stop", "exits_in_order":
         monkeypatch.setattr(sigterm, name, threading.Event())
-    monkeypatch.setattr("everstep.trainer.megatron_loop.base.exit_signal.AGENT_SECONDS", 0.0)
+    monkeypatch.setattr("everstep.trainer.base.exit_signal.AGENT_SECONDS", 0.0)
     handlers = {it: signal.getsignal(it) for it in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)}
     signal.signal(signal.SIGTERM, sigterm.record)
     exit_signal.reset()

@@ -7,7 +7,7 @@ import pytest
 
 SCRIPT = """
 import multiprocessing, os, psutil, signal, subprocess, sys
-from everstep.trainer.megatron_loop.rank import signals
+from everstep.trainer.rank import signals
 
 signals.outlive_managers_signals()
 forks = multiprocessing.get_context("fork")

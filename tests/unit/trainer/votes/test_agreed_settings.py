@@ -1,7 +1,7 @@
 """Ranks take up changed settings in the same vote, whenever each has heard of them."""
 
 from everstep.elastic.protocol.updates import SettingsChanged
-from everstep.trainer.megatron_loop.votes.agreed_settings import AgreedSettings
+from everstep.trainer.votes.agreed_settings import AgreedSettings
 
 FIRST = SettingsChanged('{"spike.window": 8}', ("a",))
 SECOND = SettingsChanged('{"spike.window": 9}', ("a", "b"))

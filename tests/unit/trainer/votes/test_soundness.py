@@ -9,11 +9,11 @@ from unittest.mock import Mock
 import pytest
 from torch.distributed import DistError, HashStore
 
-from everstep.trainer.megatron_loop.base.errors import Interrupted
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.votes import soundness
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.base.errors import Interrupted
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.votes import soundness
+from everstep.trainer.votes.votes import Votes
 
 
 @pytest.fixture

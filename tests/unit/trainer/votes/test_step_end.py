@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.elastic.snapshots.pace import AS_PLANNED, URGENT
-from everstep.trainer.megatron_loop.votes.step_end import EXIT, PAUSE, SAVE, Facts, decide_step_end
+from everstep.trainer.votes.step_end import EXIT, PAUSE, SAVE, Facts, decide_step_end
 
 USUAL = Facts(
     agreed=frozenset(),

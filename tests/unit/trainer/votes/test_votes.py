@@ -8,10 +8,10 @@ import psutil
 import pytest
 from torch.distributed import DistNetworkError, TCPStore
 
-from everstep.trainer.megatron_loop.base.errors import is_lost_peer
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore, Tampered
-from everstep.trainer.megatron_loop.rank.worlds import serve_store
-from everstep.trainer.megatron_loop.votes.votes import Node, VoteResult, Votes
+from everstep.trainer.base.errors import is_lost_peer
+from everstep.trainer.base.signed_store import SignedStore, Tampered
+from everstep.trainer.rank.worlds import serve_store
+from everstep.trainer.votes.votes import Node, VoteResult, Votes
 
 HOST, TOKEN = "127.0.0.1", "of the job"
 BALLOTS, VOTERS, RESULT = (f"vote/1/{key}" for key in ("3/0/ballots", "3/0/voters", "result"))
@@ -62,7 +62,7 @@ def test_a_vote_unites_all_words_in_three_requests_per_rank(server, size):
 
 @pytest.mark.parametrize("size", [3, 4, 9, 11])
 def test_a_tree_of_small_groups_unites_all_ballots_and_leaves_no_keys(server, monkeypatch, size):
-    monkeypatch.setattr("everstep.trainer.megatron_loop.votes.votes.GROUP_SIZE", 3)
+    monkeypatch.setattr("everstep.trainer.votes.votes.GROUP_SIZE", 3)
     ranks, keys = voters([connect(server) for _ in range(size)]), set()
     expected = VoteResult(frozenset(map(str, range(size))), b"%d" % (size - 1), size)
     for name in "abc":

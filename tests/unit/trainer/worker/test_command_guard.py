@@ -13,18 +13,18 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.health.error_causes import ErrorCause
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.updated import with_settings
+from everstep.trainer.inspection import reading
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.reading.flags import config_of_flags, without_hooks
 from everstep.trainer.launch.resuming.stored_run import may_have_saved_after
-from everstep.trainer.megatron_loop.adapter import reading
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.rank.rank import Rank
-from everstep.trainer.megatron_loop.worker import command, command_guard
-from everstep.trainer.megatron_loop.worker.command_resume import choose
 from everstep.trainer.model.in_subprocess import Inconclusive
+from everstep.trainer.rank.rank import Rank
 from everstep.trainer.script.plain_load import PlainLoad, why_no_restart
+from everstep.trainer.worker import command, command_guard
+from everstep.trainer.worker.command_resume import choose
 from tests.run_settings import write_settings
 
 SAVES = "--save-interval 4 --save saved"

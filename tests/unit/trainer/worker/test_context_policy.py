@@ -9,8 +9,8 @@ from everstep.elastic.protocol.bans import STANDBY_CONTEXTS
 from everstep.elastic.protocol.messages import PeakSettled
 from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.adapter import cuda_variables
-from everstep.trainer.megatron_loop.worker.context_policy import SUSPECT_SECONDS, ContextPolicy
+from everstep.trainer.hooks import cuda_variables
+from everstep.trainer.worker.context_policy import SUSPECT_SECONDS, ContextPolicy
 
 GIB = 1 << 30
 GPU = DeviceId(0, 0)

@@ -3,7 +3,7 @@
 import pytest
 
 from everstep.elastic.protocol.journal.job import RestartEntry
-from everstep.trainer.megatron_loop.worker.hooks_again import (
+from everstep.trainer.worker.hooks_again import (
     Logged,
     have_failed_again,
     is_good_moment,

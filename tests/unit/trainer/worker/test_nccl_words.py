@@ -12,12 +12,8 @@ import torch.distributed as dist
 from everstep.health.error_causes import OF_GPU_MEMORY, ErrorCause, cause_of_crash, device_error
 from everstep.health.events import DeviceId
 from everstep.health.probes.process import read_error, read_exit
-from everstep.trainer.megatron_loop.base.errors import classify, is_lost_peer
-from everstep.trainer.megatron_loop.worker.command_exits import (
-    Cause,
-    cause_of,
-    fatal_network_error,
-)
+from everstep.trainer.base.errors import classify, is_lost_peer
+from everstep.trainer.worker.command_exits import Cause, cause_of, fatal_network_error
 
 RESULT = "unhandled cuda error (run with NCCL_DEBUG=INFO for details)"
 NVLS = "Failed to bind NVLink SHARP (NVLS) Multicast memory of size 2097152 : CUDA error"

@@ -13,16 +13,16 @@ import pytest
 from torch.distributed import run as torchrun
 
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.base import variables
-from everstep.trainer.megatron_loop.worker.command import _show_own_gpus
-from everstep.trainer.megatron_loop.worker.command_exits import (
+from everstep.trainer.base import variables
+from everstep.trainer.worker.command import _show_own_gpus
+from everstep.trainer.worker.command_exits import (
     Cause,
     cause_of,
     fatal_network_error,
     saved_before_early_exit,
     status_behind_shell,
 )
-from everstep.trainer.megatron_loop.worker.numa import cpus_near
+from everstep.trainer.worker.numa import cpus_near
 
 REMOTE = "remote process exited or there was a network error"
 WATCHDOG = "  what():  [PG ID 0] Process group watchdog thread terminated with exception:"
@@ -49,7 +49,7 @@ def test_a_rank_has_the_variables_that_torchrun_documents():
 
 
 def test_a_new_interpreter_reaches_the_script_without_torch_or_numpy():
-    program = "import sys, everstep.trainer.megatron_loop.worker.standby; print(*sys.modules)"
+    program = "import sys, everstep.trainer.worker.standby; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"torch", "numpy", "megatron"}.intersection(loaded)
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from everstep.trainer.config.resume_arguments import ResumeArguments
-from everstep.trainer.megatron_loop.worker.command_resume import Choice, choose
+from everstep.trainer.worker.command_resume import Choice, choose
 
 SETTING = "--load {newest:v*/step-*:iter_*/done:tracker} --name 'a b'"
 

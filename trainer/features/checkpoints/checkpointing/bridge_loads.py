@@ -8,10 +8,10 @@ from typing import Any
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.elastic.checkpoint.paths import path_of
-from everstep.trainer.megatron_loop.adapter.bridge.config import fields_of
-from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import IS_RELOADED
-from everstep.trainer.megatron_loop.adapter.steps.loads import FULL_LOAD, Folders
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.features.checkpoints.checkpointing.loads import FULL_LOAD, Folders
+from everstep.trainer.features.snapshots.training_state.optimizer_state import IS_RELOADED
+from everstep.trainer.hooks.bridge.config import fields_of
+from everstep.trainer.hooks.wrapping import Call, around
 
 
 class BridgeLoads:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
-from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
-from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
-from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
-from everstep.trainer.megatron_loop.adapter.steps.savers import QUEUES, SHARED, Savers
+from everstep.trainer.features.checkpoints.checkpointing.finished_data import FinishedData
+from everstep.trainer.features.checkpoints.checkpointing.hyperparameters import Hyperparameters
+from everstep.trainer.features.checkpoints.checkpointing.save_errors import SaveErrors
+from everstep.trainer.features.checkpoints.checkpointing.save_queue import SaveQueue
+from everstep.trainer.features.checkpoints.checkpointing.savers import QUEUES, SHARED, Savers
+from everstep.trainer.hooks.hooks import Feature
 
 _SAMPLER = "megatron.training.datasets.data_samplers:MegatronPretrainingSampler"
 _SCHEDULER = "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.wrapping import Call
 
 
 class FinishedData:

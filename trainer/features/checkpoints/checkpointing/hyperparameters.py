@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.wrapping import Call
 
 _SCHEDULE_KEYS: Final = ("max_lr", "min_lr", "start_wd", "end_wd")
 _OPTIMIZER_KEYS: Final = ("betas", "eps", "momentum")

@@ -18,8 +18,8 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from everstep.health.error_causes import OF_BUCKET, OF_FAILED_WRITE
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.megatron_loop.base.errors import is_lost_peer
+from everstep.trainer.base.errors import is_lost_peer
+from everstep.trainer.hooks.wrapping import Call, around
 from everstep.trainer.script.tracebacks import is_device_error
 
 Agree = Callable[[Collection[str]], frozenset[str]]

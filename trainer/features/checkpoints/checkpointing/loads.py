@@ -16,14 +16,14 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 )
 from everstep.elastic.checkpoint.skipped import set_aside
 from everstep.elastic.run_files.output import say
+from everstep.trainer.base.errors import StateChanged
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import corrections, library
-from everstep.trainer.megatron_loop.adapter.snapshots import audit
-from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
-from everstep.trainer.megatron_loop.adapter.steps import arguments, order
-from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import StateChanged
+from everstep.trainer.features.snapshots.added_state import audit
+from everstep.trainer.features.snapshots.training_state.state import TrainingState
+from everstep.trainer.features.steps import order
+from everstep.trainer.hooks import arguments, corrections, library
+from everstep.trainer.hooks.setup_results import stock_results
+from everstep.trainer.hooks.wrapping import Call
 
 FULL_LOAD: Final = dict.fromkeys(
     ("finetune", "load_main_params_from_ckpt", "no_load_optim", "no_load_rng"), False

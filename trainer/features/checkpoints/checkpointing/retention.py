@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.wrapping import Call
 
 
 class MostRecent:

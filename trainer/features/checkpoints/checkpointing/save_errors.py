@@ -12,16 +12,16 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.steps.joint_writes import Agree, JointWrite
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.state.exclusive_files import (
+from everstep.trainer.features.checkpoints.checkpointing.joint_writes import Agree, JointWrite
+from everstep.trainer.features.checkpoints.save_files.exclusive_files import (
     exclusive_archives,
     exclusive_files,
     write_exclusively,
 )
-from everstep.trainer.megatron_loop.state.save_folder import atomic_trackers
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
+from everstep.trainer.features.checkpoints.save_files.save_folder import atomic_trackers
+from everstep.trainer.features.checkpoints.save_files.save_writer import SaveWriter
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 
 class SaveErrors:

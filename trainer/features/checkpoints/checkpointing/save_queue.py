@@ -10,7 +10,7 @@ from __future__ import annotations
 from queue import Queue
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.wrapping import Call
 
 
 class SaveQueue:

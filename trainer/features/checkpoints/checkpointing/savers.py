@@ -24,14 +24,14 @@ from weakref import WeakKeyDictionary
 
 from everstep.elastic.run_files.output import say
 from everstep.health.classify import describe_exit
-from everstep.trainer.megatron_loop.adapter.steps.saver_watch import (
+from everstep.trainer.features.checkpoints.checkpointing.saver_watch import (
     Patience,
     SaverWatch,
     family_of,
     has_ended,
     signs_of,
 )
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.wrapping import Call
 
 POLL_SECONDS: Final = 0.005
 KILL_SECONDS: Final = 10.0

@@ -21,7 +21,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 from everstep.elastic.checkpoint.megatron_tracker import is_checkpoint_file
 from everstep.elastic.checkpoint.storage_client import before_opens
 from everstep.elastic.linux.file_systems import refresh_names
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
+from everstep.trainer.features.checkpoints.save_files.save_writer import SaveWriter
 
 
 @contextmanager

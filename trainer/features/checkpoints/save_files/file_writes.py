@@ -19,7 +19,7 @@ import torch.serialization
 
 from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.checkpoint.storage_client import is_calling
-from everstep.trainer.megatron_loop.state.own_files import Moment
+from everstep.trainer.features.checkpoints.save_files.own_files import Moment
 from everstep.trainer.script.file_changes import WRITING
 
 _NEW_PROCESS: Final = {"subprocess.Popen", "os.fork", "os.posix_spawn"}

@@ -26,7 +26,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 from everstep.elastic.checkpoint.paths import path_of, remove_tree
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, move_into
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.state.save_record import SaveRecord
+from everstep.trainer.features.checkpoints.save_files.save_record import SaveRecord
 from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
 
 RECORD: Final = "everstep/saves.json"

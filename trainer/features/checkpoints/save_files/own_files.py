@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.paths import path_of, scan
-from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
+from everstep.trainer.features.snapshots.added_state.harmless_files import HarmlessFiles
 
 MAX_FILES: Final = 500
 """A folder beside the checkpoints that has more, such as a data set, is not searched again."""

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from everstep.trainer.megatron_loop.state.own_files import Moment, kind_of
+from everstep.trainer.features.checkpoints.save_files.own_files import Moment, kind_of
 
 SAVES_TO_FORGET: Final = 10
 """A script may leave its files out of some saves, so it takes this many in a row to forget them."""

@@ -16,8 +16,8 @@ from unittest.mock import patch
 from torch import Tensor, nn
 
 from everstep.elastic.faults.schema import FaultPhase, SaveMoment
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 
 class FaultInjector(Protocol):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
-from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
+from everstep.trainer.features.hangs.probes.fault_points import FaultPoints
+from everstep.trainer.features.hangs.probes.waits import Waits
+from everstep.trainer.hooks import torch_names
+from everstep.trainer.hooks.hooks import Feature
 
 _ITERATOR = "megatron.core.rerun_state_machine:RerunDataIterator"
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import arguments
+from everstep.trainer.hooks.wrapping import Call
 
 DEFAULT_SECONDS: Final = 600.0
 

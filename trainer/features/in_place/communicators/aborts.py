@@ -8,8 +8,8 @@ from collections.abc import Callable
 import torch
 
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.base.errors import CannotStay, describe
 
 
 class Aborts:

@@ -14,9 +14,9 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore, Tampered
-from everstep.trainer.megatron_loop.communicators.communicator import WHOLE, Channel
-from everstep.trainer.megatron_loop.communicators.tally import MODULUS
+from everstep.trainer.base.signed_store import SignedStore, Tampered
+from everstep.trainer.features.in_place.communicators.communicator import WHOLE, Channel
+from everstep.trainer.features.in_place.communicators.tally import MODULUS
 
 FAN_IN: Final = 128
 """The most inventories that one rank merges."""

@@ -29,7 +29,7 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter import torch_names
+from everstep.trainer.hooks import torch_names
 
 _torch: Any = dist.distributed_c10d
 

@@ -19,8 +19,8 @@ from typing import Any, Final, Protocol
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter import origins, torch_names
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
+from everstep.trainer.hooks import origins, torch_names
+from everstep.trainer.hooks.wrapping import Call, wrap
 
 START_BATCH = "_start_coalescing"
 END_BATCH = "_end_coalescing"

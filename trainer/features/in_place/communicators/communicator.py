@@ -12,10 +12,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from everstep.elastic.protocol.topology import Member
-from everstep.trainer.megatron_loop.base.variables import FOREVER
-from everstep.trainer.megatron_loop.communicators import backends, c10d, status
-from everstep.trainer.megatron_loop.communicators.streams import Streams
-from everstep.trainer.megatron_loop.communicators.tally import Tally, digest
+from everstep.trainer.base.variables import FOREVER
+from everstep.trainer.features.in_place.communicators import backends, c10d, status
+from everstep.trainer.features.in_place.communicators.streams import Streams
+from everstep.trainer.features.in_place.communicators.tally import Tally, digest
 
 Channel = tuple[int, ...]
 """What torch connects separately: `WHOLE`, or the source and destination of unbatched messages."""

@@ -23,11 +23,11 @@ from typing import Any, Final
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.communicators.c10d import SHUTDOWN
-from everstep.trainer.megatron_loop.communicators.communicator import Communicator
-from everstep.trainer.megatron_loop.communicators.gate import Gate
-from everstep.trainer.megatron_loop.communicators.grid import Grid, is_grid
-from everstep.trainer.megatron_loop.communicators.sharing import ACROSS_REPLICAS, REPLICA
+from everstep.trainer.features.in_place.communicators.c10d import SHUTDOWN
+from everstep.trainer.features.in_place.communicators.communicator import Communicator
+from everstep.trainer.features.in_place.communicators.gate import Gate
+from everstep.trainer.features.in_place.communicators.grid import Grid, is_grid
+from everstep.trainer.features.in_place.communicators.sharing import ACROSS_REPLICAS, REPLICA
 
 IS_POSSIBLE: Final = hasattr(dist.AllreduceOptions, "asyncOp")
 """Before 2.8, torch does not tell a group whether the caller waits at once."""

@@ -11,17 +11,17 @@ from typing import Any, Final, TypeVar
 import torch
 
 from everstep.health.error_causes import OF_NCCL
-from everstep.trainer.megatron_loop.base import unwinding
-from everstep.trainer.megatron_loop.base.errors import Interrupted
-from everstep.trainer.megatron_loop.base.interruption import REVOKED
-from everstep.trainer.megatron_loop.communicators.c10d import (
+from everstep.trainer.base import unwinding
+from everstep.trainer.base.errors import Interrupted
+from everstep.trainer.base.interruption import REVOKED
+from everstep.trainer.features.in_place.communicators.c10d import (
     END_BATCH,
     SAME_SIZE,
     SHUTDOWN,
     START_BATCH,
 )
-from everstep.trainer.megatron_loop.communicators.communicator import Communicator
-from everstep.trainer.megatron_loop.communicators.revocation import Revocation
+from everstep.trainer.features.in_place.communicators.communicator import Communicator
+from everstep.trainer.features.in_place.communicators.revocation import Revocation
 
 T = TypeVar("T")
 _CREATE: Final = "create"

@@ -14,12 +14,12 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.megatron_loop.base import unwinding
-from everstep.trainer.megatron_loop.base.errors import Interrupted
-from everstep.trainer.megatron_loop.communicators.communicator import Communicator
-from everstep.trainer.megatron_loop.communicators.gate import Gate
-from everstep.trainer.megatron_loop.communicators.tally import Tally
+from everstep.trainer.base import unwinding
+from everstep.trainer.base.errors import Interrupted
+from everstep.trainer.features.in_place.communicators.communicator import Communicator
+from everstep.trainer.features.in_place.communicators.gate import Gate
+from everstep.trainer.features.in_place.communicators.tally import Tally
+from everstep.trainer.hooks.wrapping import Call, around
 
 _Launches = dict[Communicator, Tally]
 

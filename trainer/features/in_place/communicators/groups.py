@@ -14,17 +14,23 @@ import torch.distributed as dist
 from everstep.elastic.protocol.messages import CommunicatorCounts
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.base.variables import FOREVER
-from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d, detour, sharing
-from everstep.trainer.megatron_loop.communicators.communicator import Communicator, Key
-from everstep.trainer.megatron_loop.communicators.connections import Connections
-from everstep.trainer.megatron_loop.communicators.gate import Gate
-from everstep.trainer.megatron_loop.communicators.graphs import Graphs
-from everstep.trainer.megatron_loop.communicators.pool import Pool
-from everstep.trainer.megatron_loop.communicators.private_group import PrivateGroup
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.base.variables import FOREVER
+from everstep.trainer.features.in_place.communicators import (
+    agreement,
+    backends,
+    c10d,
+    detour,
+    sharing,
+)
+from everstep.trainer.features.in_place.communicators.communicator import Communicator, Key
+from everstep.trainer.features.in_place.communicators.connections import Connections
+from everstep.trainer.features.in_place.communicators.gate import Gate
+from everstep.trainer.features.in_place.communicators.graphs import Graphs
+from everstep.trainer.features.in_place.communicators.pool import Pool
+from everstep.trainer.features.in_place.communicators.private_group import PrivateGroup
+from everstep.trainer.hooks.wrapping import Call
 from everstep.trainer.model.job_shape import is_deterministic
 
 NEW_MEMBER: Final = "some communicators have a new member"

@@ -37,13 +37,13 @@ import torch.distributed as dist
 
 from everstep.elastic.protocol.messages import CommunicatorCounts, Quiesce
 from everstep.elastic.protocol.topology import Member
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.variables import FOREVER
-from everstep.trainer.megatron_loop.communicators import backends, c10d, graphs, status
-from everstep.trainer.megatron_loop.communicators.communicator import Key
-from everstep.trainer.megatron_loop.communicators.groups import Groups
-from everstep.trainer.megatron_loop.communicators.pool import Pool
-from everstep.trainer.megatron_loop.communicators.teardown import Teardown
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.variables import FOREVER
+from everstep.trainer.features.in_place.communicators import backends, c10d, graphs, status
+from everstep.trainer.features.in_place.communicators.communicator import Key
+from everstep.trainer.features.in_place.communicators.groups import Groups
+from everstep.trainer.features.in_place.communicators.pool import Pool
+from everstep.trainer.features.in_place.communicators.teardown import Teardown
 
 _POOL: Final = Pool()
 _groups: Groups | None = None

@@ -9,14 +9,11 @@ from typing import Final
 import torch
 from msgspec.structs import replace
 
-from everstep.trainer.megatron_loop.communicators.aborts import Aborts
-from everstep.trainer.megatron_loop.communicators.agreement import Inventory
-from everstep.trainer.megatron_loop.communicators.backends import Request
-from everstep.trainer.megatron_loop.communicators.communicator import (
-    Communicator,
-    Key,
-)
-from everstep.trainer.megatron_loop.communicators.streams import Streams
+from everstep.trainer.features.in_place.communicators.aborts import Aborts
+from everstep.trainer.features.in_place.communicators.agreement import Inventory
+from everstep.trainer.features.in_place.communicators.backends import Request
+from everstep.trainer.features.in_place.communicators.communicator import Communicator, Key
+from everstep.trainer.features.in_place.communicators.streams import Streams
 
 UNNAMED: Final = "None"
 """The description of a group whose creator gave it none."""

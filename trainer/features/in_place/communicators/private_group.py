@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from everstep.trainer.megatron_loop.communicators.c10d import END_BATCH
+from everstep.trainer.features.in_place.communicators.c10d import END_BATCH
 
 
 class PrivateGroup:

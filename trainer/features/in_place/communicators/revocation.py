@@ -16,9 +16,9 @@ import threading
 from functools import cache
 
 from everstep.elastic.linux.tripwire import Tripwire, libc
-from everstep.trainer.megatron_loop.base.interruption import REVOKED
-from everstep.trainer.megatron_loop.communicators import backends
-from everstep.trainer.megatron_loop.communicators.communicator import WHOLE, Communicator
+from everstep.trainer.base.interruption import REVOKED
+from everstep.trainer.features.in_place.communicators import backends
+from everstep.trainer.features.in_place.communicators.communicator import WHOLE, Communicator
 
 _tripwire = cache(Tripwire)
 

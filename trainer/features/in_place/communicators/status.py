@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
-from everstep.trainer.megatron_loop.communicators.backends import backend_of
-from everstep.trainer.megatron_loop.communicators.c10d import all_groups
+from everstep.trainer.features.in_place.communicators.backends import backend_of
+from everstep.trainer.features.in_place.communicators.c10d import all_groups
 
 private_backends: Final[dict[str, Any]] = {}
 """By name, the backends that belong to no process group, and whose errors count too."""

@@ -34,15 +34,15 @@ from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import STDERR
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
-from everstep.trainer.megatron_loop.base.interruption import REVOKED, in_background
-from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d, nccl_ep
-from everstep.trainer.megatron_loop.communicators.aborts import Aborts
-from everstep.trainer.megatron_loop.communicators.communicator import Communicator
-from everstep.trainer.megatron_loop.communicators.groups import NEW_MEMBER, Groups
-from everstep.trainer.megatron_loop.communicators.pool import Pool
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.base.errors import CannotStay, describe
+from everstep.trainer.base.interruption import REVOKED, in_background
+from everstep.trainer.features.in_place.communicators import agreement, backends, c10d, nccl_ep
+from everstep.trainer.features.in_place.communicators.aborts import Aborts
+from everstep.trainer.features.in_place.communicators.communicator import Communicator
+from everstep.trainer.features.in_place.communicators.groups import NEW_MEMBER, Groups
+from everstep.trainer.features.in_place.communicators.pool import Pool
 
 LAUNCH_SECONDS: Final = 0.1
 """How long a launch may take to return, before its communicator is given up."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorder
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.features.inputs.batches.recorder import BatchRecorder
+from everstep.trainer.hooks.hooks import Feature
 
 BATCHES: Final = Feature(
     "recording the batches",

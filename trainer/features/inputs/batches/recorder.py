@@ -1,4 +1,4 @@
-"""Records on rank 0 which samples each step is about to read (`trainer.data.batch_log`)."""
+"""Records on rank 0 which samples each step is about to read (`trainer.features.inputs.batch_log`)."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from typing import Any
 
 from everstep.elastic.linux.threads import Threads
 from everstep.elastic.run_files.output import say
-from everstep.trainer.data.batch_log import Position, Source, TrainingData, write_position
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.data_indexes import cache_of
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.assignment import RankContext
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.features.fewer_replicas.batch import BatchPlan
+from everstep.trainer.features.inputs.batch_log import (
+    Position,
+    Source,
+    TrainingData,
+    write_position,
+)
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.data_indexes import cache_of
+from everstep.trainer.hooks.wrapping import Call
 
 IN_ORDER = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampler")
 """The samplers that give each step the next consecutive samples."""

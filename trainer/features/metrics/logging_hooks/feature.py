@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
+from everstep.trainer.features.metrics.logging_hooks.writers import LoggerHooks
+from everstep.trainer.hooks.hooks import Feature
 
 TENSORBOARD: Final = Feature(
     "continuing TensorBoard's log",

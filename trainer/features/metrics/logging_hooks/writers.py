@@ -1,4 +1,4 @@
-"""Connects `trainer.megatron_loop.metrics.loggers` to the loggers of Megatron and Bridge."""
+"""Connects `trainer.features.metrics.loggers` to the loggers of Megatron and Bridge."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any, Protocol
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 
 class Logs(Protocol):

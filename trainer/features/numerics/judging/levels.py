@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from operator import truediv
 from typing import Final
 
-from everstep.trainer.numerics.trigger import HUGE_RISE
+from everstep.trainer.features.numerics.judging.trigger import HUGE_RISE
 
 WINDOW: Final = 32
 INTERVAL: Final = 8

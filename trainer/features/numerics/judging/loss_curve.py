@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.trainer.numerics.spike import FIRST_VALUES, Bounds, SpikeDetector
-from everstep.trainer.numerics.trigger import LARGE_RISE
+from everstep.trainer.features.numerics.judging.spike import FIRST_VALUES, Bounds, SpikeDetector
+from everstep.trainer.features.numerics.judging.trigger import LARGE_RISE
 
 LONGEST_SPIKE: Final = 2000
 """The number of steps after which a value that has not come down counts as the new normal."""

@@ -14,7 +14,7 @@ The first rule finds a single wrong computation, and the second a lasting jump. 
 largest values as well as the MAD, because the MAD says nothing about heavy tails. The default gives
 at most 1 false alarm in 10,000 steps, in normal noise and in heavy-tailed noise (Laplace, and
 Student's t with 5 degrees of freedom), and finds jumps of 8 MADs within 2 steps
-(`tests/unit/trainer/numerics/test_spike.py`).
+(`tests/unit/trainer/features/numerics/test_spike.py`).
 
 Spikes are not added to the scatter, because a second spike would then look normal. They move the
 trend only once they have lasted for `spike.patience` steps, or it might catch up with them sooner.

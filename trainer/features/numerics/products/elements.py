@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 from torch.linalg import vector_norm
 
-from everstep.trainer.megatron_loop.adapter.products.kernels import Product
-from everstep.trainer.megatron_loop.adapter.products.operands import BLOCK
-from everstep.trainer.megatron_loop.base.host_copies import current_stream
+from everstep.trainer.base.host_copies import current_stream
+from everstep.trainer.features.numerics.products.kernels import Product
+from everstep.trainer.features.numerics.products.operands import BLOCK
 
 SUMS: Final = 64
 """The number of sums over a row's elements that are compared with the same sums of the operands."""

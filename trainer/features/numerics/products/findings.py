@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.proofs import ENOUGH_PROOFS, Proof, ProofKind
-from everstep.trainer.megatron_loop.adapter.products.elements import worst_of
-from everstep.trainer.megatron_loop.adapter.products.kernels import Product
-from everstep.trainer.megatron_loop.base.host_copies import current_stream, marker
-from everstep.trainer.numerics.product_proof import OUTPUTS, Accumulator, excess
+from everstep.trainer.base.host_copies import current_stream, marker
+from everstep.trainer.features.numerics.judging.product_proof import OUTPUTS, Accumulator, excess
+from everstep.trainer.features.numerics.products.elements import worst_of
+from everstep.trainer.features.numerics.products.kernels import Product
 
 _MOST_KEPT: Final = 32
 

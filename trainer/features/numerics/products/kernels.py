@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter.products.operands import Operand, is_plain, operand_of
-from everstep.trainer.numerics.product_proof import Accumulator
+from everstep.trainer.features.numerics.judging.product_proof import Accumulator
+from everstep.trainer.features.numerics.products.operands import Operand, is_plain, operand_of
 
 _NEUTRAL: Final = {
     "comm_overlap": None,

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter.installation import BLACKWELL
+from everstep.trainer.hooks.installation import BLACKWELL
 
 BLOCK: Final = 128
 _MX_BLOCK: Final = 32

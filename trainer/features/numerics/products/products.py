@@ -22,14 +22,14 @@ import torch
 
 from everstep.elastic.protocol.proofs import Proof
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.products import elements
-from everstep.trainer.megatron_loop.adapter.products.findings import Findings
-from everstep.trainer.megatron_loop.adapter.products.kernels import KERNELS, Reader
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import describe
-from everstep.trainer.process.gpu_metrics import peak_memory
+from everstep.trainer.base.errors import describe
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import peak_memory
+from everstep.trainer.features.numerics.products import elements
+from everstep.trainer.features.numerics.products.findings import Findings
+from everstep.trainer.features.numerics.products.kernels import KERNELS, Reader
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.wrapping import Call
 
 FULL_FLOPS: Final = 2e12
 """A smaller product is checked less often, in proportion, since a check has a fixed cost."""

@@ -19,13 +19,13 @@ from torch import nn
 
 from everstep.elastic.protocol.proofs import Proof, ProofKind
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.recomputation.pieces import Piece, pieces_of
-from everstep.trainer.megatron_loop.adapter.recomputation.runs import Run, Runs
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.host_copies import current_stream
-from everstep.trainer.megatron_loop.base.proofs import Proofs
+from everstep.trainer.base.host_copies import current_stream
+from everstep.trainer.features.numerics.proofs import Proofs
+from everstep.trainer.features.numerics.recomputation.pieces import Piece, pieces_of
+from everstep.trainer.features.numerics.recomputation.runs import Run, Runs
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.wrapping import Call
 
 EQUAL_RUNS: Final = 16
 """The number of equal results from which a role's kernels count as deterministic."""

@@ -7,8 +7,8 @@ from typing import Any, Final, NamedTuple
 
 from torch import nn
 
-from everstep.trainer.megatron_loop.adapter import origins
-from everstep.trainer.megatron_loop.adapter.steps import attention
+from everstep.trainer.features.hangs.probes import attention
+from everstep.trainer.hooks import origins
 
 _NORMS: Final = ("LayerNorm", "RMSNorm", "FusedLayerNorm")
 _LIBRARIES: Final = ("megatron", "torch", "transformer_engine")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.replay.model import TRACKERS
-from everstep.trainer.megatron_loop.adapter.replay.taped_steps import TapedSteps
+from everstep.trainer.features.numerics.replay.model import TRACKERS
+from everstep.trainer.features.numerics.replay.taped_steps import TapedSteps
+from everstep.trainer.hooks import torch_names
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 _MACHINE = "megatron.core.rerun_state_machine"
 _DDP = "megatron.core.distributed:DistributedDataParallel"

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
-from everstep.trainer.megatron_loop.base.numpy_state import numpy_state
+from everstep.trainer.base.numpy_state import numpy_state
 
 KINDS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 

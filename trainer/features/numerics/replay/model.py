@@ -10,10 +10,10 @@ from typing import Any, Final
 from torch import Tensor
 
 from everstep.elastic.snapshots import host_memory
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.replay.own_code import OwnCode
-from everstep.trainer.megatron_loop.adapter.replay.state import State, is_same
-from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
+from everstep.trainer.features.numerics.replay.own_code import OwnCode
+from everstep.trainer.features.numerics.replay.state import State, is_same
+from everstep.trainer.features.snapshots.training_state import delayed_scaling
+from everstep.trainer.hooks import library
 
 RANKS_PER_HOST: Final = 8
 _TRANSFORMER: Final = "megatron.core.transformer"

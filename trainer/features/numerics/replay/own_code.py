@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from torch import nn
 
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.hooks import hooks
 
 _LIBRARIES: Final = frozenset(
     {"megatron", "everstep", "torch", "numpy", "triton", "einops", "apex", "transformer_engine"}

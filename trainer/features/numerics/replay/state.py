@@ -19,9 +19,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter import origins
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of
-from everstep.trainer.megatron_loop.adapter.replay import generators
+from everstep.trainer.features.numerics.replay import generators
+from everstep.trainer.hooks import origins
+from everstep.trainer.hooks.owners import Owners, globals_of
 
 DEEPEST: Final = 5
 MOST_ITEMS: Final = 1000

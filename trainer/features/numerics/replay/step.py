@@ -18,14 +18,14 @@ import torch.distributed as dist
 from torch import Tensor
 
 from everstep.health.error_causes import OF_ALLOCATION, ErrorCause, device_error
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.replay.generators import DrawnFrom, Generators
-from everstep.trainer.megatron_loop.adapter.replay.model import Model
-from everstep.trainer.megatron_loop.adapter.replay.state import State
-from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
-from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
-from everstep.trainer.megatron_loop.base.errors import classify
-from everstep.trainer.numerics.verdict import SAME_SPIKE, distance
+from everstep.trainer.base.errors import classify
+from everstep.trainer.features.fewer_replicas import audit
+from everstep.trainer.features.numerics.judging.verdict import SAME_SPIKE, distance
+from everstep.trainer.features.numerics.replay.generators import DrawnFrom, Generators
+from everstep.trainer.features.numerics.replay.model import Model
+from everstep.trainer.features.numerics.replay.state import State
+from everstep.trainer.features.numerics.replay.tape import Obstacle, Sizes, Tape
+from everstep.trainer.features.numerics.rerun_hooks.local_results import LocalResults
 
 NOISE: Final = 4
 """How many times further from a replay than the other replay the first run's outputs may be."""

@@ -22,14 +22,9 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter.model_calls import (
-    bypasses,
-    is_in_other_context,
-    leaves_of,
-    outputs_in,
-)
-from everstep.trainer.megatron_loop.adapter.replay.generators import Generators, RandomState
-from everstep.trainer.megatron_loop.adapter.replay.state import is_same
+from everstep.trainer.features.numerics.replay.generators import Generators, RandomState
+from everstep.trainer.features.numerics.replay.state import is_same
+from everstep.trainer.hooks.model_calls import bypasses, is_in_other_context, leaves_of, outputs_in
 
 LARGE: Final = 1 << 20
 """The bytes from which a mask or a loss function is too large to keep for each microbatch."""

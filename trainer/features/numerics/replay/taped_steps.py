@@ -17,14 +17,14 @@ from typing import Any, Final, Protocol
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.replay.generators import Generators
-from everstep.trainer.megatron_loop.adapter.replay.model import Model
-from everstep.trainer.megatron_loop.adapter.replay.step import Measured, Recording, Step
-from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Tape
-from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.numerics.levels import Levels
+from everstep.trainer.features.numerics.judging.levels import Levels
+from everstep.trainer.features.numerics.replay.generators import Generators
+from everstep.trainer.features.numerics.replay.model import Model
+from everstep.trainer.features.numerics.replay.step import Measured, Recording, Step
+from everstep.trainer.features.numerics.replay.tape import Obstacle, Tape
+from everstep.trainer.features.numerics.rerun_hooks.local_results import LocalResults
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 SEARCH_INTERVAL: Final = 256
 """The steps after which the model is searched again, for hooks that the script has added."""

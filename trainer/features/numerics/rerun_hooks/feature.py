@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
-from everstep.trainer.megatron_loop.adapter.reruns.machine import RerunMachine
+from everstep.trainer.features.numerics.rerun_hooks.local_results import LocalResults
+from everstep.trainer.features.numerics.rerun_hooks.machine import RerunMachine
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 _MODULE = "megatron.core.rerun_state_machine"
 

@@ -23,10 +23,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.reruns.local_norms import LocalNorms
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.numerics.rank_result import RankResult
+from everstep.trainer.features.numerics.judging.rank_result import RankResult
+from everstep.trainer.features.numerics.rerun_hooks.local_norms import LocalNorms
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 STEPS_KEPT: Final = 2
 """The ranks learn of a spike at the end of the next step."""

@@ -11,8 +11,8 @@ from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 
 class Finding(Enum):

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from everstep.trainer.megatron_loop.adapter import hooks, repeatability
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.reruns.collectives import observed_by
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.state.traces import Pass, PassId, Summer
+from everstep.trainer.features.numerics.rerun_hooks.collectives import observed_by
+from everstep.trainer.features.numerics.traces import Pass, PassId, Summer
+from everstep.trainer.hooks import hooks, repeatability
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.wrapping import Call
 
 _RERUN: Final = "VALIDATE_RESULTS", "RERUNNING_IN_PLACE"
 _UNSEEN: Final = "tp_comm_overlap", "symmetric_ar_type"

@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.base.host_copies import table_on
+from everstep.trainer.base.host_copies import table_on
 
 CHUNK: Final = 1 << 16
 """The most elements in a chunk, for which the weighted change of one bit fits into 64 bits."""
@@ -118,7 +118,7 @@ class Layout:
 
     def launch(self, tensors: WeakValueDictionary[int, Tensor], values: Tensor) -> None:
         """Fill a row of `values` for each chunk. Only the emulator needs the `tensors` for that."""
-        from everstep.trainer.megatron_loop.adapter.sums import kernel
+        from everstep.trainer.features.numerics.sums import kernel
 
         first = 0
         for size, table in self._tables:

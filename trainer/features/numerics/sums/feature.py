@@ -11,12 +11,12 @@ from torch import Tensor
 
 from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.sums.bit_sums import Layout, Sums, Versions, places_of
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import describe
-from everstep.trainer.process.gpu_metrics import unmappings
+from everstep.trainer.base.errors import describe
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import unmappings
+from everstep.trainer.features.numerics.sums.bit_sums import Layout, Sums, Versions, places_of
+from everstep.trainer.hooks import torch_names
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.wrapping import Call
 from everstep.trainer.script.tracebacks import is_device_error
 
 MOST_MOVES: Final = 3

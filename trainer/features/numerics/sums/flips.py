@@ -27,14 +27,14 @@ from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.protocol.proofs import ProofKind
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.sums.bit_sums import Changes, Flip
-from everstep.trainer.megatron_loop.adapter.sums.feature import SUMS, OptimizerSums
-from everstep.trainer.megatron_loop.base.assignment import RankContext
-from everstep.trainer.megatron_loop.base.cuda_calls import use_gpu
-from everstep.trainer.megatron_loop.base.host_copies import marker
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.cuda_calls import use_gpu
+from everstep.trainer.base.host_copies import marker
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.numerics.sums.bit_sums import Changes, Flip
+from everstep.trainer.features.numerics.sums.feature import SUMS, OptimizerSums
+from everstep.trainer.hooks import hooks
+from everstep.trainer.votes.votes import Votes
 
 BY_SUMS: Final = 5
 """The number of a flip among a step's anomalies, after those in `reruns.reruns`."""

@@ -18,9 +18,9 @@ from torch import Tensor, nn
 from everstep.ntp.layout.boxes import Box, boxes_of
 from everstep.ntp.padded.guest_link import Held
 from everstep.ntp.padded.guest_routes import Block
-from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
-from everstep.trainer.megatron_loop.state.snapshot_layout import divide
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.reduced_tp.guest_model import fp8
+from everstep.trainer.features.snapshots.shards.snapshot_layout import divide
 
 
 class _Rows(NamedTuple):

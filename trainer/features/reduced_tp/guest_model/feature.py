@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import REDUCTIONS_END
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.layer_patterns import GPT_MODEL, HYBRID_MODEL
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
-from everstep.trainer.megatron_loop.adapter.reduced_tp.loop_changes import LoopChanges
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
-from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import StepsWithGuests, Vocabulary
-from everstep.trainer.megatron_loop.adapter.steps.arguments import VALIDATE
+from everstep.trainer.features.fewer_replicas.feature import REDUCTIONS_END
+from everstep.trainer.features.reduced_tp.guest_model.loop import GuestLoop
+from everstep.trainer.features.reduced_tp.guest_model.loop_changes import LoopChanges
+from everstep.trainer.features.reduced_tp.guest_model.model import PaddedModel
+from everstep.trainer.features.reduced_tp.guest_model.steps import StepsWithGuests, Vocabulary
+from everstep.trainer.hooks import torch_names
+from everstep.trainer.hooks.arguments import VALIDATE
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.layer_patterns import GPT_MODEL, HYBRID_MODEL
+from everstep.trainer.hooks.names import in_module
 
 _GRAPHS = "megatron.core.transformer.cuda_graphs"
 _ROUTER = "megatron.core.transformer.moe.router:TopKRouter"

@@ -12,15 +12,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from everstep.ntp.padded.padding import Sizes, padded
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
-from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
-from everstep.trainer.megatron_loop.adapter.layer_patterns import (
-    other_layer,
-    pattern_of,
-    transformer_layers,
-)
-from everstep.trainer.megatron_loop.adapter.names import imported_version
-from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
+from everstep.trainer.features.fewer_replicas.limits import why_not
+from everstep.trainer.features.reduced_tp.guest_model import fp8
+from everstep.trainer.hooks.given_flags import given_flags
+from everstep.trainer.hooks.layer_patterns import other_layer, pattern_of, transformer_layers
+from everstep.trainer.hooks.names import imported_version
 
 _GROUPED = "keeps all experts in one matrix, which a guest cannot reshard"
 _INTERLEAVED = "interleaves the columns of an MLP, which a guest would shard incorrectly"

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.base.errors import GuestUnfit
 
 _PROBED_COLUMNS: Final = 32
 

@@ -13,16 +13,15 @@ from typing import Any, Final, NoReturn, Protocol
 
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.dispatchers import without_flex
-from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8, loop_changes
-from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
-from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
-from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
-from everstep.trainer.megatron_loop.adapter.steps import arguments
-from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.reduced_tp.guest_model import fp8, loop_changes
+from everstep.trainer.features.reduced_tp.guest_model.metrics import Reports
+from everstep.trainer.features.reduced_tp.guest_model.steps import NEVER_REDUCED
+from everstep.trainer.features.snapshots.training_state.state import Progress, counters
+from everstep.trainer.hooks import arguments, library
+from everstep.trainer.hooks.dispatchers import without_flex
+from everstep.trainer.hooks.setup_results import stock_results
+from everstep.trainer.hooks.wrapping import Call
 
 _CHANGED: Final[dict[str, Any]] = {
     # Only the full replicas write checkpoints and logs.

@@ -18,19 +18,19 @@ from unittest.mock import patch
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter import copies, library, patches
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, homes_of, package_of
-from everstep.trainer.megatron_loop.adapter.in_place.records import ABSENT
-from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import named_modules
-from everstep.trainer.megatron_loop.adapter.reduced_tp.variables import (
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.in_place.records import ABSENT
+from everstep.trainer.features.reduced_tp.guest_model.metrics import named_modules
+from everstep.trainer.features.reduced_tp.guest_model.variables import (
     LARGEST,
     Change,
     Variables,
     assign,
 )
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
-from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
+from everstep.trainer.features.snapshots.shards.plain_values import from_plain, to_plain
+from everstep.trainer.hooks import copies, library, patches
+from everstep.trainer.hooks.owners import Owners, homes_of, package_of
+from everstep.trainer.hooks.wrapping import Call
 
 _SERVICES: Final = re.compile(
     r"timers|rerun_state|microbatches_calc|parallel_state|process_groups|checkpoint|async_utils"

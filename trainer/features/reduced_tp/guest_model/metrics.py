@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from everstep.ntp.layout.boxes import Box
 from everstep.ntp.padded.guest_link import Held
 from everstep.ntp.padded.guest_routes import Block
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.base.errors import GuestUnfit
 
 MAX_REPORTED: Final = 256
 """The maximum number of values that a loss function may report."""

@@ -24,20 +24,20 @@ from torch.nn.functional import pad
 
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.padding import Sizes, key_copies, padded, padded_vocabulary
-from everstep.trainer.megatron_loop.adapter.layer_patterns import pattern_of
-from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
-from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.reduced_tp.guest_model import fp8
+from everstep.trainer.features.reduced_tp.guest_model.limits import (
     context_obstacles,
     degrees_of,
     sizes_of,
     why_no_guests,
     why_same_stages,
 )
-from everstep.trainer.megatron_loop.adapter.reduced_tp.logits import PaddedLogits
-from everstep.trainer.megatron_loop.adapter.reduced_tp.pipeline import pipeline_flags
-from everstep.trainer.megatron_loop.adapter.reduced_tp.zigzag import Zigzag
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.features.reduced_tp.guest_model.logits import PaddedLogits
+from everstep.trainer.features.reduced_tp.guest_model.pipeline import pipeline_flags
+from everstep.trainer.features.reduced_tp.guest_model.zigzag import Zigzag
+from everstep.trainer.hooks.layer_patterns import pattern_of
+from everstep.trainer.hooks.wrapping import Call
 
 _PER_TOKEN: Final = {
     "input_ids": 0,

@@ -9,13 +9,13 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import NoReturn
 
-from everstep.trainer.megatron_loop.adapter.bridge.config import LOGGERS, flags_of, set_flags
-from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
-from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop, overrides
-from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
-from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.features.reduced_tp.guest_model.loop import GuestLoop, overrides
+from everstep.trainer.features.reduced_tp.guest_model.metrics import Reports
+from everstep.trainer.features.reduced_tp.guest_model.model import PaddedModel
+from everstep.trainer.features.snapshots.training_state.state import Progress
+from everstep.trainer.hooks.bridge.config import LOGGERS, flags_of, set_flags
+from everstep.trainer.hooks.bridge.library import bridge
+from everstep.trainer.hooks.wrapping import Call
 
 
 def resize(model: PaddedModel, call: Call) -> None:

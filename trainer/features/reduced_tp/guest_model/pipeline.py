@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, Final
 
 from everstep.ntp.padded.pipelines import layers_of_virtual_stages
-from everstep.trainer.megatron_loop.adapter.layer_patterns import pattern_of, transformer_layers
+from everstep.trainer.hooks.layer_patterns import pattern_of, transformer_layers
 
 _OTHER_LAYOUTS: Final[dict[str, Any]] = {
     "num_layers_per_virtual_pipeline_stage": None,

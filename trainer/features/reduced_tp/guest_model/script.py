@@ -6,14 +6,10 @@ from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.layer_patterns import (
-    lacks_pattern,
-    model_classes,
-    pattern_of,
-)
-from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import flags_of
+from everstep.trainer.features.reduced_tp.guest_model.limits import sizes_of
+from everstep.trainer.features.reduced_tp.guest_model.model import flags_of
+from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks.layer_patterns import lacks_pattern, model_classes, pattern_of
 
 _LIBRARIES: Final = ("transformer_engine.", "torch.")
 _MEGATRONS_LAYERS: Final = """

@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.fewer_replicas.batch import Replicas
+from everstep.trainer.features.reduced_tp.guest_model.metrics import Reports
+from everstep.trainer.hooks.wrapping import Call
 
 NEVER_REDUCED: Final = (
     "the script does not pass its whole model once through Megatron's finalize_model_grads, in "

@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter.in_place.owners import globals_of, homes_of
-from everstep.trainer.megatron_loop.adapter.in_place.records import ABSENT, Slots, are_same
+from everstep.trainer.features.in_place.records import ABSENT, Slots, are_same
+from everstep.trainer.hooks.owners import globals_of, homes_of
 
 Path = tuple[Any, ...]
 LARGEST: Final = 4096

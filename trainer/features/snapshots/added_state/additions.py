@@ -22,8 +22,8 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter import origins
-from everstep.trainer.megatron_loop.state.plain_values import to_plain
+from everstep.trainer.features.snapshots.shards.plain_values import to_plain
+from everstep.trainer.hooks import origins
 
 PLAIN: Final = (bool, int, float, str, tuple, type(None))
 """The types of the entries in stock Megatron's parameter groups, besides tensors."""

@@ -19,13 +19,13 @@ from types import FunctionType
 from typing import Any, Final
 
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter import copies, hooks, library, origins
-from everstep.trainer.megatron_loop.adapter.in_place.owners import package_of
-from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.snapshots import checkpoint_code, saving_code, wrappers
-from everstep.trainer.megatron_loop.adapter.snapshots.derived_entries import derived_entries
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.state.registered_files import is_named_after
+from everstep.trainer.features.snapshots.added_state import checkpoint_code, saving_code, wrappers
+from everstep.trainer.features.snapshots.added_state.derived_entries import derived_entries
+from everstep.trainer.features.snapshots.added_state.registered_files import is_named_after
+from everstep.trainer.hooks import copies, hooks, library, origins
+from everstep.trainer.hooks.names import Name
+from everstep.trainer.hooks.owners import package_of
+from everstep.trainer.hooks.wrapping import Call
 from everstep.trainer.script.registered_state import registered
 
 _OVERRULE: Final = "or set megatron.protection to trusted if training does not depend on it"

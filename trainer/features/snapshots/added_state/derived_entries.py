@@ -22,7 +22,7 @@ from importlib.util import resolve_name
 from types import FunctionType, ModuleType
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.snapshots.checkpoint_code import definition_of, writes
+from everstep.trainer.features.snapshots.added_state.checkpoint_code import definition_of, writes
 
 _DEEPEST: Final = 4
 """The number of calls or variables through which a value is followed."""

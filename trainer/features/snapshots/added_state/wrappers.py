@@ -26,12 +26,12 @@ from pathlib import Path, PurePath
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from everstep.trainer.megatron_loop.adapter import origins
-from everstep.trainer.megatron_loop.adapter.snapshots.checkpoint_code import (
+from everstep.trainer.features.snapshots.added_state.checkpoint_code import (
     definition_in,
     definition_of,
     restored_arguments,
 )
+from everstep.trainer.hooks import origins
 
 SAVING: Final = ("save_checkpoint", "generate_state_dict", "save_checkpoint_and_time")
 FUNCTIONS: Final = (*SAVING, "load_checkpoint")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 FSDP_SNAPSHOTS: Final = Feature(
     "snapshots of Megatron-FSDP",

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.state.checksums import checksums
-from everstep.trainer.megatron_loop.state.snapshot_layout import Form, Region, in_segments
+from everstep.trainer.features.snapshots.shards.checksums import checksums
+from everstep.trainer.features.snapshots.shards.snapshot_layout import Form, Region, in_segments
 
 
 class Part(NamedTuple):

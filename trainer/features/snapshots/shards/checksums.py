@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from xxhash import xxh3_64_intdigest
 
-from everstep.trainer.megatron_loop.state.plain_values import to_plain
+from everstep.trainer.features.snapshots.shards.plain_values import to_plain
 
 PIECE: Final = 1 << 22
 """The number of words that are summed at a time. Each takes 16 bytes of GPU memory."""

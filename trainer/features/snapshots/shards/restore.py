@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.layout.ranges import Range, subtract
-from everstep.trainer.megatron_loop.state.checksums import checksums
-from everstep.trainer.megatron_loop.state.snapshot_layout import (
+from everstep.trainer.features.snapshots.shards.checksums import checksums
+from everstep.trainer.features.snapshots.shards.snapshot_layout import (
     ALIGNMENT,
     EDITED,
     Entry,

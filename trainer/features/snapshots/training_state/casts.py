@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.base.errors import describe
-from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for, table_on
-from everstep.trainer.process.gpu_metrics import unmappings
+from everstep.trainer.base.errors import describe
+from everstep.trainer.base.host_copies import HostCopies, stream_for, table_on
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import unmappings
 from everstep.trainer.script.tracebacks import is_device_error
 
 CHUNK: Final = 1 << 16
@@ -50,7 +50,7 @@ class Table:
 
     def launch(self) -> None:
         """Compare the pairs on the current stream."""
-        from everstep.trainer.megatron_loop.adapter.snapshots import casts_kernel
+        from everstep.trainer.features.snapshots.training_state import casts_kernel
 
         for dtype, rows in self._rows.items():
             casts_kernel.launch(rows, self.differs, dtype)

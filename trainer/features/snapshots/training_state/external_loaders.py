@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.run_files.output import say
-from everstep.trainer.megatron_loop.adapter.snapshots.plain_loaders import with_position
-from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
+from everstep.trainer.features.snapshots.shards.plain_values import from_plain, to_plain
+from everstep.trainer.features.snapshots.training_state.plain_loaders import with_position
 
 READS_PER_STATE: Final = 64
 """The number of microbatches between two saves of a loader's state. It must exceed the number of

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import torch_names
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.names import in_module
-from everstep.trainer.megatron_loop.adapter.snapshots.audit import SavedEntries
-from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
-from everstep.trainer.megatron_loop.adapter.snapshots.outputs import Outputs
-from everstep.trainer.megatron_loop.adapter.snapshots.random_states import RepeatedCapture
+from everstep.trainer.features.snapshots.added_state.audit import SavedEntries
+from everstep.trainer.features.snapshots.training_state.loop_start import LoopStart
+from everstep.trainer.features.snapshots.training_state.outputs import Outputs
+from everstep.trainer.features.snapshots.training_state.random_states import RepeatedCapture
+from everstep.trainer.hooks import torch_names
+from everstep.trainer.hooks.hooks import Feature
+from everstep.trainer.hooks.names import in_module
 
 _SHARDED = "use_distributed_optimizer use_layer_wise_distributed_optimizer"
 _SPIKES = "check_for_spiky_loss check_for_large_grads"

@@ -14,8 +14,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.state.snapshot_layout import WEIGHT, Form, Region, Source
-from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
+from everstep.trainer.features.snapshots.shards.snapshot_layout import WEIGHT, Form, Region, Source
+from everstep.trainer.features.snapshots.shards.state_entries import StateUnsupported
 
 INVERSE_SCALE: Final = "scale of FP8 "
 _CAST_TWICE: Final = frozenset({"MXFP8Tensor", "NVFP4Tensor", "Float8BlockwiseQTensor"})

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
+from everstep.trainer.hooks.given_flags import given_flags
 
 _IN_TRANSIT = "moves the optimizer's state between GPU and host while a snapshot would copy it"
 _MOVING = {"chunked_optimizer_state_offload": _IN_TRANSIT, "offload_optimizer_states": _IN_TRANSIT}

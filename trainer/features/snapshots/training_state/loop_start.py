@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.hooks.wrapping import Call
 
 
 @dataclass(frozen=True)

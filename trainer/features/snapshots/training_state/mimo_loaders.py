@@ -17,7 +17,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import ExternalLoaders
+from everstep.trainer.features.snapshots.training_state.external_loaders import ExternalLoaders
 
 AsReplica = Mapping[int, Callable[[], AbstractContextManager[None]]]
 """For some of the job's original replicas, a context manager in which this rank appears to belong

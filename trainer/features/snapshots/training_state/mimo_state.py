@@ -10,8 +10,11 @@ from typing import Any
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import ReplicaLoaders
-from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState, Owners
+from everstep.trainer.features.snapshots.training_state.mimo_loaders import ReplicaLoaders
+from everstep.trainer.features.snapshots.training_state.optimizer_state import (
+    OptimizerState,
+    Owners,
+)
 
 
 def has_grids(model: list[Any]) -> bool:

@@ -19,17 +19,19 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 from torch.distributed.tensor import DTensor
 
-from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
+from everstep.trainer.features.snapshots.fsdp.shards import (
     FsdpShard,
     fsdp_shards,
     is_megatron_fsdp,
     is_sharded_otherwise,
 )
-from everstep.trainer.megatron_loop.adapter.snapshots import fp8_tensors
-from everstep.trainer.megatron_loop.adapter.snapshots.casts import Comparison, Pair
-from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
-from everstep.trainer.megatron_loop.state.broadcasts import Part, are_alike, broadcast, gather_parts
-from everstep.trainer.megatron_loop.state.snapshot_layout import (
+from everstep.trainer.features.snapshots.shards.broadcasts import (
+    Part,
+    are_alike,
+    broadcast,
+    gather_parts,
+)
+from everstep.trainer.features.snapshots.shards.snapshot_layout import (
     EDITED,
     WEIGHT,
     Form,
@@ -37,11 +39,14 @@ from everstep.trainer.megatron_loop.state.snapshot_layout import (
     Source,
     divide,
 )
-from everstep.trainer.megatron_loop.state.state_entries import (
+from everstep.trainer.features.snapshots.shards.state_entries import (
     as_tensors,
     drop_converted,
     from_tensors,
 )
+from everstep.trainer.features.snapshots.training_state import fp8_tensors
+from everstep.trainer.features.snapshots.training_state.casts import Comparison, Pair
+from everstep.trainer.features.snapshots.training_state.state_sizes import state_bytes_per_element
 
 OFFLOADED = "offloaded weight"
 SCALE = "scale of "

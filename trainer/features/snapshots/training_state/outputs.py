@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
+from everstep.trainer.features.snapshots.added_state.harmless_files import HarmlessFiles
+from everstep.trainer.hooks import library
+from everstep.trainer.hooks.wrapping import Call
 
 _FLAGS: Final = (
     "config_logger_dir",

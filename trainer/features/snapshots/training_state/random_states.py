@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.numpy_state import numpy_state
+from everstep.trainer.base.numpy_state import numpy_state
+from everstep.trainer.hooks.wrapping import Call
 
 
 class RepeatedCapture:

@@ -18,36 +18,29 @@ import torch
 from torch import Tensor, nn
 from xxhash import xxh3_64_hexdigest
 
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
-    is_megatron_fsdp,
-    is_sharded_otherwise,
-)
-from everstep.trainer.megatron_loop.adapter.snapshots import (
-    additions,
-    audit,
-    delayed_scaling,
-    mimo_state,
-)
-from everstep.trainer.megatron_loop.adapter.snapshots.additions import PLAIN, Addition
-from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import ExternalLoaders
-from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
+from everstep.trainer.features.snapshots.added_state import additions, audit
+from everstep.trainer.features.snapshots.added_state.additions import PLAIN, Addition
+from everstep.trainer.features.snapshots.fsdp.shards import is_megatron_fsdp, is_sharded_otherwise
+from everstep.trainer.features.snapshots.shards.checksums import checksums
+from everstep.trainer.features.snapshots.shards.plain_values import from_plain, to_plain
+from everstep.trainer.features.snapshots.shards.restore import SnapshotMismatch
+from everstep.trainer.features.snapshots.shards.snapshot_layout import Source
+from everstep.trainer.features.snapshots.training_state import delayed_scaling, mimo_state
+from everstep.trainer.features.snapshots.training_state.external_loaders import ExternalLoaders
+from everstep.trainer.features.snapshots.training_state.optimizer_state import (
     OptimizerState,
     Owners,
     leaves,
 )
-from everstep.trainer.megatron_loop.adapter.snapshots.random_states import (
+from everstep.trainer.features.snapshots.training_state.random_states import (
     load_random_states,
     random_states,
 )
-from everstep.trainer.megatron_loop.adapter.snapshots.spike_history import (
+from everstep.trainer.features.snapshots.training_state.spike_history import (
     load_spike_history,
     spike_history,
 )
-from everstep.trainer.megatron_loop.state.checksums import checksums
-from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
-from everstep.trainer.megatron_loop.state.restore import SnapshotMismatch
-from everstep.trainer.megatron_loop.state.snapshot_layout import Source
+from everstep.trainer.hooks import library
 
 COUNTERS = (
     "consumed_train_samples",

@@ -19,17 +19,17 @@ import numpy.typing as npt
 
 from everstep.elastic.config.limits import MAX_INDEX_BYTES, read_json, read_limited
 from everstep.elastic.config.paths import located
-from everstep.trainer.data.builder.messages import (
+from everstep.trainer.tools.data.builder.messages import (
     InvalidChat,
     Message,
     decoded,
     messages_of,
     with_parsed_arguments,
 )
-from everstep.trainer.data.builder.readers import Broken, Conversation
-from everstep.trainer.data.builder.tokenizers import HuggingFace
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.hub import optional_file
+from everstep.trainer.tools.data.builder.readers import Broken, Conversation
+from everstep.trainer.tools.data.builder.tokenizers import HuggingFace
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.hub import optional_file
 
 GENERATION: Final = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 OTHER_TEMPLATE: Final = (

@@ -1,7 +1,7 @@
 """Builds a tokenized data set from text files, in parallel and resumably.
 
 The input is split into parts, which several processes tokenize into the directory PREFIX.parts
-(`trainer.data.builder.part`). When all parts are done, their tokens are joined into PREFIX.bin, and
+(`trainer.tools.data.builder.part`). When all parts are done, their tokens are joined into PREFIX.bin, and
 the index and the metadata are written. These files have temporary names until they are complete.
 Then the directory is removed. A build that is interrupted at any moment resumes from its complete
 parts, and the output is the same for any number of processes.
@@ -27,9 +27,9 @@ import numpy as np
 
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.ownership import DATA_PARTS, foreign, remove
-from everstep.trainer.data.builder.chat import read_template
-from everstep.trainer.data.builder.messages import MESSAGES
-from everstep.trainer.data.builder.part import (
+from everstep.trainer.tools.data.builder.chat import read_template
+from everstep.trainer.tools.data.builder.messages import MESSAGES
+from everstep.trainer.tools.data.builder.part import (
     PartRecord,
     Rules,
     Slice,
@@ -38,18 +38,18 @@ from everstep.trainer.data.builder.part import (
     plan_parts,
     token_type,
 )
-from everstep.trainer.data.builder.readers import field_of
-from everstep.trainer.data.builder.tokenizers import (
+from everstep.trainer.tools.data.builder.readers import field_of
+from everstep.trainer.tools.data.builder.tokenizers import (
     absolute_name,
     digest_of,
     hf_file,
     open_tokenizer,
     tokenizer_name,
 )
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.marks import MARKS
-from everstep.trainer.data.record import SetRecord
-from everstep.trainer.data.token_file import write_index
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.marks import MARKS
+from everstep.trainer.tools.data.record import SetRecord
+from everstep.trainer.tools.data.token_file import write_index
 
 SUFFIXES: Final = (f"{MARKS}.bin", f"{MARKS}.idx", ".bin", ".idx", ".json")
 """The suffixes of the output files, in the order in which the files appear. The loss mask comes

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from everstep.trainer.data.builder.readers import PIECE, Document
-from everstep.trainer.data.builder.tokenizers import Bytes, Tokenizer
+from everstep.trainer.tools.data.builder.readers import PIECE, Document
+from everstep.trainer.tools.data.builder.tokenizers import Bytes, Tokenizer
 
 CONTEXT: Final = 256
 """When a long text is cut into pieces, the number of characters on each side of the cut that are

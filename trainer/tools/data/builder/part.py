@@ -16,12 +16,18 @@ import numpy as np
 from xxhash import xxh3_64
 
 from everstep.elastic.run_files.lines import replace_file
-from everstep.trainer.data.builder.chat import Chat, Marks, Template
-from everstep.trainer.data.builder.encoding import encoded
-from everstep.trainer.data.builder.readers import Broken, Conversation, Document, Field, documents
-from everstep.trainer.data.builder.tokenizers import HuggingFace, Tokenizer
-from everstep.trainer.data.errors import DataError, Unreadable
-from everstep.trainer.data.formats import source_of
+from everstep.trainer.tools.data.builder.chat import Chat, Marks, Template
+from everstep.trainer.tools.data.builder.encoding import encoded
+from everstep.trainer.tools.data.builder.readers import (
+    Broken,
+    Conversation,
+    Document,
+    Field,
+    documents,
+)
+from everstep.trainer.tools.data.builder.tokenizers import HuggingFace, Tokenizer
+from everstep.trainer.tools.data.errors import DataError, Unreadable
+from everstep.trainer.tools.data.formats import source_of
 
 PART_BYTES: Final = 16 << 20
 MAX_TOKENS: Final = 2**31 - 1

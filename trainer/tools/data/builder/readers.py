@@ -22,9 +22,9 @@ from everstep.elastic.config.limits import (
     too_deep_json,
     too_many_json_values,
 )
-from everstep.trainer.data.builder.messages import MESSAGES, RECORD_KEYS, InvalidChat, chat_of
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.formats import HEAD_BYTES, KINDS, InputFile, source_of
+from everstep.trainer.tools.data.builder.messages import MESSAGES, RECORD_KEYS, InvalidChat, chat_of
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.formats import HEAD_BYTES, KINDS, InputFile, source_of
 
 PIECE: Final = 1 << 18
 """The number of characters that are read and tokenized at once."""

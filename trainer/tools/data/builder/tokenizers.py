@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from everstep.elastic.config.limits import MAX_INDEX_BYTES, LimitExceeded, read_json, read_limited
 from everstep.elastic.config.paths import located
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.hub import local_path, main_file, optional_file
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.hub import local_path, main_file, optional_file
 
 if TYPE_CHECKING:
     import tiktoken

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 WORKSPACE_SIZE = "EMULATED_WORKSPACE_BYTES"
 _TRITON = "transformer_engine.common.triton"

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from everstep.trainer.emulator.engine.fp8 import output
-from everstep.trainer.emulator.engine.kernel import kernel, wide
+from everstep.trainer.tools.emulator.engine.fp8 import output
+from everstep.trainer.tools.emulator.engine.kernel import kernel, wide
 
 
 def _plain(

@@ -18,13 +18,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator.engine.enums import (
+from everstep.trainer.tools.emulator.engine.enums import (
     NVTE_Bias_Type,
     NVTE_Fused_Attn_Backend,
     NVTE_Softmax_Type,
 )
-from everstep.trainer.emulator.engine.kernel import kernel, refuse_quantization, wide
-from everstep.trainer.emulator.engine.packed import locate
+from everstep.trainer.tools.emulator.engine.kernel import kernel, refuse_quantization, wide
+from everstep.trainer.tools.emulator.engine.packed import locate
 
 _BIASES = NVTE_Bias_Type.NVTE_NO_BIAS, NVTE_Bias_Type.NVTE_POST_SCALE_BIAS
 

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator.engine import absent
-from everstep.trainer.emulator.engine.kernel import kernel, store, wide
+from everstep.trainer.tools.emulator.engine import absent
+from everstep.trainer.tools.emulator.engine.kernel import kernel, store, wide
 
 
 class _Launched:

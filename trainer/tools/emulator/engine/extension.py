@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import EnumType
 from typing import Any
 
-from everstep.trainer.emulator.engine import (
+from everstep.trainer.tools.emulator.engine import (
     absent,
     activations,
     attention,
@@ -21,7 +21,7 @@ from everstep.trainer.emulator.engine import (
     router,
     softmax,
 )
-from everstep.trainer.emulator.engine.kernel import kernels_of
+from everstep.trainer.tools.emulator.engine.kernel import kernels_of
 
 
 def get_cudnn_version() -> int:

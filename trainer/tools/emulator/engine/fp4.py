@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from everstep.trainer.emulator.engine import absent
-from everstep.trainer.emulator.engine.kernel import kernel, store
+from everstep.trainer.tools.emulator.engine import absent
+from everstep.trainer.tools.emulator.engine.kernel import kernel, store
 
 BLOCK = 16
 LARGEST = 6.0

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from everstep.trainer.emulator.engine import absent, fp8
-from everstep.trainer.emulator.engine.enums import torch_dtype
-from everstep.trainer.emulator.engine.kernel import kernel, store, wide
+from everstep.trainer.tools.emulator.engine import absent, fp8
+from everstep.trainer.tools.emulator.engine.enums import torch_dtype
+from everstep.trainer.tools.emulator.engine.kernel import kernel, store, wide
 
 
 @kernel

@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypeVar
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator.engine import absent
+from everstep.trainer.tools.emulator.engine import absent
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from everstep.trainer.emulator.engine import absent
-from everstep.trainer.emulator.engine.kernel import store, wide
+from everstep.trainer.tools.emulator.engine import absent
+from everstep.trainer.tools.emulator.engine.kernel import store, wide
 
 __all__ = [
     "ep_combine",

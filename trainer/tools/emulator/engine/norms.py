@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import Tensor
 
-from everstep.trainer.emulator.engine.enums import torch_dtype
-from everstep.trainer.emulator.engine.fp8 import output
-from everstep.trainer.emulator.engine.kernel import kernel, wide
+from everstep.trainer.tools.emulator.engine.enums import torch_dtype
+from everstep.trainer.tools.emulator.engine.fp8 import output
+from everstep.trainer.tools.emulator.engine.kernel import kernel, wide
 
 
 @kernel

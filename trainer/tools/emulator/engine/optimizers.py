@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator.engine import fp8
-from everstep.trainer.emulator.engine.kernel import kernel, store, wide
+from everstep.trainer.tools.emulator.engine import fp8
+from everstep.trainer.tools.emulator.engine.kernel import kernel, store, wide
 
 
 @kernel

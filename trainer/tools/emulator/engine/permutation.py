@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from everstep.trainer.emulator.engine.kernel import kernel, refuse_quantization, wide
-from everstep.trainer.emulator.engine.packed import locate
+from everstep.trainer.tools.emulator.engine.kernel import kernel, refuse_quantization, wide
+from everstep.trainer.tools.emulator.engine.packed import locate
 
 
 @kernel

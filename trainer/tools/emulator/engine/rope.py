@@ -7,9 +7,9 @@ from enum import IntEnum
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator.engine.enums import NVTE_QKV_Format
-from everstep.trainer.emulator.engine.kernel import kernel, wide
-from everstep.trainer.emulator.engine.packed import global_position, locate
+from everstep.trainer.tools.emulator.engine.enums import NVTE_QKV_Format
+from everstep.trainer.tools.emulator.engine.kernel import kernel, wide
+from everstep.trainer.tools.emulator.engine.packed import global_position, locate
 
 
 @kernel

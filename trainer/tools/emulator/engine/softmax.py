@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from everstep.trainer.emulator.engine.kernel import kernel, wide
+from everstep.trainer.tools.emulator.engine.kernel import kernel, wide
 
 
 @kernel

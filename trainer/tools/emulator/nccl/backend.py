@@ -40,8 +40,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.cuda import Stream
 
-from everstep.trainer.emulator.nccl.communicator import Communicator, Work, wait_until_idle
-from everstep.trainer.emulator.nccl.operations import Operation, Operations
+from everstep.trainer.tools.emulator.nccl.communicator import Communicator, Work, wait_until_idle
+from everstep.trainer.tools.emulator.nccl.operations import Operation, Operations
 
 WATCHDOG_EXIT = 134
 DEFAULT_TIMEOUT = timedelta(minutes=10)

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import constants, distributed_c10d
 
-from everstep.trainer.emulator.nccl.backend import (
+from everstep.trainer.tools.emulator.nccl.backend import (
     DEFAULT_TIMEOUT,
     ProcessGroupNCCL,
     dump_trace_json,

@@ -16,18 +16,18 @@ from torch import Tensor
 from torch.cuda import Stream
 from torch.distributed import DistBackendError, Store
 
-from everstep.trainer.emulator import hardware, memory, start_costs
-from everstep.trainer.emulator.library import Hold, library
-from everstep.trainer.emulator.nccl.links import Interrupted, Links, Message, Mismatch
-from everstep.trainer.emulator.nccl.operations import Operation
-from everstep.trainer.emulator.nccl.words import (
+from everstep.trainer.tools.emulator import hardware, memory, start_costs
+from everstep.trainer.tools.emulator.library import Hold, library
+from everstep.trainer.tools.emulator.nccl.links import Interrupted, Links, Message, Mismatch
+from everstep.trainer.tools.emulator.nccl.operations import Operation
+from everstep.trainer.tools.emulator.nccl.words import (
     ABORTED,
     OUT_OF_MEMORY,
     REFUSED,
     TIMED_OUT,
     UNREACHABLE,
 )
-from everstep.trainer.emulator.reports import report
+from everstep.trainer.tools.emulator.reports import report
 
 LINK_BYTES = 4 << 20
 """What a new connection needs of the memory that torch's cache has not reserved."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from torch.distributed import Store
 
-from everstep.trainer.emulator import hardware
+from everstep.trainer.tools.emulator import hardware
 
 LABEL_BYTES = 96
 GREETING_BYTES = 320

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.distributed import ReduceOp
 
-from everstep.trainer.emulator.nccl.links import Message
+from everstep.trainer.tools.emulator.nccl.links import Message
 
 TREE_BYTES = 4096
 """NCCL reduces smaller tensors over a tree and others over a ring, which connect separately."""

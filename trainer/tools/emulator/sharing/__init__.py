@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import after_import
 
 VARIABLE: Final = "EVERSTEP_SHARED_GPUS"
 """The job's number of GPUs and the real one, as in 4/1. It needs `STARTUP` on the path."""
@@ -53,7 +53,7 @@ def install() -> None:
     def replace(module: str, **functions: object) -> None:
         after_import(f"everstep.trainer.{module}", lambda it: vars(it).update(functions))
 
-    after_import("everstep.trainer.process.accelerators", take_turns)
+    after_import("everstep.trainer.base.accelerators", take_turns)
     replace("launch.gpu_count", count_accelerators=lambda: wanted)
     replace("burn_in.admission", accelerator_name=lambda _: "")
     replace("megatron_loop.watch.own_time", _shortest=lambda _: 0.0)

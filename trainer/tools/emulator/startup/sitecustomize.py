@@ -7,7 +7,7 @@ from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
-PACKAGE = "everstep.trainer.emulator"
+PACKAGE = "everstep.trainer.tools.emulator"
 FOLDER = Path(__file__).parents[1]
 
 
@@ -32,6 +32,6 @@ def _submodule(name: str) -> ModuleType:
 
 if __name__ == "sitecustomize" and "EMULATED_GPUS" in os.environ:
     load_emulator()
-    from everstep.trainer.emulator.install import install
+    from everstep.trainer.tools.emulator.install import install
 
     install()

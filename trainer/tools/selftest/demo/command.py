@@ -6,16 +6,16 @@ import sys
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
-from everstep.trainer.emulator.build import CannotEmulate
-from everstep.trainer.emulator.environment import EmulatorReported, emulated_gpus
-from everstep.trainer.emulator.sharing import shared_gpus
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.selftest.commands import RunError
-from everstep.trainer.selftest.demo import jobs
-from everstep.trainer.selftest.demo.comparison import Comparison
-from everstep.trainer.selftest.demo.machine import GPUS, Machine
-from everstep.trainer.selftest.demo.table import table
-from everstep.trainer.selftest.requirements import missing_packages
+from everstep.trainer.tools.emulator.build import CannotEmulate
+from everstep.trainer.tools.emulator.environment import EmulatorReported, emulated_gpus
+from everstep.trainer.tools.emulator.sharing import shared_gpus
+from everstep.trainer.tools.selftest.commands import RunError
+from everstep.trainer.tools.selftest.demo import jobs
+from everstep.trainer.tools.selftest.demo.comparison import Comparison
+from everstep.trainer.tools.selftest.demo.machine import GPUS, Machine
+from everstep.trainer.tools.selftest.demo.table import table
+from everstep.trainer.tools.selftest.requirements import missing_packages
 from everstep.trainer.views.console import console
 
 

@@ -21,21 +21,21 @@ from everstep.elastic.run_files.lines import read_journal, read_summary
 from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
 from everstep.elastic.run_files.run_dir import CHECKPOINTS, RunDirTaken, held
 from everstep.trainer.launch.starting.prepare import RunRefused
-from everstep.trainer.selftest.commands import (
+from everstep.trainer.tools.selftest.commands import (
     RunError,
     command,
     log_tail,
     read_lines,
     scratch_folder,
 )
-from everstep.trainer.selftest.demo.comparison import (
+from everstep.trainer.tools.selftest.demo.comparison import (
     Comparison,
     EverstepRun,
     compare,
     printed_losses,
 )
-from everstep.trainer.selftest.demo.machine import GPUS
-from everstep.trainer.selftest.offspring import no_offspring
+from everstep.trainer.tools.selftest.demo.machine import GPUS
+from everstep.trainer.tools.selftest.offspring import no_offspring
 
 EXAMPLE = Path(__file__).with_name("example")
 OLDEST_MEGATRON = "0.21"

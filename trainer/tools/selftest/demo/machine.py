@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from everstep.trainer.emulator.build import has_compiler
-from everstep.trainer.selftest.requirements import Missing
+from everstep.trainer.tools.emulator.build import has_compiler
+from everstep.trainer.tools.selftest.requirements import Missing
 
 GPUS = 4
 """Two replicas at TP2 are the smallest job in which one can continue at a reduced TP degree."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from rich import box
 from rich.table import Table
 
-from everstep.trainer.selftest.demo.comparison import Stretch
+from everstep.trainer.tools.selftest.demo.comparison import Stretch
 
 
 def table(stretches: Iterable[Stretch]) -> Table:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from everstep.trainer.selftest.gpu_check import (
+from everstep.trainer.tools.selftest.gpu_check import (
     checksums,
     demo,
     hangs,
@@ -20,7 +20,7 @@ from everstep.trainer.selftest.gpu_check import (
     stragglers,
     verified,
 )
-from everstep.trainer.selftest.gpu_check.session import Check, CheckRefused
+from everstep.trainer.tools.selftest.gpu_check.session import Check, CheckRefused
 
 _ALL: Final = (8, 4, 2)
 _TWO_REPLICAS: Final = (8, 4)

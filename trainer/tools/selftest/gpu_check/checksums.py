@@ -10,16 +10,16 @@ from multiprocessing.connection import Connection
 import torch
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter.recomputation.feature import EQUAL_RUNS
-from everstep.trainer.megatron_loop.adapter.recomputation.runs import Runs
-from everstep.trainer.megatron_loop.adapter.snapshots.casts import Table
-from everstep.trainer.megatron_loop.adapter.sums.bit_sums import CHUNK, Changes, Flip
-from everstep.trainer.megatron_loop.adapter.sums.feature import OptimizerSums
-from everstep.trainer.megatron_loop.base.cuda_calls import seconds_between
-from everstep.trainer.megatron_loop.base.host_copies import marker
-from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
-from everstep.trainer.selftest.ranks import give
+from everstep.trainer.base.cuda_calls import seconds_between
+from everstep.trainer.base.host_copies import marker
+from everstep.trainer.features.numerics.recomputation.feature import EQUAL_RUNS
+from everstep.trainer.features.numerics.recomputation.runs import Runs
+from everstep.trainer.features.numerics.sums.bit_sums import CHUNK, Changes, Flip
+from everstep.trainer.features.numerics.sums.feature import OptimizerSums
+from everstep.trainer.features.snapshots.training_state.casts import Table
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.tools.selftest.ranks import give
 
 REPEATS = 10
 

@@ -9,18 +9,15 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from everstep.elastic.run_files.ownership import GPU_CHECK, ForeignFile, check_output
-from everstep.trainer.emulator.environment import emulated_gpus
-from everstep.trainer.emulator.install import install
 from everstep.trainer.launch import gpu_count
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.selftest.commands import RunError, exit_on_signals, progress
-from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.results import Results
-from everstep.trainer.selftest.gpu_check.session import (
-    CheckRefused,
-    is_emulated,
-)
-from everstep.trainer.selftest.offspring import no_offspring
+from everstep.trainer.tools.emulator.environment import emulated_gpus
+from everstep.trainer.tools.emulator.install import install
+from everstep.trainer.tools.selftest.commands import RunError, exit_on_signals, progress
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
+from everstep.trainer.tools.selftest.gpu_check.results import Results
+from everstep.trainer.tools.selftest.gpu_check.session import CheckRefused, is_emulated
+from everstep.trainer.tools.selftest.offspring import no_offspring
 
 LIMIT_SECONDS = 1490.0
 EMULATED_LIMIT_SECONDS = 3600.0
@@ -62,9 +59,9 @@ def check_gpus(
 def _run(only: Sequence[str], results: Results, deadline: float) -> None:
     progress("Importing torch and Megatron.")
     # These must follow the emulator's installation, and a broken import belongs in the results.
-    from everstep.trainer.selftest.gpu_check.catalog import MAIN_PATH, select
-    from everstep.trainer.selftest.gpu_check.machine import look
-    from everstep.trainer.selftest.gpu_check.side_by_side import run_checks
+    from everstep.trainer.tools.selftest.gpu_check.catalog import MAIN_PATH, select
+    from everstep.trainer.tools.selftest.gpu_check.machine import look
+    from everstep.trainer.tools.selftest.gpu_check.side_by_side import run_checks
 
     checks = select(only)
     folder = results.folder

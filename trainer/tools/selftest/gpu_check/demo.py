@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from everstep.trainer.selftest.demo.jobs import OLDEST_MEGATRON, run_and_compare
-from everstep.trainer.selftest.gpu_check import remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
-from everstep.trainer.selftest.requirements import missing_packages
+from everstep.trainer.tools.selftest.demo.jobs import OLDEST_MEGATRON, run_and_compare
+from everstep.trainer.tools.selftest.gpu_check import remedies
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, measured, needs, promise
+from everstep.trainer.tools.selftest.requirements import missing_packages
 
 
 def on_real_gpus(session: Session) -> Iterator[Row]:

@@ -16,7 +16,7 @@ import psutil
 import everstep
 from everstep.elastic.run_files.redaction import REDACTED, SECRET_NAME
 from everstep.trainer.config.versions import installed_version
-from everstep.trainer.selftest.commands import log_tail
+from everstep.trainer.tools.selftest.commands import log_tail
 
 PACKAGES = re.compile(
     r"torch$|nvidia|transformer.engine|flash.attn|apex|(pytorch.)?triton|numpy|grpcio|protobuf"

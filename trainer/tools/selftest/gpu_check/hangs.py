@@ -10,9 +10,9 @@ from everstep.elastic.protocol.journal.failures import ConnectionLostEntry, Hang
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.health.hangs import Cause
-from everstep.trainer.selftest.gpu_check import launchers
-from everstep.trainer.selftest.gpu_check.in_place import SHORT_WAITS
-from everstep.trainer.selftest.gpu_check.session import Row, Session, promise
+from everstep.trainer.tools.selftest.gpu_check import launchers
+from everstep.trainer.tools.selftest.gpu_check.in_place import SHORT_WAITS
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, promise
 
 OVER_SOCKETS = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_NET": "Socket"}
 """Only a network tells NCCL that a connection has broken."""

@@ -19,13 +19,13 @@ from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryCheckedEntry
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.features.in_place.communicators import detour
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.megatron_loop.communicators import detour
-from everstep.trainer.megatron_loop.worker.standby_context import KEPT_CONTEXT
-from everstep.trainer.megatron_loop.worker.standby_keeper import LATE_EXIT
-from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.records import Records
-from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
+from everstep.trainer.tools.selftest.gpu_check.records import Records
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.worker.standby_context import KEPT_CONTEXT
+from everstep.trainer.worker.standby_keeper import LATE_EXIT
 
 STEPS_APART = 12
 MAX_GROWTH_MIB = 32

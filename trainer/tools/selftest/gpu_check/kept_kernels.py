@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from everstep.trainer.megatron_loop.warm_up import kernels
-from everstep.trainer.selftest.commands import RunError
-from everstep.trainer.selftest.gpu_check import remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.features.warm_up import kernels
+from everstep.trainer.tools.selftest.commands import RunError
+from everstep.trainer.tools.selftest.gpu_check import remedies
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, needs, promise
 
 _PROGRAM = """
 import sys, torch

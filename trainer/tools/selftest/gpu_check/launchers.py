@@ -13,12 +13,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from subprocess import Popen
 
-from everstep.trainer.selftest import commands
-from everstep.trainer.selftest.commands import command, line_count, read_lines, wait_for
-from everstep.trainer.selftest.gpu_check.records import Records
-from everstep.trainer.selftest.gpu_check.session import Session
-from everstep.trainer.selftest.offspring import no_offspring
-from everstep.trainer.selftest.requirements import missing_packages
+from everstep.trainer.tools.selftest import commands
+from everstep.trainer.tools.selftest.commands import command, line_count, read_lines, wait_for
+from everstep.trainer.tools.selftest.gpu_check.records import Records
+from everstep.trainer.tools.selftest.gpu_check.session import Session
+from everstep.trainer.tools.selftest.offspring import no_offspring
+from everstep.trainer.tools.selftest.requirements import missing_packages
 
 SCRIPT = Path(__file__).with_name("script") / "pretrain.py"
 OLDEST_MEGATRON = "0.19"

@@ -9,8 +9,8 @@ from pathlib import Path
 import torch
 
 from everstep.trainer.config.versions import installed_version
-from everstep.trainer.selftest.gpu_check.session import Machine, is_emulated
-from everstep.trainer.selftest.ranks import give, rank_server, run_forked
+from everstep.trainer.tools.selftest.gpu_check.session import Machine, is_emulated
+from everstep.trainer.tools.selftest.ranks import give, rank_server, run_forked
 
 FP8_CAPABILITY = (8, 9)
 FP4_CAPABILITY = (10, 0)

@@ -9,8 +9,8 @@ from multiprocessing.connection import Connection
 
 from everstep.trainer.burn_in.pair_rank import last_report, run_rank
 from everstep.trainer.burn_in.pair_spec import PairRank
-from everstep.trainer.selftest.gpu_check.session import Row, Session, promise
-from everstep.trainer.selftest.ranks import give
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, promise
+from everstep.trainer.tools.selftest.ranks import give
 
 
 def pair_test(session: Session) -> Iterator[Row]:

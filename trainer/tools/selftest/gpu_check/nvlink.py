@@ -10,9 +10,9 @@ from xml.etree import ElementTree
 
 from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
-from everstep.trainer.selftest.commands import read_lines
-from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.tools.selftest.commands import read_lines
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, needs, promise
 
 LOSS = "- {at_step: 3, phase: backward, target: {replica: 0, slot: 0}, kind: sigkill}"
 

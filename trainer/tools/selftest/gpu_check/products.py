@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.proofs import Proof
-from everstep.trainer.megatron_loop.adapter.products.products import UNCHECKED_STEPS, Products
-from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
-from everstep.trainer.selftest.ranks import give
+from everstep.trainer.features.numerics.products.products import UNCHECKED_STEPS, Products
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.tools.selftest.ranks import give
 
 Shape = tuple[int, int, int]
 """A layer's tokens, inputs and outputs."""

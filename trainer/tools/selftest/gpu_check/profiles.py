@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.run_files.lines import read_journal
-from everstep.trainer.selftest.commands import (
+from everstep.trainer.tools.selftest.commands import (
     EVERSTEP,
     RunError,
     command,
@@ -18,8 +18,8 @@ from everstep.trainer.selftest.commands import (
     log_tail,
     wait_for,
 )
-from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, measured, needs, promise
 
 STEPS = 3
 

@@ -17,8 +17,8 @@ from rich.text import Text
 
 from everstep.elastic.run_files.redaction import secrets_of_environment, without_secrets
 from everstep.health.classify import describe_exit
-from everstep.trainer.selftest.gpu_check import diagnostics, remedies, skips
-from everstep.trainer.selftest.gpu_check.session import (
+from everstep.trainer.tools.selftest.gpu_check import diagnostics, remedies, skips
+from everstep.trainer.tools.selftest.gpu_check.session import (
     CheckRefused,
     Machine,
     OutOfTimeError,

@@ -10,8 +10,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
-from everstep.trainer.selftest.commands import RunError
-from everstep.trainer.selftest.ranks import RankMain, rank_server, run_forked
+from everstep.trainer.tools.selftest.commands import RunError
+from everstep.trainer.tools.selftest.ranks import RankMain, rank_server, run_forked
 
 # The timeout of one program, with GPUs and cores to itself and without.
 MAX_SECONDS = 180.0

@@ -15,13 +15,13 @@ from typing import Final
 import psutil
 
 from everstep.elastic.run_files.output import STDERR, STDOUT
-from everstep.trainer.emulator.sharing import shared_gpus
-from everstep.trainer.selftest.commands import progress
-from everstep.trainer.selftest.gpu_check import launchers, remedies, turns
-from everstep.trainer.selftest.gpu_check.results import Results, row_of_error
-from everstep.trainer.selftest.gpu_check.session import Check, Machine, Row, Session, needs
-from everstep.trainer.selftest.gpu_check.turns import Turn
-from everstep.trainer.selftest.offspring import no_offspring
+from everstep.trainer.tools.emulator.sharing import shared_gpus
+from everstep.trainer.tools.selftest.commands import progress
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies, turns
+from everstep.trainer.tools.selftest.gpu_check.results import Results, row_of_error
+from everstep.trainer.tools.selftest.gpu_check.session import Check, Machine, Row, Session, needs
+from everstep.trainer.tools.selftest.gpu_check.turns import Turn
+from everstep.trainer.tools.selftest.offspring import no_offspring
 
 QUIET_SECONDS: Final = 30.0
 """After so long without news, a progress line names the checks that are running."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from rich.console import Console
 from rich.text import Text
 
-from everstep.trainer.selftest.gpu_check.session import Row
+from everstep.trainer.tools.selftest.gpu_check.session import Row
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,13 +19,13 @@ from everstep.elastic.linux.numa_nodes import (
     gpu_memory_nodes,
 )
 from everstep.elastic.linux.system_calls import memfd_create
-from everstep.trainer.megatron_loop.base.host_copies import stream_for
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.snapshots.paced_copy import copy_pieces
-from everstep.trainer.megatron_loop.snapshots.pinned_buffers import PIECE_BYTES, PinnedBuffers
-from everstep.trainer.megatron_loop.state.snapshot_layout import in_segments
-from everstep.trainer.selftest.gpu_check.session import Row, Session, promise
-from everstep.trainer.selftest.ranks import give
+from everstep.trainer.base.host_copies import stream_for
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.snapshots.paced_copy import copy_pieces
+from everstep.trainer.features.snapshots.pinned_buffers import PIECE_BYTES, PinnedBuffers
+from everstep.trainer.features.snapshots.shards.snapshot_layout import in_segments
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, promise
+from everstep.trainer.tools.selftest.ranks import give
 
 
 def pinning(session: Session) -> Iterator[Row]:

@@ -9,10 +9,10 @@ from statistics import median
 
 import torch
 
-from everstep.trainer.megatron_loop.watch.own_time import OwnTime
-from everstep.trainer.selftest.gpu_check import remedies
-from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
-from everstep.trainer.selftest.ranks import give
+from everstep.trainer.features.hangs.own_time import OwnTime
+from everstep.trainer.tools.selftest.gpu_check import remedies
+from everstep.trainer.tools.selftest.gpu_check.session import Row, Session, needs, promise
+from everstep.trainer.tools.selftest.ranks import give
 
 DELAYS = (0.0, 0.002)
 """The seconds that an idle and a busy host take between two launches."""

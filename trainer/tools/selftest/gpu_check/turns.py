@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from everstep.trainer.selftest.gpu_check.session import Check, Machine
+from everstep.trainer.tools.selftest.gpu_check.session import Check, Machine
 
 SHARED_RANKS: Final = 4
 """The most ranks of a job with fewer GPUs. Each collective waits until all have had their turn."""

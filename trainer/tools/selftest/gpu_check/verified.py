@@ -14,9 +14,9 @@ from everstep.elastic.protocol.journal.checkpoints import SnapshotCostEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.selftest.commands import EVERSTEP, RunError, command, log_tail, wait_for
-from everstep.trainer.selftest.gpu_check import launchers, remedies
-from everstep.trainer.selftest.gpu_check.session import (
+from everstep.trainer.tools.selftest.commands import EVERSTEP, RunError, command, log_tail, wait_for
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
+from everstep.trainer.tools.selftest.gpu_check.session import (
     Row,
     RowVerdict,
     Session,
@@ -24,8 +24,8 @@ from everstep.trainer.selftest.gpu_check.session import (
     needs,
     promise,
 )
-from everstep.trainer.verify.report import Report, Result, Trial
-from everstep.trainer.verify.table import TITLES
+from everstep.trainer.tools.verify.report import Report, Result, Trial
+from everstep.trainer.tools.verify.table import TITLES
 
 JOBS = 5
 """The most jobs that one `everstep verify` runs."""

@@ -9,9 +9,14 @@ from contextlib import suppress
 from itertools import chain
 from math import inf, isclose
 
-from everstep.trainer.operations.failure_traces.records import LineError, Record, keyword, node_name
-from everstep.trainer.operations.failure_traces.times import to_days
-from everstep.trainer.simulation.failures import Scope
+from everstep.trainer.tools.simulation.failure_traces.records import (
+    LineError,
+    Record,
+    keyword,
+    node_name,
+)
+from everstep.trainer.tools.simulation.failure_traces.times import to_days
+from everstep.trainer.tools.simulation.failures import Scope
 
 # If a header has several of a column's names, the first in this list counts.
 _COLUMNS = {

@@ -9,9 +9,14 @@ from collections.abc import Iterator
 from math import inf
 from typing import Any
 
-from everstep.trainer.operations.failure_traces.records import LineError, Record, keyword, node_name
-from everstep.trainer.operations.failure_traces.times import to_days
-from everstep.trainer.simulation.failures import Scope
+from everstep.trainer.tools.simulation.failure_traces.records import (
+    LineError,
+    Record,
+    keyword,
+    node_name,
+)
+from everstep.trainer.tools.simulation.failure_traces.times import to_days
+from everstep.trainer.tools.simulation.failures import Scope
 
 _COMMENT = r"(?://|#).*|/\*[\s\S]*?\*/"
 _GAP = re.compile(r"[\s,]*")

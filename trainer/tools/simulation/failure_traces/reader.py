@@ -6,10 +6,10 @@ import json
 import re
 from math import inf
 
-from everstep.trainer.operations.failure_traces.csv_rows import from_csv
-from everstep.trainer.operations.failure_traces.json_events import from_json, is_json
-from everstep.trainer.operations.failure_traces.records import LineError
-from everstep.trainer.simulation.failures import DAY, Outage, Trace
+from everstep.trainer.tools.simulation.failure_traces.csv_rows import from_csv
+from everstep.trainer.tools.simulation.failure_traces.json_events import from_json, is_json
+from everstep.trainer.tools.simulation.failure_traces.records import LineError
+from everstep.trainer.tools.simulation.failures import DAY, Outage, Trace
 
 _YEAR_2000 = 36526
 """The number that spreadsheets store for 1 January 2000."""

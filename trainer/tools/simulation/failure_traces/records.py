@@ -6,7 +6,7 @@ import re
 import unicodedata
 from typing import NamedTuple
 
-from everstep.trainer.simulation.failures import Scope
+from everstep.trainer.tools.simulation.failures import Scope
 
 
 class Record(NamedTuple):

@@ -13,7 +13,7 @@ from datetime import datetime, time, timedelta
 from math import inf
 from typing import TypeVar
 
-from everstep.trainer.operations.failure_traces.records import LineError
+from everstep.trainer.tools.simulation.failure_traces.records import LineError
 
 T = TypeVar("T")
 

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from everstep.trainer.megatron_loop.adapter.imports import after_each_module
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.hooks.imports import after_each_module
+from everstep.trainer.hooks.wrapping import Call, around
 from everstep.trainer.script.interception import Plain, intercept
-from everstep.trainer.verify.orders import VARIABLE, Orders
-from everstep.trainer.verify.probe.imports import after_import
-from everstep.trainer.verify.probe.outputs import Outputs
-from everstep.trainer.verify.probe.overlay import Overlay
+from everstep.trainer.tools.verify.orders import VARIABLE, Orders
+from everstep.trainer.tools.verify.probe.imports import after_import
+from everstep.trainer.tools.verify.probe.outputs import Outputs
+from everstep.trainer.tools.verify.probe.overlay import Overlay
 
 if TYPE_CHECKING:
-    from everstep.trainer.verify.probe.updates import Updates
+    from everstep.trainer.tools.verify.probe.updates import Updates
 
 
 def install() -> None:
@@ -84,7 +84,7 @@ class _Probe:
 
     @cached_property
     def _updates(self) -> Updates:
-        from everstep.trainer.verify.probe.updates import Updates
+        from everstep.trainer.tools.verify.probe.updates import Updates
 
         return Updates(self._orders, self._outputs, self._iteration)
 

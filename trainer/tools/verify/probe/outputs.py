@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from everstep.trainer.script.file_changes import changed_paths
-from everstep.trainer.verify.orders import PLACEHOLDER, Orders
+from everstep.trainer.tools.verify.orders import PLACEHOLDER, Orders
 
 _MOVED: Final = (
     *("save", "dataloader_save", "ckpt_convert_save", "tensorboard_dir", "wandb_save_dir"),

@@ -23,11 +23,11 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.verify import records
-from everstep.trainer.verify.orders import Orders
-from everstep.trainer.verify.probe.digests import Inventory, fingerprint, parameters_of
-from everstep.trainer.verify.probe.outputs import Outputs
+from everstep.trainer.hooks.wrapping import Call, around
+from everstep.trainer.tools.verify import records
+from everstep.trainer.tools.verify.orders import Orders
+from everstep.trainer.tools.verify.probe.digests import Inventory, fingerprint, parameters_of
+from everstep.trainer.tools.verify.probe.outputs import Outputs
 
 
 class Updates:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from everstep.trainer.weights.families.family import (
+from everstep.trainer.tools.weights.families.family import (
     Family,
     Keys,
     Ours,

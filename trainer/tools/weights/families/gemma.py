@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from everstep.trainer.weights.families.family import (
+from everstep.trainer.tools.weights.families.family import (
     ACTIVATIONS,
     Family,
     Keys,

@@ -29,8 +29,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from everstep.trainer.weights.families import deepseek, gemma, glm, gpt_oss, llama, qwen
-from everstep.trainer.weights.families.family import Family
+from everstep.trainer.tools.weights.families import deepseek, gemma, glm, gpt_oss, llama, qwen
+from everstep.trainer.tools.weights.families.family import Family
 
 FAMILIES: Final[Mapping[str, Family]] = {
     "deepseek_v2": deepseek.DEEPSEEK_V2,

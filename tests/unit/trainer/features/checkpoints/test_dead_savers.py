@@ -12,9 +12,9 @@ import psutil
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.steps.saver_watch import Patience
-from everstep.trainer.megatron_loop.adapter.steps.savers import Savers
-from everstep.trainer.megatron_loop.adapter.wrapping import wrap
+from everstep.trainer.features.checkpoints.checkpointing.saver_watch import Patience
+from everstep.trainer.features.checkpoints.checkpointing.savers import Savers
+from everstep.trainer.hooks.wrapping import wrap
 
 async_utils = pytest.importorskip("megatron.core.dist_checkpointing.strategies.async_utils")
 FORK = multiprocessing.get_context("fork")

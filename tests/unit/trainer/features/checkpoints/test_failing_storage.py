@@ -16,14 +16,14 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.utils.tensorboard import SummaryWriter
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE
-from everstep.trainer.megatron_loop.adapter.steps.joint_writes import (
+from everstep.trainer.features.checkpoints import saves
+from everstep.trainer.features.checkpoints.checkpointing.joint_writes import (
     FAILED,
     JointWrite,
     storage_error,
 )
-from everstep.trainer.megatron_loop.checkpoints import saves
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers
-from everstep.trainer.megatron_loop.state.save_folder import SaveFolder, atomic_trackers
+from everstep.trainer.features.checkpoints.save_files.save_folder import SaveFolder, atomic_trackers
+from everstep.trainer.features.metrics.loggers import Loggers
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

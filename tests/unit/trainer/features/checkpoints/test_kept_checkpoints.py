@@ -9,8 +9,8 @@ import torch
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, folder_of, iterations
 from everstep.elastic.checkpoint.skipped import SKIPPED
-from everstep.trainer.megatron_loop.checkpoints import saves
-from everstep.trainer.megatron_loop.state.kept_checkpoints import RECORD
+from everstep.trainer.features.checkpoints import saves
+from everstep.trainer.features.checkpoints.save_files.kept_checkpoints import RECORD
 
 
 class Job:

@@ -13,17 +13,17 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.filesystem import FileSystem
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, folder_of, replace_tracker
-from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.checkpoints import loading
-from everstep.trainer.megatron_loop.checkpoints.repeats import Repeats
-from everstep.trainer.megatron_loop.state.exclusive_files import exclusive_files, write_exclusively
-from everstep.trainer.megatron_loop.state.repeated_saves import Seals
-from everstep.trainer.megatron_loop.state.save_folder import atomic_trackers
-from everstep.trainer.megatron_loop.state.save_writer import WRITERS, SaveWriter
-from everstep.trainer.megatron_loop.worker.command_guard import (
-    clear_partial_saves,
-    damage_to_repeat,
+from everstep.trainer.features.checkpoints import loading
+from everstep.trainer.features.checkpoints.repeats import Repeats
+from everstep.trainer.features.checkpoints.save_files.exclusive_files import (
+    exclusive_files,
+    write_exclusively,
 )
+from everstep.trainer.features.checkpoints.save_files.repeated_saves import Seals
+from everstep.trainer.features.checkpoints.save_files.save_folder import atomic_trackers
+from everstep.trainer.features.checkpoints.save_files.save_writer import WRITERS, SaveWriter
+from everstep.trainer.features.steps.loop import CheckpointUnusable
+from everstep.trainer.worker.command_guard import clear_partial_saves, damage_to_repeat
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SHARD = "__0_0.distcp"

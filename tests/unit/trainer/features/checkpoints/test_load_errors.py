@@ -12,9 +12,9 @@ import torch.distributed.checkpoint as dcp
 from failing_storage import failing_reads, io_error
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
-from everstep.trainer.megatron_loop.adapter.steps import phases
-from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
+from everstep.trainer.features.checkpoints.load_errors import diagnosed
+from everstep.trainer.features.steps import phases
+from everstep.trainer.features.steps.loop import CheckpointUnusable
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SHARD = "__0_0.distcp"

@@ -5,8 +5,8 @@ import os
 import pytest
 
 from everstep.elastic.linux.system_calls import is_cached
-from everstep.trainer.megatron_loop.checkpoints import read_ahead
-from everstep.trainer.megatron_loop.checkpoints.read_ahead import BLOCK_BYTES, Part, read
+from everstep.trainer.features.checkpoints import read_ahead
+from everstep.trainer.features.checkpoints.read_ahead import BLOCK_BYTES, Part, read
 
 SIZE = 1 << 20
 

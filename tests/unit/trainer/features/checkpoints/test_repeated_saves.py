@@ -7,7 +7,7 @@ import torch
 
 from everstep.elastic.checkpoint.last_load import LastLoad, write_last_load
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.trainer.megatron_loop.state.save_folder import SaveFolder
+from everstep.trainer.features.checkpoints.save_files.save_folder import SaveFolder
 
 
 @pytest.fixture

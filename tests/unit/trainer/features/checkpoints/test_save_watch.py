@@ -17,12 +17,12 @@ import pytest
 import torch
 
 from everstep.elastic.protocol.own_files import OwnFiles
+from everstep.trainer.base.interruption import Interruption
 from everstep.trainer.config.megatron import MegatronConfig
-from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
-from everstep.trainer.megatron_loop.state.own_files import MAX_FILES
-from everstep.trainer.megatron_loop.state.own_files_record import SAVES_TO_FORGET
+from everstep.trainer.features.checkpoints.save_files.own_files import MAX_FILES
+from everstep.trainer.features.checkpoints.save_files.own_files_record import SAVES_TO_FORGET
+from everstep.trainer.features.checkpoints.save_watch import SaveWatch
+from everstep.trainer.hooks import hooks, library
 from everstep.trainer.script.registered_state import registered
 
 STOCK = """.metadata __0_0.distcp common.pt metadata.json run_config.yaml train_state.pt

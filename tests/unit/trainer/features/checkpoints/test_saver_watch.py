@@ -6,8 +6,12 @@ import os
 import pytest
 
 from everstep.elastic.linux.storage_waits import FileWait
-from everstep.trainer.megatron_loop.adapter.steps import saver_watch
-from everstep.trainer.megatron_loop.adapter.steps.saver_watch import Patience, SaverWatch, Signs
+from everstep.trainer.features.checkpoints.checkpointing import saver_watch
+from everstep.trainer.features.checkpoints.checkpointing.saver_watch import (
+    Patience,
+    SaverWatch,
+    Signs,
+)
 
 DEFAULTS = Patience(1800.0, 10.0, 600.0)
 IDLE = Signs(((7, "0"),))

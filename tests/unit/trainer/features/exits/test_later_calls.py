@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.exits.later_calls import LaterCalls
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
-from everstep.trainer.megatron_loop.rank.later_training import LaterTraining
+from everstep.trainer.base.refusal import MustNotTrain
+from everstep.trainer.features.exits.later_calls import LaterCalls
+from everstep.trainer.hooks import hooks
+from everstep.trainer.hooks.wrapping import Call
+from everstep.trainer.rank.later_training import LaterTraining
 
 
 def call_of(function, **arguments):

@@ -7,9 +7,9 @@ from textwrap import dedent
 import pytest
 
 from everstep.elastic.run_files.script_output import Repeats
-from everstep.trainer.megatron_loop.adapter.in_place import cleanup
-from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners
-from everstep.trainer.megatron_loop.base.errors import Interrupted
+from everstep.trainer.base.errors import Interrupted
+from everstep.trainer.hooks import cleanup
+from everstep.trainer.hooks.owners import Owners
 from everstep.trainer.script import code_archive
 
 START = """
@@ -84,7 +84,7 @@ def test_cleanup_code_of_objects_is_named(found_in, script, named):
 
 
 FOLLOW = """
-from everstep.trainer.megatron_loop.adapter.exits import python_exit
+from everstep.trainer.features.exits import python_exit
 python_exit.follow()
 """
 

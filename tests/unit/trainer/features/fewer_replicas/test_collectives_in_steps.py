@@ -10,9 +10,9 @@ from torch.distributed import _functional_collectives as functional
 from torch.distributed import all_gather_object, all_reduce, broadcast
 from torch.overrides import _get_current_function_mode_stack as modes
 
-from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import collectives
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import Dependence
+from everstep.trainer.features.fewer_replicas import collectives
+from everstep.trainer.features.fewer_replicas.dependence import Dependence
+from everstep.trainer.hooks import hooks
 
 MEGATRON = {"__name__": "megatron.core.tensor_parallel", "all_reduce": all_reduce}
 exchange = eval("lambda tensor: all_reduce(tensor)", MEGATRON)

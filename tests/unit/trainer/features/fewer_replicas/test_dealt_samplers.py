@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from everstep.elastic.protocol.deferral import Deferral, TwoSizes
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.sampler import DealtSampler, DealtSteps
-from everstep.trainer.megatron_loop.adapter.wrapping import wrap
+from everstep.trainer.features.fewer_replicas.batch import BatchPlan, Replicas
+from everstep.trainer.features.fewer_replicas.data import Loaders
+from everstep.trainer.features.fewer_replicas.sampler import DealtSampler, DealtSteps
+from everstep.trainer.hooks.wrapping import wrap
 
 
 class Forked:

@@ -10,8 +10,8 @@ from everstep.elastic.planning.costs.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral, TwoSizes
 from everstep.elastic.protocol.interleaving import forward_order
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
+from everstep.trainer.features.fewer_replicas.batch import BatchPlan, Guests, Replicas
+from everstep.trainer.features.fewer_replicas.limits import why_exact_batch, why_not
 
 
 def dealt(replicas, full_counts):

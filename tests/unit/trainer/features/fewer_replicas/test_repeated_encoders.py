@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
-from everstep.trainer.megatron_loop.adapter.mimo import encoders
+from everstep.trainer.adapter.mimo import encoders
+from everstep.trainer.features.fewer_replicas import audit
 
 
 class Attach(torch.autograd.Function):

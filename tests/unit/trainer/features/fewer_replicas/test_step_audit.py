@@ -6,13 +6,8 @@ from functools import partial
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import (
-    audit,
-    collectives,
-    dummies,
-    padding,
-)
-from everstep.trainer.megatron_loop.adapter.wrapping import wrap
+from everstep.trainer.features.fewer_replicas import audit, collectives, dummies, padding
+from everstep.trainer.hooks.wrapping import wrap
 
 RIGHT = audit.Audit(
     counts_batches=True,

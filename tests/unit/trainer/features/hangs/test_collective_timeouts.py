@@ -16,15 +16,15 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.heartbeat import Activity
 from everstep.health.liveness import Liveness
-from everstep.trainer.megatron_loop.communicators.status import GroupTimeout
-from everstep.trainer.megatron_loop.watch import stack_snapshot, watch
+from everstep.trainer.features.hangs import stack_snapshot, watch
+from everstep.trainer.features.in_place.communicators.status import GroupTimeout
 
 LIMITS, TICK = HealthConfig(), 10
 TIMEOUT, INITIAL = 60, LIMITS.progress_initial_seconds
 BARRIER = "/packages/torch/distributed/distributed_c10d.py:1 barrier"
 COMPILES = "/packages/triton/compiler/compiler.py:1 compile"
 BUILDS, SLEEPS = "/home/user/pretrain.py:1 build", "/home/user/pretrain.py:2 sleep"
-LOADS = f"{find_spec('everstep.trainer.megatron_loop.state.restore').origin}:1 load"
+LOADS = f"{find_spec('everstep.trainer.features.snapshots.shards.restore').origin}:1 load"
 
 
 class Job:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.megatron_loop.watch.host_work import HostWork
+from everstep.trainer.features.hangs.host_work import HostWork
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.faults.schema import FaultsError
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.adapter.steps import fault_points
-from everstep.trainer.megatron_loop.base.assignment import Gpu
-from everstep.trainer.megatron_loop.watch import faults
+from everstep.trainer.base.assignment import Gpu
+from everstep.trainer.features.hangs import faults
+from everstep.trainer.features.hangs.probes import fault_points
 
 ENTRY = {"at_step": 3, "target": {"replica": 0, "slot": 0}, "kind": "spike"}
 

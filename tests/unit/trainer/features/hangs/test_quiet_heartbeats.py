@@ -10,8 +10,8 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.watch import stack_snapshot, watch
-from everstep.trainer.megatron_loop.worker.stand_in import PLACE, StandIn
+from everstep.trainer.features.hangs import stack_snapshot, watch
+from everstep.trainer.worker.stand_in import PLACE, StandIn
 
 LIMITS = HealthConfig()
 FRAME = "user/pretrain.py:1 forward"

@@ -12,9 +12,9 @@ from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity
 from everstep.health.liveness import Liveness
-from everstep.trainer.megatron_loop.watch.watch import RankLog
-from everstep.trainer.megatron_loop.worker.stand_in import PLACE, StandIn
-from everstep.trainer.megatron_loop.worker.supervisor import Supervisor
+from everstep.trainer.features.hangs.watch import RankLog
+from everstep.trainer.worker.stand_in import PLACE, StandIn
+from everstep.trainer.worker.supervisor import Supervisor
 
 OLD = (Member(DeviceId(0, 0), 1),)
 NEW = (Member(DeviceId(0, 1), 1),)

@@ -6,7 +6,7 @@ import pytest
 
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot
-from everstep.trainer.megatron_loop.watch import stack_snapshot
+from everstep.trainer.features.hangs import stack_snapshot
 
 SCRIPT = "/home/user/pretrain_gpt.py:80 forward_step"
 
@@ -35,10 +35,10 @@ def stuck_in(locator, monkeypatch):
 @pytest.mark.parametrize(
     "module",
     [
-        "trainer.megatron_loop.votes.votes",
-        "trainer.megatron_loop.base.interruption",
-        "trainer.megatron_loop.reduced_tp.guest_rendezvous",
-        "trainer.megatron_loop.adapter.steps.joint_writes",
+        "trainer.votes.votes",
+        "trainer.base.interruption",
+        "trainer.features.reduced_tp.guest_rendezvous",
+        "trainer.features.checkpoints.checkpointing.joint_writes",
         "ntp.padded.guest_link",
         "elastic.snapshots.client",
     ],
@@ -55,7 +55,7 @@ def test_a_rank_in_a_wrapped_function_is_suspected_at_the_scripts_line(stuck_in,
 
 
 def test_waiting_for_the_copy_of_a_snapshot_counts_as_work(stuck_in, locator):
-    stuck_in("trainer.megatron_loop.votes.votes")
+    stuck_in("trainer.votes.votes")
     assert not locator.host_worked_at
-    stuck_in("trainer.megatron_loop.snapshots.snapshots", "before_update")
+    stuck_in("trainer.features.snapshots.snapshots", "before_update")
     assert locator.host_worked_at

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.steps.attention import time_attention
+from everstep.trainer.features.hangs.probes.attention import time_attention
 
 
 class DotProductAttention(torch.nn.Module):

@@ -7,13 +7,13 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.base.errors import Interrupted
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.communicators import agreement, c10d
-from everstep.trainer.megatron_loop.communicators.agreement import Inventory
-from everstep.trainer.megatron_loop.communicators.communicator import WHOLE
-from everstep.trainer.megatron_loop.communicators.gate import Gate
-from everstep.trainer.megatron_loop.communicators.tally import MODULUS, Tally
+from everstep.trainer.base.errors import Interrupted
+from everstep.trainer.base.signed_store import SignedStore
+from everstep.trainer.features.in_place.communicators import agreement, c10d
+from everstep.trainer.features.in_place.communicators.agreement import Inventory
+from everstep.trainer.features.in_place.communicators.communicator import WHOLE
+from everstep.trainer.features.in_place.communicators.gate import Gate
+from everstep.trainer.features.in_place.communicators.tally import MODULUS, Tally
 
 
 def are_in_step(tallies, collectives=(5, 5, 5)):

@@ -2,9 +2,9 @@
 
 import pytest
 
-from everstep.trainer.megatron_loop.communicators.agreement import Inventory
-from everstep.trainer.megatron_loop.communicators.grid import is_grid
-from everstep.trainer.megatron_loop.communicators.sharing import may_connect_late
+from everstep.trainer.features.in_place.communicators.agreement import Inventory
+from everstep.trainer.features.in_place.communicators.grid import is_grid
+from everstep.trainer.features.in_place.communicators.sharing import may_connect_late
 
 ROWS, COLUMNS = [[0, 1, 4, 5], [2, 3, 6, 7]], [[0, 2], [1, 3], [4, 6], [5, 7]]
 ALONE = [[rank] for rank in range(8)]

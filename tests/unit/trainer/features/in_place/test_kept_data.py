@@ -14,10 +14,10 @@ from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 from megatron.core.datasets.indexed_dataset import IndexedDataset, IndexedDatasetBuilder
 from megatron.core.datasets.masked_dataset import MaskedWordPieceDataset
 
-from everstep.trainer.megatron_loop.adapter import data_indexes, hooks
-from everstep.trainer.megatron_loop.adapter.data_indexes import DATA_INDEXES
-from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
-from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
+from everstep.trainer.features.in_place.datasets import KeptData
+from everstep.trainer.features.in_place.feature import KEPT_DATA
+from everstep.trainer.hooks import data_indexes, hooks
+from everstep.trainer.hooks.data_indexes import DATA_INDEXES
 
 
 @pytest.fixture(autouse=True)

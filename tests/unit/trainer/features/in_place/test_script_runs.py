@@ -8,9 +8,9 @@ from textwrap import dedent
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
-from everstep.trainer.megatron_loop.base.children import Child
-from everstep.trainer.megatron_loop.base.errors import CannotStay
+from everstep.trainer.base.children import Child
+from everstep.trainer.base.errors import CannotStay
+from everstep.trainer.features.in_place.runs import ScriptRuns
 from everstep.trainer.script import code_archive, user_files
 
 FILES = {
@@ -206,7 +206,7 @@ def test_megatron_runs_ahead_only_if_its_imports_need_nothing_of_the_script(
 @pytest.mark.parametrize("is_flipped_back", [True, False])
 def test_a_rank_stays_only_if_torchs_switches_are_as_in_training(tmp_path, is_flipped_back):
     script = f"""
-        from everstep.trainer.megatron_loop.adapter.in_place import switches
+        from everstep.trainer.features.in_place import switches
         torch.backends.cuda.matmul.allow_tf32 = True
         switches.note()
         torch.backends.cuda.matmul.allow_tf32 = False

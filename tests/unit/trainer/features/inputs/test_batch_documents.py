@@ -8,8 +8,8 @@ import torch
 from megatron.core.datasets.blended_megatron_dataset_builder import BlendedMegatronDatasetBuilder
 from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 
-from everstep.trainer.data.batch_log import Position, write_position
-from everstep.trainer.megatron_loop.adapter.batches.recorder import describe
+from everstep.trainer.features.inputs.batch_log import Position, write_position
+from everstep.trainer.features.inputs.batches.recorder import describe
 from tests.megatron.support.documents import show_batch, shown_samples, write_datasets
 
 IN_ORDER = type("MegatronPretrainingSampler", (), {"__module__": "megatron.training"})()

@@ -11,12 +11,12 @@ from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import ErrorCause
-from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
-from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
-from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
-from everstep.trainer.megatron_loop.base.errors import classify
-from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
+from everstep.trainer.base.errors import classify
+from everstep.trainer.base.refusal import MustNotTrain
+from everstep.trainer.features.inputs.baseline import Baseline
+from everstep.trainer.features.inputs.same_inputs import SameInputs
+from everstep.trainer.features.inputs.world import PlannedWorld
+from everstep.trainer.hooks import library
 
 
 @pytest.fixture

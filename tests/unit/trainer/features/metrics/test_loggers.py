@@ -14,10 +14,10 @@ from torch.utils.tensorboard import SummaryWriter
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.metrics import loggers as module
-from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.metrics import loggers as module
+from everstep.trainer.features.metrics.logged_steps import Attempt, LoggedSteps
+from everstep.trainer.features.metrics.loggers import Loggers, attempt_of
 from tests.support.curves import curve
 
 

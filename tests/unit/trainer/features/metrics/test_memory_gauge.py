@@ -2,7 +2,7 @@
 
 import torch
 
-from everstep.trainer.process.gpu_metrics import MemoryGauge
+from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import MemoryGauge
 
 
 def test_readings_become_rare_but_follow_a_growing_peak(monkeypatch):

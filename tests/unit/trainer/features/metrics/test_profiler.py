@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.trainer.process.profiler import Profiler
+from everstep.trainer.features.metrics.gpu_usage.profiler import Profiler
 from tests.support.traces import operators_by_step
 
 

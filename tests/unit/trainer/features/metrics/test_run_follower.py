@@ -18,9 +18,9 @@ from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.elastic.run_files.cached_stats import CachedStats, read_stats
 from everstep.elastic.run_files.ownership import is_ours
 from everstep.elastic.run_files.status import job_status
-from everstep.trainer.megatron_loop.metrics import run_follower
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers
-from everstep.trainer.megatron_loop.metrics.run_follower import WRITTEN, RunFollower
+from everstep.trainer.features.metrics import run_follower
+from everstep.trainer.features.metrics.loggers import Loggers
+from everstep.trainer.features.metrics.run_follower import WRITTEN, RunFollower
 from tests.support.curves import curve, texts
 
 

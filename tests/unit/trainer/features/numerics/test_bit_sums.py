@@ -6,9 +6,8 @@ import weakref
 import pytest
 import torch
 
-from everstep.trainer.emulator import bit_sums as emulated
-from everstep.trainer.megatron_loop.adapter.sums import bit_sums, feature
-from everstep.trainer.megatron_loop.adapter.sums.bit_sums import (
+from everstep.trainer.features.numerics.sums import bit_sums, feature
+from everstep.trainer.features.numerics.sums.bit_sums import (
     CHUNK,
     EDITED_STEPS,
     WATCHED,
@@ -16,8 +15,9 @@ from everstep.trainer.megatron_loop.adapter.sums.bit_sums import (
     Flip,
     Layout,
 )
-from everstep.trainer.megatron_loop.adapter.sums.feature import MOST_MOVES, OptimizerSums
-from everstep.trainer.megatron_loop.adapter.wrapping import wrap
+from everstep.trainer.features.numerics.sums.feature import MOST_MOVES, OptimizerSums
+from everstep.trainer.hooks.wrapping import wrap
+from everstep.trainer.tools.emulator import bit_sums as emulated
 
 SHAPES = (64,), (1,), (0,), (7, 33), (CHUNK,), (2, CHUNK + 5)
 

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.numerics.culprit import FirstWrong, find_culprit
+from everstep.trainer.features.numerics.judging.culprit import FirstWrong, find_culprit
 
 CLEAN = FirstWrong(None)
 

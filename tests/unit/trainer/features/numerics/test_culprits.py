@@ -8,14 +8,15 @@ import torch
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.reruns.culprits import (
+from everstep.trainer.features.numerics.culprits import (
     OTHER_MASKS,
     Sender,
     Sign,
     blame,
     of_whole_groups,
 )
-from everstep.trainer.megatron_loop.state.traces import (
+from everstep.trainer.features.numerics.judging.culprit import FirstWrong
+from everstep.trainer.features.numerics.traces import (
     PIECE,
     Pass,
     PassId,
@@ -23,7 +24,6 @@ from everstep.trainer.megatron_loop.state.traces import (
     first_difference,
     first_overflow,
 )
-from everstep.trainer.numerics.culprit import FirstWrong
 
 SUMMER = Summer("cpu")
 VALUES, NOISE = torch.randn(2, 5000, generator=torch.Generator().manual_seed(0))

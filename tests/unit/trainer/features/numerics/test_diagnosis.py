@@ -14,12 +14,12 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load, load_settings
-from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
-from everstep.trainer.megatron_loop.metrics.loss_history import read_points
-from everstep.trainer.megatron_loop.reruns.diagnosis import RerunVerdict, Run, diagnose
-from everstep.trainer.megatron_loop.reruns.policy import Policy
-from everstep.trainer.numerics.loss_curve import Point, Reading, Rise
-from everstep.trainer.numerics.spike import Bounds
+from everstep.trainer.features.numerics.diagnosis import RerunVerdict, Run, diagnose
+from everstep.trainer.features.numerics.judging.loss_curve import Point, Reading, Rise
+from everstep.trainer.features.numerics.judging.spike import Bounds
+from everstep.trainer.features.numerics.loss_history import read_points
+from everstep.trainer.features.numerics.policy import Policy
+from everstep.trainer.features.numerics.rerun_hooks.machine import Finding
 
 SPIKE = Reading(Point(50, 9.0, 1.0), AnomalyKind.SPIKE, Bounds(4.0, 2.0), 1, 50)
 A = (Member(DeviceId(0, 0), 1),)

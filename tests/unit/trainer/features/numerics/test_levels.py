@@ -4,7 +4,7 @@ from math import inf, nan
 
 import pytest
 
-from everstep.trainer.numerics.levels import INTERVAL, WINDOW, Levels
+from everstep.trainer.features.numerics.judging.levels import INTERVAL, WINDOW, Levels
 
 
 def levels_after(*steps):

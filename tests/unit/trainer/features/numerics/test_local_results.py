@@ -9,9 +9,9 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.reruns import local_results
-from everstep.trainer.megatron_loop.adapter.wrapping import wrap
-from everstep.trainer.numerics.rank_result import RankResult
+from everstep.trainer.features.numerics.judging.rank_result import RankResult
+from everstep.trainer.features.numerics.rerun_hooks import local_results
+from everstep.trainer.hooks.wrapping import wrap
 
 UNKNOWN = RankResult()
 

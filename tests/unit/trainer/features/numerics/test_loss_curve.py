@@ -3,7 +3,7 @@
 import math
 
 from everstep.elastic.config.numerics import SpikeConfig
-from everstep.trainer.numerics.loss_curve import LONGEST_SPIKE, LossCurve
+from everstep.trainer.features.numerics.judging.loss_curve import LONGEST_SPIKE, LossCurve
 
 SETTINGS = SpikeConfig(window=32, patience=10)
 

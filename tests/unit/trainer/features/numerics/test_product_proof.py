@@ -5,7 +5,7 @@ import math
 import numpy
 import pytest
 
-from everstep.trainer.numerics.product_proof import OUTPUTS, Accumulator, excess
+from everstep.trainer.features.numerics.judging.product_proof import OUTPUTS, Accumulator, excess
 
 BFLOAT16 = OUTPUTS["bfloat16"]
 COUNTS = 64, 1024, 8192, 32768

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from everstep.trainer.megatron_loop.adapter.recomputation.feature import EQUAL_RUNS, Determinism
-from everstep.trainer.megatron_loop.adapter.recomputation.pieces import pieces_of
-from everstep.trainer.megatron_loop.adapter.recomputation.runs import Runs
+from everstep.trainer.features.numerics.recomputation.feature import EQUAL_RUNS, Determinism
+from everstep.trainer.features.numerics.recomputation.pieces import pieces_of
+from everstep.trainer.features.numerics.recomputation.runs import Runs
 
 NORM = nn.LayerNorm(8)
 

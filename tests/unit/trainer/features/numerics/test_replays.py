@@ -13,13 +13,13 @@ from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.proofs import Scrutiny
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop.adapter.features import name_in_bans
-from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
-from everstep.trainer.megatron_loop.adapter.replay.feature import REPLAYS
-from everstep.trainer.megatron_loop.adapter.replay.step import Run, Step
-from everstep.trainer.megatron_loop.rank.error_reports import ends_worker
-from everstep.trainer.megatron_loop.reruns.replays import WATCHED_STEPS, Replays
-from everstep.trainer.numerics.loss_curve import Point, Reading, Rise
+from everstep.trainer.adapter.features import name_in_bans
+from everstep.trainer.adapter.own_bugs import bug_in
+from everstep.trainer.features.numerics.judging.loss_curve import Point, Reading, Rise
+from everstep.trainer.features.numerics.replay.feature import REPLAYS
+from everstep.trainer.features.numerics.replay.step import Run, Step
+from everstep.trainer.features.numerics.replays import WATCHED_STEPS, Replays
+from everstep.trainer.rank.error_reports import ends_worker
 
 WORKERS = [Member(DeviceId(0, index), 1) for index in range(2)]
 NORMAL = Run((4.0, 1.0), 1.0)

@@ -9,7 +9,7 @@ import numpy.typing as npt
 import pytest
 
 from everstep.elastic.config.numerics import SpikeConfig
-from everstep.trainer.numerics.spike import SpikeDetector
+from everstep.trainer.features.numerics.judging.spike import SpikeDetector
 
 Noise = npt.NDArray[np.float64]
 NOISES: dict[str, Callable[[np.random.Generator, int], Noise]] = {

@@ -14,11 +14,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from everstep.trainer.megatron_loop.adapter import model_calls
-from everstep.trainer.megatron_loop.adapter.replay import own_code, tape
-from everstep.trainer.megatron_loop.adapter.replay.own_code import OwnCode
-from everstep.trainer.megatron_loop.adapter.replay.state import SMALL_BYTES, State
-from everstep.trainer.megatron_loop.adapter.replay.tape import Obstacle, Sizes, Tape
+from everstep.trainer.features.numerics.replay import own_code, tape
+from everstep.trainer.features.numerics.replay.own_code import OwnCode
+from everstep.trainer.features.numerics.replay.state import SMALL_BYTES, State
+from everstep.trainer.features.numerics.replay.tape import Obstacle, Sizes, Tape
+from everstep.trainer.hooks import model_calls
 
 calls = 0
 

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from everstep.trainer.numerics.trigger import STEPS_PER_RUN, Trigger
+from everstep.trainer.features.numerics.judging.trigger import STEPS_PER_RUN, Trigger
 
 
 def replayed(rises, *, is_of_data=True):

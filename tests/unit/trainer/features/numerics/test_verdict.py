@@ -5,7 +5,7 @@ from math import inf, nan
 
 import pytest
 
-from everstep.trainer.numerics.verdict import (
+from everstep.trainer.features.numerics.judging.verdict import (
     FARTHEST,
     Evidence,
     Replay,

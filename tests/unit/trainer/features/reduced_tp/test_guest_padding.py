@@ -10,10 +10,10 @@ from torch.nn.functional import cross_entropy
 from everstep.ntp.layout.boxes import Box
 from everstep.ntp.padded import padding
 from everstep.ntp.padded.guest_routes import Block
-from everstep.trainer.megatron_loop.adapter.reduced_tp.logits import PaddedLogits
-from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
-from everstep.trainer.megatron_loop.base.errors import GuestUnfit
-from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import resized_norm
+from everstep.trainer.base.errors import GuestUnfit
+from everstep.trainer.features.reduced_tp.guest_model.logits import PaddedLogits
+from everstep.trainer.features.reduced_tp.guest_model.model import PaddedModel
+from everstep.trainer.features.reduced_tp.guest_rendezvous import resized_norm
 
 LABELS = torch.tensor([3, 60])
 LOGITS = torch.randn(2, 64, generator=torch.Generator().manual_seed(0)).bfloat16()

@@ -10,8 +10,8 @@ import torch.distributed as dist
 
 from everstep.ntp.layout.boxes import Box
 from everstep.ntp.padded.guest_routes import Block
-from everstep.trainer.megatron_loop.base.signed_store import SignedStore, Tampered
-from everstep.trainer.megatron_loop.reduced_tp.guest_tables import await_tables, publish_table
+from everstep.trainer.base.signed_store import SignedStore, Tampered
+from everstep.trainer.features.reduced_tp.guest_tables import await_tables, publish_table
 
 TIMEOUT = timedelta(seconds=120)
 

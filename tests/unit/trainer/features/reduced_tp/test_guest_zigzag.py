@@ -10,8 +10,8 @@ import torch
 from torch.nn.functional import pad
 
 from everstep.ntp.padded.padding import Sizes, padded
-from everstep.trainer.megatron_loop.adapter.reduced_tp import limits
-from everstep.trainer.megatron_loop.adapter.reduced_tp.zigzag import Zigzag
+from everstep.trainer.features.reduced_tp.guest_model import limits
+from everstep.trainer.features.reduced_tp.guest_model.zigzag import Zigzag
 
 LLAMA = Sizes(tensor=8, heads=64, query_groups=8, ffn=28672, sequence=8192, context=2)
 

@@ -8,8 +8,8 @@ from types import ModuleType
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.in_place.records import ABSENT
-from everstep.trainer.megatron_loop.adapter.reduced_tp.variables import Variables, assign
+from everstep.trainer.features.in_place.records import ABSENT
+from everstep.trainer.features.reduced_tp.guest_model.variables import Variables, assign
 
 SOURCE = """
 import argparse, collections, dataclasses, functools, torch

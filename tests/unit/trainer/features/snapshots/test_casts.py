@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from everstep.trainer.emulator import casts as emulated
-from everstep.trainer.megatron_loop.adapter.snapshots import casts
+from everstep.trainer.features.snapshots.training_state import casts
+from everstep.trainer.tools.emulator import casts as emulated
 
 
 class Weights:

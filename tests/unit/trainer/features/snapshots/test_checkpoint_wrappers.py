@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.snapshots.wrappers import suspect_code
+from everstep.trainer.features.snapshots.added_state.wrappers import suspect_code
 
 SAVE = """
 def save_checkpoint(iteration, model, extra=None):

@@ -6,7 +6,7 @@ from types import ModuleType
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.features.snapshots.added_state import audit
 
 FORK = """
 import os

@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import (
+from everstep.trainer.features.snapshots.shards.plain_values import from_plain, to_plain
+from everstep.trainer.features.snapshots.training_state.external_loaders import (
     READS_PER_STATE,
     ExternalLoaders,
 )
-from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
 
 
 class Flexible(dict):

@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import (
+from everstep.trainer.features.snapshots.training_state.mimo_loaders import (
     DealtLoader,
     ReplicaLoaders,
 )
-from everstep.trainer.megatron_loop.adapter.snapshots.plain_loaders import with_position
+from everstep.trainer.features.snapshots.training_state.plain_loaders import with_position
 
 
 @pytest.fixture(autouse=True)

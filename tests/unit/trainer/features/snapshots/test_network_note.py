@@ -1,7 +1,7 @@
 """The note on the snapshots' network at a job's start."""
 
 from everstep.elastic.snapshots.channel import CopyRate
-from everstep.trainer.megatron_loop.snapshots.network_note import note
+from everstep.trainer.features.snapshots.network_note import note
 
 
 def test_only_a_network_that_cannot_keep_up_gets_a_warning():

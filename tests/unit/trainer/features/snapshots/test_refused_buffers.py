@@ -11,8 +11,8 @@ from everstep.elastic.protocol.snapshots import RankSetup
 from everstep.elastic.snapshots import server
 from everstep.elastic.snapshots.commits import LOCAL_SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
-from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.snapshots import pinned_buffers, snapshot_schedule, snapshots
+from everstep.trainer.base.interruption import Interruption
+from everstep.trainer.features.snapshots import pinned_buffers, snapshot_schedule, snapshots
 
 SIZE, TOKEN = 4096, "the job's token"
 

@@ -3,12 +3,15 @@
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState, Owners
-from everstep.trainer.megatron_loop.snapshots.replica_check import (
+from everstep.trainer.features.snapshots.replica_check import (
     NO_STATE_YET,
     difference_in,
     flags_for,
     samples_of,
+)
+from everstep.trainer.features.snapshots.training_state.optimizer_state import (
+    OptimizerState,
+    Owners,
 )
 
 ALL, NONE, FIRST, SECOND = slice(None), slice(0), slice(2), slice(2, None)

@@ -8,9 +8,9 @@ import torch
 
 import everstep
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
-from everstep.trainer.megatron_loop.base.errors import LayoutUnfit
-from everstep.trainer.megatron_loop.snapshots.own_state import OwnState
-from everstep.trainer.megatron_loop.snapshots.replica_states import ReplicaStates, differing, share
+from everstep.trainer.base.errors import LayoutUnfit
+from everstep.trainer.features.snapshots.own_state import OwnState
+from everstep.trainer.features.snapshots.replica_states import ReplicaStates, differing, share
 
 
 class Votes:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.snapshots.saving_code import unknown_calls
+from everstep.trainer.features.snapshots.added_state.saving_code import unknown_calls
 
 PROJECT = Path(__file__).parents[4]
 FOLDERS = [*map(Path, sys.path), *PROJECT.glob(".venv*/packages/*")]

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from everstep.trainer.config.megatron import MegatronConfig
-from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.features.snapshots.added_state import audit
 
 
 def announce(context):

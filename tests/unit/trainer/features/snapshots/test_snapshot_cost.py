@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.snapshots import snapshot_cost
+from everstep.trainer.features.snapshots import snapshot_cost
 
 
 @pytest.mark.parametrize(

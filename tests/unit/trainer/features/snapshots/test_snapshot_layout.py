@@ -11,9 +11,9 @@ import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.trainer.megatron_loop.base.errors import is_lost_peer
-from everstep.trainer.megatron_loop.state import restore, snapshot_layout
-from everstep.trainer.megatron_loop.state.snapshot_layout import (
+from everstep.trainer.base.errors import is_lost_peer
+from everstep.trainer.features.snapshots.shards import restore, snapshot_layout
+from everstep.trainer.features.snapshots.shards.snapshot_layout import (
     Form,
     Index,
     Region,
@@ -21,7 +21,7 @@ from everstep.trainer.megatron_loop.state.snapshot_layout import (
     lay_out,
     view_of,
 )
-from everstep.trainer.megatron_loop.state.state_entries import as_tensors, from_tensors
+from everstep.trainer.features.snapshots.shards.state_entries import as_tensors, from_tensors
 
 FORM = Form("torch.float32", False)
 

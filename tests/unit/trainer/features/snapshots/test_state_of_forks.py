@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 import everstep
-from everstep.trainer.megatron_loop.adapter.snapshots import additions, checkpoint_code
-from everstep.trainer.megatron_loop.base.errors import StateChanged
-from everstep.trainer.megatron_loop.snapshots.own_state import OwnState, take_parts
-from everstep.trainer.megatron_loop.state import checksums
+from everstep.trainer.base.errors import StateChanged
+from everstep.trainer.features.snapshots.added_state import additions, checkpoint_code
+from everstep.trainer.features.snapshots.own_state import OwnState, take_parts
+from everstep.trainer.features.snapshots.shards import checksums
 
 
 class Holder:

@@ -5,9 +5,9 @@ from argparse import Namespace
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.adapter.snapshots.fp8_tensors import of_weight
-from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
-from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
+from everstep.trainer.features.snapshots.shards.state_entries import StateUnsupported
+from everstep.trainer.features.snapshots.training_state.fp8_tensors import of_weight
+from everstep.trainer.features.snapshots.training_state.limits import why_no_snapshots
 
 
 def test_a_weight_of_an_unknown_tensor_type_is_refused():

@@ -5,14 +5,14 @@ import math
 import pytest
 import torch
 
-from everstep.trainer.megatron_loop.snapshots.weight_check import WeightCheck, weights_first
-from everstep.trainer.megatron_loop.state.snapshot_layout import (
+from everstep.trainer.features.snapshots.shards.snapshot_layout import (
     WEIGHT,
     Form,
     Region,
     lay_out,
     view_of,
 )
+from everstep.trainer.features.snapshots.weight_check import WeightCheck, weights_first
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])

@@ -4,7 +4,7 @@ from argparse import Namespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter.steps import skips
+from everstep.trainer.features.steps import skips
 
 FROM_ZERO = "if iteration in args.iterations_to_skip:\n    skip()\n"
 

@@ -5,8 +5,8 @@ from types import ModuleType
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import copies, library
-from everstep.trainer.megatron_loop.adapter.steps.order import Bypassed, StepOrder, why_not_followed
+from everstep.trainer.features.steps.order import Bypassed, StepOrder, why_not_followed
+from everstep.trainer.hooks import copies, library
 
 LOOP = """
 def pretrain(): setup_model_and_optimizer(), train()

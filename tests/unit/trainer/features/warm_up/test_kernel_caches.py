@@ -14,9 +14,9 @@ import pytest
 
 from everstep.elastic.run_files import ownership
 from everstep.ntp.layout.coordinate import Coordinate
-from everstep.trainer.megatron_loop.warm_up import kernels
-from everstep.trainer.megatron_loop.worker import kernel_keeper
-from everstep.trainer.selftest.gpu_check import kept_kernels
+from everstep.trainer.features.warm_up import kernels
+from everstep.trainer.tools.selftest.gpu_check import kept_kernels
+from everstep.trainer.worker import kernel_keeper
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 TRITON = "TRITON_CACHE_DIR"

@@ -25,9 +25,9 @@ import torch.distributed as dist
 from filelock import FileLock
 from safetensors.torch import save_file
 
-from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
-from everstep.trainer.megatron_loop.base.children import Child
-from everstep.trainer.megatron_loop.warm_up.run import ranks_to_play, warm_up
+from everstep.trainer.base.children import Child
+from everstep.trainer.features.in_place.runs import ScriptRuns
+from everstep.trainer.features.warm_up.run import ranks_to_play, warm_up
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 

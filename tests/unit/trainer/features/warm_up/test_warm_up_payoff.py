@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from everstep.trainer.megatron_loop.warm_up import payoff
-from everstep.trainer.megatron_loop.warm_up.payoff import FirstIterationTimer, Play
+from everstep.trainer.features.warm_up import payoff
+from everstep.trainer.features.warm_up.payoff import FirstIterationTimer, Play
 
 USUAL = 10.0
 

@@ -12,12 +12,11 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from everstep.trainer.base.assignment import WarmUp
 from everstep.trainer.config.script import ScriptConfig
-from everstep.trainer.megatron_loop.adapter.warm_up import recipe
-from everstep.trainer.megatron_loop.adapter.warm_up.recipe import pickled, unpickled
-from everstep.trainer.megatron_loop.base.assignment import WarmUp
-from everstep.trainer.megatron_loop.warm_up import record, run
-from everstep.trainer.megatron_loop.warm_up.record import Record
+from everstep.trainer.features.warm_up import recipe, record, run
+from everstep.trainer.features.warm_up.recipe import pickled, unpickled
+from everstep.trainer.features.warm_up.record import Record
 
 
 @dataclass

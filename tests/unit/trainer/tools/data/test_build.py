@@ -17,18 +17,18 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.data.builder import data_set, part
-from everstep.trainer.data.builder.tokenizers import open_tokenizer
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.record import read_record
-from everstep.trainer.data.token_file import open_tokens
+from everstep.trainer.tools.data.builder import data_set, part
+from everstep.trainer.tools.data.builder.tokenizers import open_tokenizer
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.record import read_record
+from everstep.trainer.tools.data.token_file import open_tokens
 
 BUILD = """
 import os
 import signal
 import sys
 from pathlib import Path
-from everstep.trainer.data.builder import data_set, part
+from everstep.trainer.tools.data.builder import data_set, part
 
 built, build_part = [], data_set.build_part
 

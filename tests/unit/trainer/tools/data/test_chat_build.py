@@ -10,11 +10,11 @@ import pytest
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.data.builder import data_set, part
-from everstep.trainer.data.builder.tokenizers import open_tokenizer
-from everstep.trainer.data.marks import open_marks
-from everstep.trainer.data.record import read_record
-from everstep.trainer.data.token_file import open_tokens
+from everstep.trainer.tools.data.builder import data_set, part
+from everstep.trainer.tools.data.builder.tokenizers import open_tokenizer
+from everstep.trainer.tools.data.marks import open_marks
+from everstep.trainer.tools.data.record import read_record
+from everstep.trainer.tools.data.token_file import open_tokens
 from tests.chat import END, MARKING, START, TEMPLATE, conversation, write_lines, write_tokenizer
 
 transformers = pytest.importorskip("transformers")

@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 from data_sets import write_set
 
-from everstep.trainer.data.builder import encoding
-from everstep.trainer.data.builder.part import Rules, Texts, build_part, plan_parts
-from everstep.trainer.data.builder.tokenizers import open_tokenizer
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.formats import DECOMPRESSORS
+from everstep.trainer.tools.data.builder import encoding
+from everstep.trainer.tools.data.builder.part import Rules, Texts, build_part, plan_parts
+from everstep.trainer.tools.data.builder.tokenizers import open_tokenizer
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.formats import DECOMPRESSORS
 
 TEXTS = ['né, "so"', "two\nlines"]
 RECORDS = [{"id": 1, "text": text} for text in TEXTS]

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from everstep.trainer.data import hub
-from everstep.trainer.data.builder.tokenizers import absolute_name, open_tokenizer
-from everstep.trainer.data.errors import DataError
+from everstep.trainer.tools.data import hub
+from everstep.trainer.tools.data.builder.tokenizers import absolute_name, open_tokenizer
+from everstep.trainer.tools.data.errors import DataError
 from tests import chat
 
 huggingface_hub = pytest.importorskip("huggingface_hub")

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from data_sets import numbered, write_set
 
-from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.token_file import HEADER, open_tokens
+from everstep.trainer.tools.data.errors import DataError
+from everstep.trainer.tools.data.token_file import HEADER, open_tokens
 
 
 @pytest.mark.parametrize("dtype", ["u1", "i1", "<i2", "<i4", "<i8", "<u2"])

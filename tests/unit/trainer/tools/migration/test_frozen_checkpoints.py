@@ -8,8 +8,8 @@ import pytest
 from frozen_runs import LAST, add_checkpoint, copy_of, everstep, flip, spread_over_nodes
 from xxhash import xxh3_64_hexdigest
 
-from everstep.trainer.migration.verify import verify
 from everstep.trainer.model.frozen_checkpoints import checkpoint_id
+from everstep.trainer.tools.migration.verify import verify
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from frozen_runs import (
     spread_over_nodes,
 )
 
-from everstep.trainer.weights.torch_dist import TorchDistReader
+from everstep.trainer.tools.weights.torch_dist import TorchDistReader
 from tests.released.checks import steps_of
 
 

@@ -8,9 +8,9 @@ import pytest
 from frozen_runs import LAST, RELEASED
 from msgspec.structs import replace
 
-from everstep.trainer.migration.manifest import read_manifest
-from everstep.trainer.migration.training import Training
 from everstep.trainer.model.megatron_import import import_megatron
+from everstep.trainer.tools.migration.manifest import read_manifest
+from everstep.trainer.tools.migration.training import Training
 from tests.released.checks import steps_of
 
 CASES = json.loads((RELEASED / "3f491d9/schedules.json").read_text())

@@ -10,10 +10,15 @@ from everstep.elastic.run_files.run_dir import held
 from everstep.trainer.cli.main import app
 from everstep.trainer.config import versions
 from everstep.trainer.launch.starting.prepare import RunRefused
-from everstep.trainer.selftest import requirements
-from everstep.trainer.selftest.demo import command, jobs
-from everstep.trainer.selftest.demo.comparison import Event, EverstepRun, compare, printed_losses
-from everstep.trainer.selftest.demo.machine import Machine
+from everstep.trainer.tools.selftest import requirements
+from everstep.trainer.tools.selftest.demo import command, jobs
+from everstep.trainer.tools.selftest.demo.comparison import (
+    Event,
+    EverstepRun,
+    compare,
+    printed_losses,
+)
+from everstep.trainer.tools.selftest.demo.machine import Machine
 
 TORCHRUN = {iteration: 5 - iteration / 7 for iteration in range(1, 9)}
 FULL, REDUCED, DROPPED = [[2], [2]], [[2], [1]], [[2]]

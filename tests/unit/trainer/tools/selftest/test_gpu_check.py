@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 
 import everstep
-from everstep.trainer.selftest.gpu_check import catalog, turns
-from everstep.trainer.selftest.gpu_check.diagnostics import LOG_BYTES
-from everstep.trainer.selftest.gpu_check.results import Results
-from everstep.trainer.selftest.gpu_check.session import (
+from everstep.trainer.tools.selftest.gpu_check import catalog, turns
+from everstep.trainer.tools.selftest.gpu_check.diagnostics import LOG_BYTES
+from everstep.trainer.tools.selftest.gpu_check.results import Results
+from everstep.trainer.tools.selftest.gpu_check.session import (
     Check,
     CheckRefused,
     Machine,
@@ -20,7 +20,7 @@ from everstep.trainer.selftest.gpu_check.session import (
     needs,
     promise,
 )
-from everstep.trainer.selftest.gpu_check.side_by_side import run_checks
+from everstep.trainer.tools.selftest.gpu_check.side_by_side import run_checks
 from tests.e2e.torchrun.jobs import until
 
 PASSED = promise("the loss decreases", True)

@@ -8,13 +8,13 @@ from statistics import fmean
 
 import pytest
 
-from everstep.trainer.simulation import verify as module
-from everstep.trainer.simulation.failures import PRESETS
-from everstep.trainer.simulation.policies import layout_after
-from everstep.trainer.simulation.scenario import Policy, Scenario
-from everstep.trainer.simulation.verify import agree, verify
-from everstep.trainer.views.simulate_text import verdict
-from tests.unit.trainer.simulation.dense_job import job
+from everstep.trainer.tools.simulation import verify as module
+from everstep.trainer.tools.simulation.failures import PRESETS
+from everstep.trainer.tools.simulation.policies import layout_after
+from everstep.trainer.tools.simulation.scenario import Policy, Scenario
+from everstep.trainer.tools.simulation.text import verdict
+from everstep.trainer.tools.simulation.verify import agree, verify
+from tests.unit.trainer.tools.simulation.dense_job import job
 
 PIPELINE = job(256, stages=4)
 ACROSS = replace(PIPELINE, rules=replace(PIPELINE.rules, tensor_across_nodes=True))

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.simulation.costs import FREE, HOST_SECONDS
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.failures import DAY, Failure
-from everstep.trainer.simulation.scenario import PEERS, Policy, Scenario
-from tests.unit.trainer.simulation.dense_job import job
+from everstep.trainer.tools.simulation.costs import FREE, HOST_SECONDS
+from everstep.trainer.tools.simulation.engine import simulate
+from everstep.trainer.tools.simulation.failures import DAY, Failure
+from everstep.trainer.tools.simulation.scenario import PEERS, Policy, Scenario
+from tests.unit.trainer.tools.simulation.dense_job import job
 
 COSTS = FREE | {"write": 50, "requeue": 100, "restart": 300, "local_restart": 200}
 JOB = Scenario(job(32), days=1, costs=COSTS, time_limit=50_000, requeue_to_grow=True)

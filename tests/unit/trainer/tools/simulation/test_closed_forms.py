@@ -13,11 +13,11 @@ import pytest
 
 from benchmarks.goodput import on_cluster
 from benchmarks.published import devices_out
-from everstep.trainer.simulation.costs import FREE
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.failures import PRESETS, Cause, Outage, Poisson, Scope, Trace
-from everstep.trainer.simulation.scenario import Batch, Policy, Scenario
-from tests.unit.trainer.simulation.dense_job import job
+from everstep.trainer.tools.simulation.costs import FREE
+from everstep.trainer.tools.simulation.engine import simulate
+from everstep.trainer.tools.simulation.failures import PRESETS, Cause, Outage, Poisson, Scope, Trace
+from everstep.trainer.tools.simulation.scenario import Batch, Policy, Scenario
+from tests.unit.trainer.tools.simulation.dense_job import job
 
 SEEDS = range(200)
 MINUTE, HOUR, DAY = 60, 3600, 86400

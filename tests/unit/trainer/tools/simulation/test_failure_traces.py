@@ -6,8 +6,8 @@ from collections import Counter, defaultdict
 import pytest
 from numpy.random import default_rng
 
-from everstep.trainer.operations.failure_traces.reader import decode_trace, read_trace
-from everstep.trainer.simulation.failures import DAY, Outage, Scope
+from everstep.trainer.tools.simulation.failure_traces.reader import decode_trace, read_trace
+from everstep.trainer.tools.simulation.failures import DAY, Outage, Scope
 
 HEADER = "node,start_day,end_day,scope\n"
 

@@ -8,8 +8,8 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.snapshots.pace import Pace
-from everstep.trainer.emulator import start_costs
-from everstep.trainer.simulation.costs import (
+from everstep.trainer.tools.emulator import start_costs
+from everstep.trainer.tools.simulation.costs import (
     COMPILING,
     CONTEXT,
     COPY_SECONDS,
@@ -18,12 +18,12 @@ from everstep.trainer.simulation.costs import (
     HANDOVER_SECONDS,
     HOST_SECONDS,
 )
-from everstep.trainer.simulation.engine import simulate
-from everstep.trainer.simulation.failures import DAY, Failure
-from everstep.trainer.simulation.policies import layout_after
-from everstep.trainer.simulation.scenario import Policy, Scenario
-from everstep.trainer.simulation.spares import Trials
-from tests.unit.trainer.simulation.dense_job import job
+from everstep.trainer.tools.simulation.engine import simulate
+from everstep.trainer.tools.simulation.failures import DAY, Failure
+from everstep.trainer.tools.simulation.policies import layout_after
+from everstep.trainer.tools.simulation.scenario import Policy, Scenario
+from everstep.trainer.tools.simulation.spares import Trials
+from tests.unit.trainer.tools.simulation.dense_job import job
 
 JOB = Scenario(job(512), days=1, costs=FREE)
 NODE_OUT = Failure(1000, 0, 8, 5000)
@@ -322,7 +322,7 @@ def test_local_copies_cost_every_step_and_help_unless_a_host_is_lost(
     monkeypatch, failure, shard_bytes, repeated
 ):
     monkeypatch.setattr(
-        "everstep.trainer.simulation.scenario.snapshot_bytes", lambda _: shard_bytes
+        "everstep.trainer.tools.simulation.scenario.snapshot_bytes", lambda _: shard_bytes
     )
     seconds = pauses(failure, costs=FREE | {"step": 10, "megatron_ratio": 1.02}, spares=8)
     local = COPY_SECONDS + 0.002 if shard_bytes == 50e6 else 0.0
@@ -337,7 +337,7 @@ def test_local_copies_cost_every_step_and_help_unless_a_host_is_lost(
 @pytest.mark.parametrize("limit", ["auto", 0.001, None])
 @pytest.mark.parametrize("gpus", [512, 4096, 16_384])
 def test_backups_among_cheap_copies_have_the_pace_that_ranks_choose(monkeypatch, gpus, limit):
-    monkeypatch.setattr("everstep.trainer.simulation.scenario.snapshot_bytes", lambda _: 50e6)
+    monkeypatch.setattr("everstep.trainer.tools.simulation.scenario.snapshot_bytes", lambda _: 50e6)
     scenario = Scenario(job(gpus), costs={"step": 10}, snapshot_limit=limit)
     pace = Pace(limit, between_failures=scenario.between_failures)
     pace.adopt(scenario.local_copy_cost, step_seconds=10)

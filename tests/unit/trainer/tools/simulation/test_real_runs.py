@@ -8,8 +8,8 @@ import pytest
 from msgspec import to_builtins
 
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
-from everstep.trainer.operations.simulation_costs import calibrate
-from everstep.trainer.selftest.commands import read_lines
+from everstep.trainer.tools.selftest.commands import read_lines
+from everstep.trainer.tools.simulation.calibration import calibrate
 
 RELEASED = Path(__file__).parents[3] / "released"
 RECORDED = RELEASED / "1b928f8/megatron_loop/run"

@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.reading.flags import Flags, job_settings
-from everstep.trainer.simulation.costs import Costs
-from everstep.trainer.simulation.scenario import Scenario
+from everstep.trainer.tools.simulation.costs import Costs
+from everstep.trainer.tools.simulation.scenario import Scenario
 
 EXAMPLE = Path(__file__).parents[4] / "configs/llama-3.1-70b.yaml"
 QUICK = "--seeds", "3", "--up-to", "0", "--estimate"

@@ -12,13 +12,13 @@ from everstep.elastic.protocol.journal.recovery import (
     RecoveryCheckedEntry,
 )
 from everstep.trainer.cli.verify import MIN_STEPS
-from everstep.trainer.operations.simulation_costs import calibrate
-from everstep.trainer.verify.comparison import Reference
-from everstep.trainer.verify.orders import Schedule
-from everstep.trainer.verify.records import Process, Started, State, Update
-from everstep.trainer.verify.report import Report, Trial
-from everstep.trainer.verify.run import Run
-from everstep.trainer.verify.table import render
+from everstep.trainer.tools.simulation.calibration import calibrate
+from everstep.trainer.tools.verify.comparison import Reference
+from everstep.trainer.tools.verify.orders import Schedule
+from everstep.trainer.tools.verify.records import Process, Started, State, Update
+from everstep.trainer.tools.verify.report import Report, Trial
+from everstep.trainer.tools.verify.run import Run
+from everstep.trainer.tools.verify.table import render
 
 SCHEDULE = Schedule(MIN_STEPS)
 LOST = FaultInjectedEntry(fault=0, step=SCHEDULE.loses_gpu, fired_at=20.0)

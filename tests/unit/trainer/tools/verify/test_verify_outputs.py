@@ -10,10 +10,10 @@ import pytest
 
 from everstep.elastic.linux import landlock
 from everstep.trainer.cli.verify import MIN_STEPS
-from everstep.trainer.verify.command import Command
-from everstep.trainer.verify.jobs import STARTUP, Node
-from everstep.trainer.verify.orders import VARIABLE, Orders, Schedule
-from everstep.trainer.verify.writable import writable_folders
+from everstep.trainer.tools.verify.command import Command
+from everstep.trainer.tools.verify.jobs import STARTUP, Node
+from everstep.trainer.tools.verify.orders import VARIABLE, Orders, Schedule
+from everstep.trainer.tools.verify.writable import writable_folders
 
 FORK = {
     "megatron/__init__.py": "",

@@ -5,10 +5,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from everstep.elastic.config.limits import MAX_LAYERS
-from everstep.trainer.weights.families.table import FAMILIES
-from everstep.trainer.weights.hf_config import hf_config
-from everstep.trainer.weights.hf_fields import fields_of
-from everstep.trainer.weights.megatron_flags import flags_of
+from everstep.trainer.tools.weights.families.table import FAMILIES
+from everstep.trainer.tools.weights.hf_config import hf_config
+from everstep.trainer.tools.weights.hf_fields import fields_of
+from everstep.trainer.tools.weights.megatron_flags import flags_of
 from tests.e2e.weights.small_models import small_config
 
 LLAMA = {

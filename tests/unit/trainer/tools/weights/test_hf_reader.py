@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from everstep.trainer.weights.hf_reader import INDEX, SINGLE, HfReader, read_config
+from everstep.trainer.tools.weights.hf_reader import INDEX, SINGLE, HfReader, read_config
 
 TEXT = {"model_type": "llama", "num_hidden_layers": 3}
 

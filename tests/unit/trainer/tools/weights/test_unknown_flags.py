@@ -8,7 +8,7 @@ import torch
 
 from everstep.elastic.checkpoint.last_load import LastLoad, write_last_load
 from everstep.trainer.script.code_archive import CodeSnapshot
-from everstep.trainer.weights.unknown_flags import unknown_flags
+from everstep.trainer.tools.weights.unknown_flags import unknown_flags
 
 ARGUMENTS = """
 raise SystemExit("an export must not run this")

@@ -12,7 +12,7 @@ def _start() -> None:
     later = sys.path[sys.path.index(str(Path(__file__).parent)) + 1 :]
     if (hidden := PathFinder.find_spec("sitecustomize", later)) and hidden.loader:
         hidden.loader.exec_module(module_from_spec(hidden))
-    from everstep.trainer.emulator import sharing
+    from everstep.trainer.tools.emulator import sharing
 
     if sharing.VARIABLE in os.environ:
         sharing.install()

@@ -12,7 +12,7 @@ def _start() -> None:
         if (hidden := PathFinder.find_spec("sitecustomize", others)) and hidden.loader:
             hidden.loader.exec_module(module_from_spec(hidden))
     finally:
-        from everstep.trainer.verify.probe.install import install
+        from everstep.trainer.tools.verify.probe.install import install
 
         install()
 

@@ -1,1 +1,0 @@
-"""How training state is laid out, converted and checksummed. Nothing here imports Megatron."""

@@ -1,1 +1,0 @@
-"""A worker process's GPU, errors and profiler."""
