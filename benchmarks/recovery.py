@@ -12,10 +12,10 @@ torchrun and ft_launcher poll their ranks every 50 ms, and restart them from the
 load is charged nothing. Each launcher is a real command, with all its imports. They take turns, so
 that a change of the machine's speed affects all alike.
 
-With --start-costs, the emulator charges the published times of trainer/tools/emulator/start_costs.py.
-The job then has four replicas instead of two, and a microbatch takes a second, mostly asleep, so
-that a missing replica costs throughput. At TP2 it connects five communicators, where the published
-job has seven, and at TP1 three.
+With --start-costs, the emulator charges the published times of
+trainer/tools/emulator/start_costs.py. The job then has four replicas instead of two, and a
+microbatch takes a second, mostly asleep, so that a missing replica costs throughput. At TP2 it
+connects five communicators, where the published job has seven, and at TP1 three.
 
 The script reads tokens through Megatron's data sets, whose files a warm-up can open. With
 --own-dataset it computes them in a class of its own, and all wait for a newcomer's data loader.

@@ -24,7 +24,7 @@ from everstep.trainer.views.svg import rect, text
 
 ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"
-DETAIL = "trainer.megatron_loop"
+DETAIL = "trainer.features"
 """The package whose folders get a panel of their own."""
 LEFT_OUT = ("everstep.__main__",)
 
@@ -84,25 +84,23 @@ class Box(NamedTuple):
 
 
 BOXES: Mapping[str, Box] = {
-    "trainer.cli": Box(2.6, 0, "commands"),
-    "trainer.tools.selftest": Box(2.6, 1, "demo, GPU check"),
-    "trainer.tools.emulator": Box(0, 2, "emulated GPUs"),
-    "trainer.operations": Box(1.2, 2, "scale, chaos, profile"),
-    "trainer.tools.verify": Box(4, 2, "beside torchrun"),
-    "trainer.views": Box(1.1, 4, "status, reports"),
-    "trainer.inspection": Box(2.6, 2, "checks of a script"),
-    "trainer.launch": Box(1.8, 3, "preparing a run"),
-    "trainer.megatron_loop": Box(3, 6, "see the last panel"),
-    "trainer.tools.weights": Box(1.8, 5, "import and export"),
-    "trainer.tools.migration": Box(3, 4, "old runs"),
-    "trainer.features.numerics.judging": Box(1, 7, "spikes, verdicts"),
-    "trainer.tools.simulation": Box(0, 5, "goodput simulator"),
-    "trainer.burn_in": Box(2.2, 7, "GPU tests"),
-    "trainer.process": Box(3.4, 7, "GPU and errors"),
-    "trainer.model": Box(1.6, 8, "a job's shape"),
-    "trainer.script": Box(1.6, 9, "user scripts"),
-    "trainer.tools.data": Box(1.6, 10, "data sets"),
-    "trainer.config": Box(2.5, 11, "a run's settings"),
+    "trainer.cli": Box(2, 0, "commands"),
+    "trainer.tools": Box(0.8, 1, "weights, data, self-tests"),
+    "trainer.operations": Box(2, 1, "scale, chaos, profile"),
+    "trainer.inspection": Box(3.2, 1, "checks of a script"),
+    "trainer.launch": Box(2, 2, "preparing a run"),
+    "trainer.views": Box(0, 4, "status, reports"),
+    "trainer.worker": Box(2, 3, "starts and kills ranks"),
+    "trainer.burn_in": Box(1, 5, "GPU tests"),
+    "trainer.rank": Box(2.6, 4, "process, plan, steps"),
+    "trainer.adapter": Box(2.6, 5, "the order of the hooks"),
+    "trainer.features": Box(2.6, 6, "see the last panel"),
+    "trainer.votes": Box(3.8, 7, "committing a step"),
+    "trainer.hooks": Box(2.6, 7, "hooking Megatron"),
+    "trainer.base": Box(3.2, 8, "assignment, errors"),
+    "trainer.model": Box(1, 7, "a job's shape"),
+    "trainer.script": Box(1.6, 8, "user scripts"),
+    "trainer.config": Box(2.4, 9, "a run's settings"),
     "elastic.allocation": Box(1.6, 0, "Slurm, torchrun"),
     "elastic.launch": Box(1.6, 1, "a run's processes"),
     "elastic.metrics": Box(1.6, 2, "Prometheus"),
@@ -126,21 +124,18 @@ BOXES: Mapping[str, Box] = {
     "ntp.padded": Box(1.45, 0, "padding, send/recv splits"),
     "ntp.common": Box(0.9, 1, "torch and NCCL helpers"),
     "ntp.layout": Box(2, 1, "ranges, layouts"),
-    f"{DETAIL}.worker": Box(2, 0, "starts and kills ranks"),
-    f"{DETAIL}.rank": Box(2, 1, "process, plan, steps"),
-    f"{DETAIL}.reduced_tp": Box(0.4, 2, "guests"),
-    f"{DETAIL}.reruns": Box(0.4, 3, "NaNs and spikes"),
-    f"{DETAIL}.checkpoints": Box(1.3, 3, "saves and loads"),
-    f"{DETAIL}.snapshots": Box(2.2, 3, "state in host memory"),
-    f"{DETAIL}.sums": Box(3.15, 3, "flipped bits"),
-    f"{DETAIL}.votes": Box(0.4, 4, "committing a step"),
-    f"{DETAIL}.watch": Box(1.6, 4, "hangs, stragglers"),
-    f"{DETAIL}.metrics": Box(2.7, 4, "TensorBoard, W&B"),
-    f"{DETAIL}.communicators": Box(1.6, 5, "NCCL groups"),
-    f"{DETAIL}.warm_up": Box(4, 3, "warm spares"),
-    f"{DETAIL}.adapter": Box(2.7, 6, "hooks in Megatron"),
-    f"{DETAIL}.base": Box(0.9, 7, "assignment, errors"),
-    f"{DETAIL}.state": Box(2.7, 7, "layouts, checksums"),
+    f"{DETAIL}.exits": Box(1.4, 0, "the end of a script"),
+    f"{DETAIL}.checkpoints": Box(2.6, 0, "saves and loads"),
+    f"{DETAIL}.steps": Box(2, 1, "Megatron's loop"),
+    f"{DETAIL}.reduced_tp": Box(0.8, 1, "replicas that lost GPUs"),
+    f"{DETAIL}.numerics": Box(1.4, 2, "wrong numbers"),
+    f"{DETAIL}.inputs": Box(2.6, 2, "flags, data, world"),
+    f"{DETAIL}.fewer_replicas": Box(2, 3, "shrinking a job"),
+    f"{DETAIL}.warm_up": Box(3.2, 3, "warm spares"),
+    f"{DETAIL}.snapshots": Box(2, 4, "state in host memory"),
+    f"{DETAIL}.hangs": Box(2, 5, "hangs, stragglers"),
+    f"{DETAIL}.metrics": Box(1.4, 6, "TensorBoard, W&B"),
+    f"{DETAIL}.in_place": Box(2.6, 6, "recovery in place"),
 }
 
 
@@ -167,15 +162,15 @@ def _height(rows: float) -> float:
 
 _FULL = WIDTH - 2 * MARGIN
 _TOP = 84
-_MIDDLE = _TOP + _height(12) + GAP
+_MIDDLE = _TOP + _height(10) + GAP
 _BOTTOM = _MIDDLE + _height(10) + GAP
 _HEALTH = BOX_WIDTH + 2 * PADDING
 PANELS = {
-    "trainer": Panel(MARGIN, _TOP, _FULL, _height(12), 40),
+    "trainer": Panel(MARGIN, _TOP, _FULL, _height(10), 40),
     "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(10), 40),
     "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), 40),
     "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), 540),
-    DETAIL: Panel(MARGIN, _BOTTOM + _height(2) + GAP, _FULL, _height(8), 40),
+    DETAIL: Panel(MARGIN, _BOTTOM + _height(2) + GAP, _FULL, _height(7), 40),
 }
 HEIGHT = PANELS[DETAIL].y + PANELS[DETAIL].height + MARGIN
 

@@ -228,8 +228,9 @@ def install(results: str) -> None:
     """Probe the rank whose script calls this, and write the file `results` before its last step."""
     from megatron.training import ft_integration
 
-    snapshots = import_module("everstep.trainer.features.snapshots")
-    # This is a plain module in the releases up to 0.5.0, which --against may name.
+    # --against may name a release. Those up to 0.10.0 have another folder, and up to 0.5.0 a file.
+    folder = "features" if Path(EVERSTEP, "trainer/features").exists() else "megatron_loop"
+    snapshots = import_module(f"everstep.trainer.{folder}.snapshots")
     if hasattr(snapshots, "__path__"):
         snapshots = import_module(".snapshots", snapshots.__name__)
     laid_out = patch.object(snapshots, "lay_out", wraps=snapshots.lay_out).start()

@@ -5,10 +5,11 @@ checkpoint is in the page cache, but the programs are. everstep resumes in the r
 has left, which is on a fast disk. That favors it, as only it has one. `benchmarks.lib.slow_storage`
 says what the storage assumes.
 
-With start costs, every rank waits for the same published times (trainer/tools/emulator/start_costs.py).
-everstep's burn-in also pays for the bare CUDA contexts of eight GPUs, even on a node of two. That
-price is uncertain, and the ratio at its upper bound is printed too. The ranks spend most of their
-start asleep, so reading ahead has the cores and the time to finish, which favors everstep.
+With start costs, every rank waits for the same published times
+(trainer/tools/emulator/start_costs.py). everstep's burn-in also pays for the bare CUDA contexts of
+eight GPUs, even on a node of two. That price is uncertain, and the ratio at its upper bound is
+printed too. The ranks spend most of their start asleep, so reading ahead has the cores and the time
+to finish, which favors everstep.
 
 On one node, every file is read once. On several, each would also read the weights in the others'
 files, so this does not test whether everstep finds those.

@@ -1,1 +1,1 @@
-../../trainer/selftest/demo/example/faults.yaml
+../../trainer/tools/selftest/demo/example/faults.yaml

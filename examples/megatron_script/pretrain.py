@@ -1,1 +1,1 @@
-../../trainer/selftest/demo/example/pretrain.py
+../../trainer/tools/selftest/demo/example/pretrain.py

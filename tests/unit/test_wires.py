@@ -35,8 +35,7 @@ EXCEPTIONS = {
 }
 """They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""
 OF_PARENT = {
-    f"everstep.trainer.megatron_loop.{it}": {"pickle"}
-    for it in ("worker.supervisor", "base.assignment")
+    f"everstep.trainer.{it}": {"pickle"} for it in ("worker.supervisor", "base.assignment")
 }
 """A worker pickles an assignment for its own child, and relays none from its agent."""
 OF_SAVER = {

@@ -1,4 +1,4 @@
-"""The adapter's features in the order of their hooks, and the check of the installed Megatron.
+"""All features in the order of their hooks, and the check of the installed Megatron.
 
 A feature whose names Megatron lacks is switched off. If no job can run without it, the script
 runs without hooks.

@@ -36,15 +36,15 @@ _WORK_FOR_SCRIPT: Final = (
     *("torch.autograd", "torch.distributed", "torch.utils.data"),
     *("everstep.trainer.script", "everstep.trainer.tools.selftest"),
     *("everstep.trainer.tools.emulator.engine", "everstep.trainer.tools.emulator.graphs"),
-    "everstep.trainer.inspection.private_files",
+    *("everstep.trainer.inspection.private_files", "everstep.trainer.inspection.stand_ins"),
     "everstep.trainer.features.in_place.communicators",
-    *(f"{__package__}.{name}" for name in ("imports", "preloading", "stand_ins", "tripwires")),
+    *(f"everstep.trainer.hooks.{name}" for name in ("imports", "preloading", "tripwires")),
 )
 """The modules that run the script's code, imports and collectives, and so raise its errors."""
 _TAKE_APART: Final = ("UNPACK_", "BINARY_", "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_ATTR")
 _PACKAGES: Final = {
-    "snapshots": SNAPSHOTS,
-    "reduced_tp": REDUCED_TP,
+    **dict.fromkeys(("snapshots", "training_state", "added_state"), SNAPSHOTS),
+    **dict.fromkeys(("reduced_tp", "guest_model"), REDUCED_TP),
     "sums": SUMS,
     "recomputation": RECOMPUTATION,
     "replay": REPLAYS,

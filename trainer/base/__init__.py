@@ -1,1 +1,1 @@
-"""What all other folders use, such as a rank's assignment and the exceptions that end it."""
+"""What all code of a worker and a rank uses, such as the assignment and the exceptions."""

@@ -241,7 +241,7 @@ def simulate(
     import msgspec
     from rich.console import Console
 
-    from everstep.trainer.tools.simulation import calibration as simulation_costs
+    from everstep.trainer.tools.simulation import calibration
     from everstep.trainer.tools.simulation import verify as verification
     from everstep.trainer.tools.simulation.answers import answer
     from everstep.trainer.tools.simulation.from_job import failures_of, scenario_of
@@ -257,7 +257,7 @@ def simulate(
     if plot and not find_spec("matplotlib"):
         refuse("--plot needs matplotlib. Install it with: python -m pip install 'everstep[plot]'")
     with refusing(ValueError):
-        given = simulation_costs.calibrate(calibrate) if calibrate else {}
+        given = calibration.calibrate(calibrate) if calibrate else {}
     if "restart" in given:
         # Like a restart inside the job, the measured start loaded next to nothing.
         given.setdefault("local_restart", given["restart"])

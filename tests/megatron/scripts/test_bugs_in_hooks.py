@@ -19,7 +19,7 @@ def plant(owner, method, first_step):
     """A patch: from this step on, a method takes other arguments than everstep passes."""
     from everstep.trainer.hooks import library
 
-    kind = resolve_name(f"everstep.trainer.megatron_loop.{owner}")
+    kind = resolve_name(f"everstep.trainer.{owner}")
     plain = getattr(kind, method)
 
     def changed(*args, **kwargs):
@@ -33,8 +33,8 @@ def plant(owner, method, first_step):
 @pytest.mark.chaos
 def test_a_job_continues_without_the_features_that_have_bugs(stock, tmp_path):
     patches = (
-        partial(plant, "adapter.batches.recorder:BatchRecorder", "next_step", 1),
-        partial(plant, "snapshots.snapshots:Snapshots", "take", 4),
+        partial(plant, "features.inputs.batches.recorder:BatchRecorder", "next_step", 1),
+        partial(plant, "features.snapshots.snapshots:Snapshots", "take", 4),
     )
     fault = kill(6, "backward", heal_at_step=0)
     job = run_job(tmp_path, *FLAGS, SAVES, gpus=1, patches=patches, faults=[fault])

@@ -14,13 +14,17 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.run_files.flag_texts import FLAGS_BY_RELEASE as STORED
-from everstep.trainer import hooks as adapter
+from everstep.trainer import features
 from everstep.trainer.config.versions import NEWEST_MEGATRON
 from everstep.trainer.hooks.names import imported_version
 from everstep.trainer.tools.weights.flag_defaults import FlagDefaults
 
 NEWEST = NEWEST_MEGATRON.rpartition(".")[0]
-LIMITS = {it.parent.name: it for it in sorted(Path(adapter.__file__).parent.glob("*/limits.py"))}
+FEATURES = Path(features.__file__).parent
+LIMITS = {
+    ".".join(it.relative_to(FEATURES).parent.parts): it
+    for it in sorted(FEATURES.rglob("limits.py"))
+}
 # The flags that the newest release lacks, each with its name there, or None if it has none.
 OTHER_NAMES = {
     "chunked_optimizer_state_offload": None,
@@ -86,7 +90,7 @@ def test_a_limit_has_all_names_of_its_flag(feature):
 
 @pytest.mark.parametrize("feature", LIMITS)
 def test_some_megatron_has_each_flag_in_a_table(feature):
-    module = vars(import_module(f"{adapter.__name__}.{feature}.limits"))
+    module = vars(import_module(f"{features.__name__}.{feature}.limits"))
     tables = [it for name, it in module.items() if name.isupper() and name != "_SCALED"]
     listed = {flag for table in tables if isinstance(table, dict | tuple) for flag in table}
     assert listed and listed - stored().keys() - NOT_IN_THE_PARSER == set()

@@ -1,0 +1,1 @@
+"""Fits the features to multimodal (MIMO) models, whose modules have their own layouts."""

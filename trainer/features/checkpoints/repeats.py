@@ -1,4 +1,4 @@
-"""Rank 0's part in the saves that repeat an interrupted one (`state.repeated_saves`)."""
+"""Rank 0's part in the saves that repeat an interrupted one (`repeated_saves`)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A rank's checkpoint saves: which are pending, which have failed, and the retries of the last one.
 
 While the job trains, a failed save is only reported, and the controller requests another one later.
-That one then replaces it (`state.save_record`).
+That one then replaces it (`save_record`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Runs Megatron Bridge's loop on fewer replicas, with the same global batch and samples.
 
-This works like `fewer_replicas`. All code that counts samples sees the job's original data-parallel
-size. The data loaders and the schedule spread those samples over the remaining replicas.
+This works like `world`. All code that counts samples sees the job's original data-parallel size.
+The data loaders and the schedule spread those samples over the remaining replicas.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Timing a whole forward pass would not work. Its collectives wait for other GPUs, so a slow GPU would
 make its neighbors look equally slow. Instead, CUDA events time a few calls without collectives
-(`features.hangs.probes.attention`), spread over the step. A background thread reads the events.
+(`probes.attention`), spread over the step. A background thread reads the events.
 
 A GPU that has caught up with its host waits for each launch, and its time would measure Python. So
 a call counts only if the host has launched all of it before the GPU begins. Where the host is the

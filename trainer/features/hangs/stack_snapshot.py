@@ -26,10 +26,11 @@ from everstep.trainer.features.hangs.collective_timer import CollectiveTimer
 from everstep.trainer.features.hangs.host_work import HostWork
 from everstep.trainer.features.in_place.communicators import status
 from everstep.trainer.hooks.wrapping import Call, around
+from everstep.trainer.script.libraries import WORKER_FOLDERS
 
 _PYTHON: Final = re.compile(rf"<|{re.escape(sysconfig.get_path('stdlib'))}/(?!\w+-packages/)")
 _PLUMBING: Final = re.compile(
-    r"/(trainer/(megatron_loop|script)|elastic/\w+)/"
+    rf"/(everstep/trainer/({'|'.join(WORKER_FOLDERS)}|script)|elastic/\w+)/"
     r"|/torch/(distributed/(distributed_c10d|c10d_logger)|nn/modules/module|autograd/|utils/_c)"
 )
 _IN_COLLECTIVE: Final = re.compile(
@@ -39,12 +40,13 @@ _IN_COLLECTIVE: Final = re.compile(
 )
 _AWAITS_GPU: Final = re.compile(r"/torch/cuda/\w+\.py:\d+ synchronize$")
 _IN_EVERSTEP: Final = re.compile(
-    r"/trainer/megatron_loop/(?!adapter/|communicators/|warm_up/)"
-    r"|/adapter/steps/joint_writes\.py|/elastic/(rendezvous|snapshots)/"
+    r"/everstep/trainer/(worker|rank|votes|base)/|/elastic/(rendezvous|snapshots)/"
+    r"|/trainer/features/(checkpoints|hangs|metrics|numerics|reduced_tp|snapshots)/\w+\.py"
+    r"|/trainer/features/\w+/(save_files/|shards/|step_reports|\w+/(joint_writes|flips)\.py)"
 )
 """The source files of everstep in which a rank waits for votes, saves and in-memory snapshots.
 
-The excluded folders wrap Megatron's and torch's functions, in which a rank may itself be stuck.
+The features' other files wrap functions of Megatron and torch, in which a rank may itself be stuck.
 """
 _RARE: Final = re.compile(
     r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/"
@@ -57,8 +59,8 @@ _AWAITS_HELPERS: Final = re.compile(r"/torch/utils/data/|/_inductor/async_compil
 _AWAITS_SNAPSHOT: Final = re.compile(r"/snapshots\.py:\d+ before_update$")
 """The wait for the copy of a snapshot, which first pins its memory if that is new."""
 _ADDED_WORK: Final = re.compile(
-    r"/megatron_loop/(state/|snapshots/(snapshots|pinned_buffers)\.py)|/resume\.py:\d+ _load$"
-    r"|/elastic/snapshots/|/trainer/process/profiler\.py"
+    r"/trainer/features/\w+/(save_files/|shards/|(snapshots|pinned_buffers|traces)\.py)"
+    r"|/resume\.py:\d+ _load$|/elastic/snapshots/|/gpu_usage/profiler\.py"
 )
 """The stack frames in which everstep loads or takes a snapshot, or writes a profile."""
 

@@ -1,1 +1,1 @@
-"""Reports each committed step once: to the controller, TensorBoard and W&B."""
+"""Keeps TensorBoard, W&B and MLflow in one run across recoveries, and measures the GPU's use."""

@@ -1,1 +1,6 @@
-"""Repeats a step after a NaN or a loss spike, to tell a bad GPU from bad data."""
+"""Finds wrong numbers, and tells a bad GPU from bad data.
+
+A step with a NaN or a loss spike is replayed before its update (`replays`), or run again from a
+snapshot (`reruns`). `products`, `recomputation` and `sums` look for silent errors, whose `proofs`
+go to the controller. The decisions that need no torch are in `judging`.
+"""

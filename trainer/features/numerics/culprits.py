@@ -2,7 +2,7 @@
 
 A NaN shows in the checksums of a single run. A finite error shows only next to a right result. So
 the suspects leave their checksums in the run directory, and whichever ranks then repeat their
-microbatches compare them with their own. `numerics.culprit` draws the conclusion in both cases.
+microbatches compare them with their own. `judging.culprit` draws the conclusion in both cases.
 
 A finite error is not traced if it is below 25% of its tensor's norm (400% with other dropout
 masks), if it is only in a weight's gradient or in a guest, or if the loader yields other samples

@@ -42,7 +42,7 @@ WATCHED_STEPS: Final = 1000
 
 
 class Replays:
-    """A rank's `features.numerics.replay.taped_steps.Handler`. `newest` is the same on all ranks."""
+    """A rank's `replay.taped_steps.Handler`. `newest` is the same on all ranks."""
 
     def __init__(
         self,

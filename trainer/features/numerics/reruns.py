@@ -55,7 +55,7 @@ class Progress(Protocol):
 class Reruns:
     """Handles the anomalies that replays, Megatron's checks and the loss curve show.
 
-    It implements `features.numerics.rerun_hooks.machine.Judge`. Create it before the script runs.
+    It implements `rerun_hooks.machine.Judge`. Create it before the script runs.
     """
 
     def __init__(

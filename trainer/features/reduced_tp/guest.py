@@ -54,7 +54,7 @@ from everstep.trainer.votes.soundness import Soundness
 class GuestRank:
     """The training loop of a rank in a reduced-TP guest replica. Create it before the script runs.
 
-    It implements `features.reduced_tp.guest_model.loop.Listener`. `replicas` tells which microbatches the guest
+    It implements `guest_model.loop.Listener`. `replicas` tells which microbatches the guest
     runs. `has_computed` is true after its first step.
     """
 

@@ -115,7 +115,7 @@ class GuestCheck:
 class GuestExchange(GuestCheck):
     """The hooks with which a full-TP rank exchanges weights and gradients with reduced-TP guests.
 
-    This is the rank's `features.reduced_tp.guest_model.steps.Listener`. Create it before the script runs.
+    This is the rank's `guest_model.steps.Listener`. Create it before the script runs.
     """
 
     def __init__(

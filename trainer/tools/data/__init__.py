@@ -1,1 +1,1 @@
-"""Builds data sets."""
+"""Builds data sets, and finds the documents that a step has read."""

@@ -9,14 +9,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from everstep.trainer.tools.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import EARLIER_LOOP, after_import
 
 _WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
 def install() -> None:
-    module = "everstep.trainer.features.numerics.sums.bit_sums"
-    after_import(module, lambda it: setattr(it.Layout, "launch", launch))
+    present = "everstep.trainer.features.numerics.sums.bit_sums"
+    for module in present, f"{EARLIER_LOOP}.adapter.sums.bit_sums":
+        after_import(module, lambda it: setattr(it.Layout, "launch", launch))
 
 
 def launch(layout: Any, tensors: Mapping[int, Tensor], values: Tensor) -> None:

@@ -6,12 +6,13 @@ from typing import Any
 
 import torch
 
-from everstep.trainer.tools.emulator.imports import after_import
+from everstep.trainer.tools.emulator.imports import EARLIER_LOOP, after_import
 
 
 def install() -> None:
-    module = "everstep.trainer.features.snapshots.training_state.casts"
-    after_import(module, lambda it: setattr(it.Table, "launch", launch))
+    present = "everstep.trainer.features.snapshots.training_state.casts"
+    for module in present, f"{EARLIER_LOOP}.adapter.snapshots.casts":
+        after_import(module, lambda it: setattr(it.Table, "launch", launch))
 
 
 def launch(table: Any) -> None:

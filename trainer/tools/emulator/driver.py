@@ -18,6 +18,7 @@ from typing import Self
 import torch._C as _C
 
 from everstep.trainer.tools.emulator import hardware, memory, start_costs
+from everstep.trainer.tools.emulator.imports import EARLIER_LOOP
 from everstep.trainer.tools.emulator.library import Hold, library
 from everstep.trainer.tools.emulator.reports import report
 
@@ -29,6 +30,7 @@ _IN_BETWEEN = (
     "torch.",
     "everstep.trainer.tools.emulator.",
     "everstep.trainer.hooks.own_gpu",
+    f"{EARLIER_LOOP}.adapter.own_gpu",
 )
 
 

@@ -15,6 +15,8 @@ from types import ModuleType
 from typing import Any
 
 _Action = Callable[..., object]
+EARLIER_LOOP = "everstep.trainer.megatron_loop"
+"""Where the releases up to 0.10.0, which tests also run on this emulator, have a rank's code."""
 
 
 def before_import(name: str, action: Callable[[], object]) -> None:

@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 from everstep.trainer.tools.emulator import missing
-from everstep.trainer.tools.emulator.imports import after_import, before_import
+from everstep.trainer.tools.emulator.imports import EARLIER_LOOP, after_import, before_import
 
 
 def install() -> None:
@@ -23,8 +23,8 @@ def install_device() -> None:
     _install_after("torch", "nccl.c10d")
     _install_after("torch", "graphs")
     # A kernel runs as it is launched, so this GPU would always seem to wait for its host.
-    timing = "everstep.trainer.features.hangs.own_time"
-    after_import(timing, lambda it: vars(it).update(has_begun=lambda _: False))
+    for timing in "everstep.trainer.features.hangs.own_time", f"{EARLIER_LOOP}.watch.own_time":
+        after_import(timing, lambda it: vars(it).update(has_begun=lambda _: False))
 
 
 def install_stand_ins() -> None:

@@ -28,7 +28,7 @@ from everstep.elastic.store.private_etcd import temporary_directory
 from everstep.trainer.tools.verify import records
 from everstep.trainer.tools.verify.orders import PLACEHOLDER, VARIABLE, Orders
 
-STARTUP: Final = Path(__file__).parent / "probe" / "startup"
+STARTUP: Final = Path(__file__).parent / "probe" / "probe_startup"
 _POLL_SECONDS: Final = 0.5
 _PROGRESS_SECONDS: Final = 10.0
 _STOP_SECONDS: Final = 30.0

@@ -1,6 +1,6 @@
 """The table of a model's tensors: their names and shapes in Megatron and in Hugging Face.
 
-Megatron's names are those of `trainer.tools.weights.torch_dist`, with one tensor for each layer and with
+Megatron's names are those of `tools.weights.torch_dist`, with one tensor for each layer and with
 the norms apart from the linear layers. Import and export both follow this table.
 """
 

@@ -1,4 +1,4 @@
-"""Only the adapter knows Megatron, and its features declare what they use of it."""
+"""Only hooks know Megatron, and the features declare what they use of it."""
 
 import ast
 import inspect
@@ -14,7 +14,13 @@ from everstep.trainer.adapter import features
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.hooks import arguments, library, names
 
-ADAPTER = Path(names.__file__).parent
+TRAINER = Path(names.__file__).parents[1]
+WITHOUT_MEGATRON = (
+    *(f"{it}/*.py" for it in ("worker", "rank", "votes", "base")),
+    *(f"features/{it}/*.py" for it in ("checkpoints", "hangs", "metrics", "numerics")),
+    *(f"features/{it}/*.py" for it in ("reduced_tp", "snapshots")),
+    *(f"features/*/{it}/*.py" for it in ("communicators", "save_files", "shards")),
+)
 
 
 class Optimizer:
@@ -36,12 +42,11 @@ def imports_megatron(file):
     return False
 
 
-def test_only_the_adapter_imports_megatron():
-    assert imports_megatron(ADAPTER / "library.py")
-    files = ADAPTER.parent.rglob("*.py")
-    assert [
-        file.name for file in files if ADAPTER not in file.parents and imports_megatron(file)
-    ] == []
+@pytest.mark.parametrize("pattern", WITHOUT_MEGATRON)
+def test_only_hooks_import_megatron(pattern):
+    assert imports_megatron(TRAINER / "hooks/library.py")
+    files = [*TRAINER.glob(pattern)]
+    assert files and [file.name for file in files if imports_megatron(file)] == []
 
 
 @pytest.mark.parametrize("kind", [library.Library, features.Bridge, features.BridgeMimo])

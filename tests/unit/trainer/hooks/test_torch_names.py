@@ -14,6 +14,7 @@ from everstep.trainer.adapter import features
 from everstep.trainer.base import host_copies
 from everstep.trainer.features.in_place.communicators import backends, c10d
 from everstep.trainer.hooks import names, torch_names
+from everstep.trainer.script.libraries import WORKER_FOLDERS
 
 DECLARED = {name: it for name, it in vars(torch_names).items() if name.startswith("FOR_")}
 PRIVATE = re.compile(r"(_?torch|dist|distributed_c10d|cuda)(\.\w+)*\._(?!_)\w+")
@@ -37,7 +38,8 @@ def test_the_installed_torch_has_the_names(purpose):
 
 def test_the_private_names_of_torchs_modules_are_declared():
     used = set()
-    for file in Path(names.__file__).parents[1].rglob("*.py"):
+    trainer = Path(names.__file__).parents[1]
+    for file in (file for it in WORKER_FOLDERS for file in (trainer / it).rglob("*.py")):
         tree = ast.parse(file.read_text())
         for node in ast.walk(tree) if file.parent.name != "warm_up" else ():
             if isinstance(node, ast.ImportFrom) and node.module.startswith("torch"):

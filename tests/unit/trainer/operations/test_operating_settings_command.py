@@ -24,6 +24,7 @@ from everstep.trainer.launch.resuming.history import History
 from everstep.trainer.launch.resuming.kept_settings import SET_ANEW, with_operating
 from everstep.trainer.launch.resuming.start import StartingPoint
 from everstep.trainer.operations.settings import asked_settings
+from everstep.trainer.script.libraries import WORKER_FOLDERS
 
 ROOT = Path(__file__).parents[4]
 PAGER = "curl https://example.invalid/a-made-up-token"
@@ -83,7 +84,8 @@ def test_every_setting_that_a_running_job_advises_can_be_updated():
     names = "|".join(re.escape(setting.name) for setting in all_settings() if "." in setting.name)
     advice = re.compile(rf"\b(?:[Ss]et|[Rr]aise|[Ll]ower|try) ({names})\b(=restarts)?")
     parts = "agent", "controller", "leader", "planning", "protocol", "run_files", "snapshots"
-    folders = *(f"elastic/{it}" for it in parts), "health", "trainer/megatron_loop", "trainer/model"
+    folders = *(f"elastic/{it}" for it in parts), "health"
+    folders += tuple(f"trainer/{it}" for it in (*WORKER_FOLDERS, "model"))
     files = [path for folder in folders for path in (ROOT / folder).rglob("*.py")]
     files += ROOT / "trainer/views/event_text.py", ROOT / "trainer/operations/save.py"
     fixed = set()

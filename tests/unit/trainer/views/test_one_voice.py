@@ -7,6 +7,7 @@ from pathlib import Path
 from journals import typed
 
 from everstep.elastic.run_files.output import last_line, prefix_logged_warnings, say
+from everstep.trainer.script.libraries import WORKER_FOLDERS
 from everstep.trainer.views.event_text import Narrator, describe
 
 ROOT = Path(__file__).parents[4]
@@ -15,7 +16,8 @@ UNPREFIXED = ("mark_of(", "last_line(", "print(text, end=")
 
 
 def test_ranks_and_launchers_print_only_through_say():
-    files = [*ROOT.glob("trainer/megatron_loop/**/*.py"), *ROOT.glob("trainer/launch/**/*.py")]
+    folders = *WORKER_FOLDERS, "launch"
+    files = [file for it in folders for file in ROOT.glob(f"trainer/{it}/**/*.py")]
     prints = [
         f"{file.name}: {ast.unparse(node)}"
         for file in files

@@ -1,0 +1,1 @@
+"""The hooks that record which samples each step reads."""

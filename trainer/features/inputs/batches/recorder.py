@@ -1,4 +1,4 @@
-"""Records on rank 0 which samples each step is about to read (`trainer.features.inputs.batch_log`)."""
+"""Records on rank 0 which samples each step is about to read (`inputs.batch_log`)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Identifies the GPU of a replica that computed a wrong result.
 
 This module does no I/O. Each rank reports the sequence number of the first wrong tensor that it
-sent to other ranks (`features.numerics.traces`). A tensor is
+sent to other ranks (`numerics.traces`). A tensor is
 wrong if it is not finite, or differs from another run of the same samples. All ranks of a
 tensor-parallel group take part in the same collectives, so one rank's error spreads to everything
 that the others send later. The smallest sequence number therefore identifies the rank. A pipeline

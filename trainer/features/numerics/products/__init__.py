@@ -1,0 +1,1 @@
+"""Checks a sample of Transformer Engine's matrix products."""

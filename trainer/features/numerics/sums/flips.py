@@ -37,7 +37,7 @@ from everstep.trainer.hooks import hooks
 from everstep.trainer.votes.votes import Votes
 
 BY_SUMS: Final = 5
-"""The number of a flip among a step's anomalies, after those in `reruns.reruns`."""
+"""The number of a flip among a step's anomalies, after those in `reruns.Reruns`."""
 
 
 class Flips:

@@ -1,0 +1,1 @@
+"""The hooks that pad a guest's model, run its loop, and add its results to the others'."""

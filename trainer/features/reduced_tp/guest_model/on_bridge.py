@@ -1,7 +1,7 @@
 """Runs Megatron Bridge's `pretrain` in a reduced-TP guest replica.
 
-This works like `reduced_tp`. Bridge first validates the job at its full size, so that batch sizes
-and the padding of samples are those of the full replicas. The guest's settings are assigned then.
+This works like `loop`. Bridge first validates the job at its full size, so that batch sizes and the
+padding of samples are those of the full replicas. The guest's settings are assigned then.
 """
 
 from __future__ import annotations

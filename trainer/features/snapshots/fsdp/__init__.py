@@ -1,0 +1,1 @@
+"""Locates the shards of Megatron-FSDP for snapshots."""

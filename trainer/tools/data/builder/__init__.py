@@ -1,0 +1,1 @@
+"""`everstep data build`, which tokenizes text into Megatron's files."""

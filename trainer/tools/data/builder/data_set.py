@@ -1,7 +1,7 @@
 """Builds a tokenized data set from text files, in parallel and resumably.
 
 The input is split into parts, which several processes tokenize into the directory PREFIX.parts
-(`trainer.tools.data.builder.part`). When all parts are done, their tokens are joined into PREFIX.bin, and
+(`tools.data.builder.part`). When all parts are done, their tokens are joined into PREFIX.bin, and
 the index and the metadata are written. These files have temporary names until they are complete.
 Then the directory is removed. A build that is interrupted at any moment resumes from its complete
 parts, and the output is the same for any number of processes.

@@ -20,7 +20,7 @@ from everstep.trainer.tools.emulator.imports import after_import
 
 VARIABLE: Final = "EVERSTEP_SHARED_GPUS"
 """The job's number of GPUs and the real one, as in 4/1. It needs `STARTUP` on the path."""
-STARTUP: Final = Path(__file__).with_name("startup")
+STARTUP: Final = Path(__file__).with_name("sharing_startup")
 _OVER_SOCKETS: Final = {
     "NCCL_NET": "Socket",
     "NCCL_SOCKET_IFNAME": "lo",
@@ -56,7 +56,7 @@ def install() -> None:
     after_import("everstep.trainer.base.accelerators", take_turns)
     replace("launch.gpu_count", count_accelerators=lambda: wanted)
     replace("burn_in.admission", accelerator_name=lambda _: "")
-    replace("megatron_loop.watch.own_time", _shortest=lambda _: 0.0)
+    replace("features.hangs.own_time", _shortest=lambda _: 0.0)
 
 
 def _pose_as_host() -> None:

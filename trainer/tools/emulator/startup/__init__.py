@@ -1,0 +1,1 @@
+"""The directory on PYTHONPATH that gives a process emulated GPUs."""

@@ -1,0 +1,1 @@
+"""`everstep demo`, which runs a small job through failures."""

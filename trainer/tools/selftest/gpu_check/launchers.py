@@ -20,7 +20,7 @@ from everstep.trainer.tools.selftest.gpu_check.session import Session
 from everstep.trainer.tools.selftest.offspring import no_offspring
 from everstep.trainer.tools.selftest.requirements import missing_packages
 
-SCRIPT = Path(__file__).with_name("script") / "pretrain.py"
+SCRIPT = Path(__file__).with_name("checked_script") / "pretrain.py"
 OLDEST_MEGATRON = "0.19"
 NEEDED = f"megatron-core {OLDEST_MEGATRON} or newer, and triton"
 MICROBATCHES = 4

@@ -73,12 +73,12 @@ class Family:
     keys: Callable[[Ours, Theirs], Theirs]
     """The inverse of `fields`, which returns the family's own config.json keys for a trained model.
 
-    It receives the model with all defaults and patterns resolved (`trainer.tools.weights.hf_config`), and
+    It receives the model with all defaults and patterns resolved (`tools.weights.hf_config`), and
     the keys that all families share. It should write only what the libraries that load this family
     really compute, and check nothing: the result is read back, and a model that differs is
     rejected."""
     modules: Mapping[str, str] = field(default_factory=dict)
-    """The family's own names for modules in the table of `trainer.tools.weights.hf_tensors`."""
+    """The family's own names for modules in the table of `tools.weights.hf_tensors`."""
     defaults: Mapping[str, Any] = field(default_factory=dict)
     """The values that transformers assumes for keys that a config.json omits."""
     kept: tuple[str, ...] = ()

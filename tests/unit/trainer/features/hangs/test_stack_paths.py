@@ -39,6 +39,10 @@ def stuck_in(locator, monkeypatch):
         "trainer.base.interruption",
         "trainer.features.reduced_tp.guest_rendezvous",
         "trainer.features.checkpoints.checkpointing.joint_writes",
+        "trainer.features.checkpoints.save_files.save_folder",
+        "trainer.features.numerics.sums.flips",
+        "trainer.features.snapshots.shards.broadcasts",
+        "trainer.features.steps.step_reports",
         "ntp.padded.guest_link",
         "elastic.snapshots.client",
     ],
@@ -47,9 +51,18 @@ def test_a_rank_in_one_of_eversteps_waits_is_not_suspected(stuck_in, module):
     assert stuck_in(module).is_waiting
 
 
-@pytest.mark.parametrize("module", ["adapter.wrapping", "communicators.c10d", "warm_up.run"])
+@pytest.mark.parametrize(
+    "module",
+    [
+        "hooks.wrapping",
+        "features.in_place.communicators.c10d",
+        "features.warm_up.run",
+        "features.steps.loop",
+        "features.numerics.replay.tape",
+    ],
+)
 def test_a_rank_in_a_wrapped_function_is_suspected_at_the_scripts_line(stuck_in, module):
-    found = stuck_in(f"trainer.megatron_loop.{module}")
+    found = stuck_in(f"trainer.{module}")
     assert not found.is_waiting
     assert found.stack == ("user/pretrain_gpt.py:80 forward_step",)
 

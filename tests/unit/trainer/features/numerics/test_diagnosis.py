@@ -205,6 +205,6 @@ def test_earlier_losses_are_found_in_a_damaged_steps_file(tmp_path, steps):
 
 @pytest.mark.parametrize("overrides", [[], ["rerun.on_correct_result=continue"]])
 def test_a_stored_job_has_a_policy_only_if_the_user_set_one(overrides):
-    released = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run/config.yaml"
+    released = Path(__file__).parents[4] / "released/1b928f8/megatron_loop/run/config.yaml"
     stored_again = load(released, overrides).model_dump(mode="json")
     assert load_settings(stored_again, "config.yaml").rerun.has_policy == bool(overrides)

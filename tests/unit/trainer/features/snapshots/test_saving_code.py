@@ -8,7 +8,7 @@ import pytest
 
 from everstep.trainer.features.snapshots.added_state.saving_code import unknown_calls
 
-PROJECT = Path(__file__).parents[4]
+PROJECT = Path(__file__).parents[5]
 FOLDERS = [*map(Path, sys.path), *PROJECT.glob(".venv*/packages/*")]
 INSTALLED = sorted(
     {

@@ -9,7 +9,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.trainer.cli.main import app
 
-RELEASED = Path(__file__).parents[3] / "released"
+RELEASED = Path(__file__).parents[4] / "released"
 LAST = "checkpoints/step-000000007-g1"
 
 

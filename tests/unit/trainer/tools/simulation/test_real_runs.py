@@ -11,7 +11,7 @@ from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.trainer.tools.selftest.commands import read_lines
 from everstep.trainer.tools.simulation.calibration import calibrate
 
-RELEASED = Path(__file__).parents[3] / "released"
+RELEASED = Path(__file__).parents[4] / "released"
 RECORDED = RELEASED / "1b928f8/megatron_loop/run"
 """A spare replaces a killed rank, and the job ends when it loses another."""
 JOURNAL = read_lines(RECORDED / "journal.jsonl")

@@ -14,7 +14,7 @@ from everstep.trainer.launch.reading.flags import Flags, job_settings
 from everstep.trainer.tools.simulation.costs import Costs
 from everstep.trainer.tools.simulation.scenario import Scenario
 
-EXAMPLE = Path(__file__).parents[4] / "configs/llama-3.1-70b.yaml"
+EXAMPLE = Path(__file__).parents[5] / "configs/llama-3.1-70b.yaml"
 QUICK = "--seeds", "3", "--up-to", "0", "--estimate"
 TP8 = (
     "--set=parallel.tensor=8",

@@ -1,0 +1,1 @@
+"""The directory on PYTHONPATH that lets processes share real GPUs."""

@@ -1,0 +1,1 @@
+"""The demo's script, flags and faults."""

@@ -1,0 +1,1 @@
+"""The Megatron script that the GPU check runs."""

@@ -1,0 +1,1 @@
+"""Follows Megatron Bridge's loop, and declares what each feature uses of it."""

@@ -1,0 +1,1 @@
+"""Keeps the files in --save loadable, and sees who writes them. Nothing here imports Megatron."""

@@ -1,0 +1,1 @@
+"""The hooks that tell what a rank waits for, time its attention, and fire injected faults."""

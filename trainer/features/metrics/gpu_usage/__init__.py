@@ -1,0 +1,1 @@
+"""Measures a GPU's throughput and memory, and records profiles."""

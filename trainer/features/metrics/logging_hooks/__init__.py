@@ -1,0 +1,1 @@
+"""The hooks in the loggers of Megatron-LM and Megatron Bridge."""

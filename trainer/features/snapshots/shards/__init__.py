@@ -1,0 +1,1 @@
+"""How a snapshot is laid out, checksummed and read. Nothing here imports Megatron."""

@@ -1,0 +1,1 @@
+"""What is no part of a running job. Only the commands in `trainer.cli` import these packages."""
