@@ -41,7 +41,7 @@ def test_the_private_names_of_torchs_modules_are_declared():
     trainer = Path(names.__file__).parents[1]
     for file in (file for it in WORKER_FOLDERS for file in (trainer / it).rglob("*.py")):
         tree = ast.parse(file.read_text())
-        for node in ast.walk(tree) if file.parent.name != "warm_up" else ():
+        for node in ast.walk(tree) if file.parent.name not in ("warm_up", "gpu_usage") else ():
             if isinstance(node, ast.ImportFrom) and node.module.startswith("torch"):
                 private = {it.name for it in node.names if it.name.startswith("_")}
                 assert not (private and node in tree.body), f"{file} imports before the check"

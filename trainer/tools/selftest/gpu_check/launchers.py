@@ -1,4 +1,4 @@
-"""Runs script/pretrain.py on the GPUs of this host, with everstep or another launcher."""
+"""Runs checked_script/pretrain.py on the GPUs of this host, with everstep or another launcher."""
 
 from __future__ import annotations
 
