@@ -75,6 +75,7 @@ ONLY_AT_A_LAUNCH_OR_END = {
     ("elastic/controller/policy/plain_command.py", "megatron.protection"),
     ("elastic/controller/policy/table.py", "cluster.network"),
     ("elastic/controller/workers/start.py", "cluster.start_timeout_seconds"),
+    ("trainer/base/accelerators.py", "cluster.start_timeout_seconds"),
     ("trainer/worker/command_guard.py", "megatron.protection"),
     ("trainer/worker/standby.py", "megatron.protection"),
 }

@@ -11,8 +11,8 @@ from everstep.trainer.script.libraries import WORKER_FOLDERS
 from everstep.trainer.views.event_text import Narrator, describe
 
 ROOT = Path(__file__).parents[4]
-UNPREFIXED = ("mark_of(", "last_line(", "print(text, end=")
-"""The logs' markers, the outcome, and a script's own traceback."""
+UNPREFIXED = ("mark_of(", "last_line(", "print(text, end=", "{type(error).__name__}: {error}")
+"""The logs' markers, the outcome, a script's own traceback, and the CUDA error that ends it."""
 
 
 def test_ranks_and_launchers_print_only_through_say():
