@@ -60,6 +60,9 @@ class _Probe:
             "megatron.training.global_vars:set_run_config": self._configure,
             "megatron.training.config.container:PretrainConfigContainer.__init__": self._configure,
             "megatron.training.training:training_log": self._log,
+            "megatron.core.optimizer.optimizer_cuda_graph:OptimizerCudaGraphWrapper.__call__": (
+                lambda call: self._updates.graphed_update(call)
+            ),
             "megatron.bridge.training.config:runtime_config_update": self._configure,
             "megatron.bridge.training.config:megatron_mimo_runtime_config_update": self._configure,
             "megatron.bridge.training.state:GlobalState.__init__": self._keep_bridge_state,

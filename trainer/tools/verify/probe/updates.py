@@ -68,7 +68,14 @@ class Updates:
 
     def megatron_update(self, call: Call) -> Any:
         """Record a call of a Megatron optimizer's `step`."""
-        if not self._begin(next(iter(call.arguments.values()))):
+        return self._record_update(next(iter(call.arguments.values())), call)
+
+    def graphed_update(self, call: Call) -> Any:
+        """Record a call of the CUDA graph of `step`, in whose replays no Python runs."""
+        return self._record_update(call.arguments["self"].optimizer_step_func.__self__, call)
+
+    def _record_update(self, optimizer: Any, call: Call) -> Any:
+        if not self._begin(optimizer):
             return call()
         is_applied, grad_norm, *_ = result = call()
         self._record_metric("gradient norm", grad_norm)
