@@ -44,8 +44,9 @@ DELAYED_FP8 = """--fp8-format hybrid --fp8-recipe delayed --fp8-amax-history-len
 CUDA_GRAPHS = "--cuda-graph-impl transformer_engine --te-rng-tracker --cuda-graph-warmup-steps 2"
 """The killed process and its replacement both capture graphs while snapshots are in progress."""
 NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
-FULL_GRAPHS = f"""--cuda-graph-impl full_iteration --optimizer-cuda-graph --te-rng-tracker
---cuda-graph-warmup-steps 2 --no-check-for-nan-in-loss-and-grad {NO_DROPOUT}"""
+FULL_GRAPHS = f"""--cuda-graph-impl full_iteration --te-rng-tracker --cuda-graph-warmup-steps 2
+--no-check-for-nan-in-loss-and-grad {NO_DROPOUT}"""
+"""With --optimizer-cuda-graph too, Megatron 0.21 cannot save its distributed optimizer."""
 BLOCK_SCALED = {
     "MXFP8": """--fp8-format e4m3 --fp8-recipe mxfp8 --fp8-param-gather
         --reuse-grad-buf-for-mxfp8-param-ag""",
@@ -153,14 +154,12 @@ def cuda_graphs(session: Session) -> Iterator[Row]:
 
     Graphs have their own kind of RNG state, and no other thread may disturb their capture.
     """
-    can_run = launchers.has_engine() and not session.machine.is_emulated
-    return _killed(session, CUDA_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+    return _killed(session, CUDA_GRAPHS, launchers.has_engine(), "a GPU", remedies.ENGINE)
 
 
 def full_graphs(session: Session) -> Iterator[Row]:
     """Check that a job whose graphs contain collectives survives a kill."""
-    can_run = launchers.has_engine() and not session.machine.is_emulated
-    return _killed(session, FULL_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+    return _killed(session, FULL_GRAPHS, launchers.has_engine(), "a GPU", remedies.ENGINE)
 
 
 def block_scaled(session: Session, name: str) -> Iterator[Row]:

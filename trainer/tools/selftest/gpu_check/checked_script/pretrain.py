@@ -97,7 +97,7 @@ FAILURES: dict[str, Callable[[], None]] = {
 }
 
 
-class Strides(torch.utils.data.Dataset[Tensor]):
+class Strides(torch.utils.data.Dataset[dict[str, Tensor]]):
     """A dataset in which each sample's tokens count upward by a random stride."""
 
     def __init__(self, samples: int) -> None:
@@ -106,11 +106,12 @@ class Strides(torch.utils.data.Dataset[Tensor]):
     def __len__(self) -> int:
         return self._samples
 
-    def __getitem__(self, number: int) -> Tensor:
+    def __getitem__(self, number: int) -> dict[str, Tensor]:
         args = get_args()
         first, stride = torch.randint(1, 9, (2,), generator=torch.Generator().manual_seed(number))
-        tokens: Tensor = (first + stride * torch.arange(args.seq_length + 1)) % args.vocab_size
-        return tokens
+        text = (first + stride * torch.arange(args.seq_length + 1)) % args.vocab_size
+        # Megatron's full-iteration graphs accept only a dict as a batch.
+        return {"tokens": text[:-1], "labels": text[1:]}
 
 
 class Progress:
@@ -229,13 +230,6 @@ def _datasets(sizes: list[int], vp_stage: int | None = None) -> tuple[Any, None,
     return train, None, None
 
 
-def _tokens_and_labels(batch: Tensor | dict[str, Tensor]) -> tuple[Tensor, Tensor]:
-    if isinstance(batch, dict):
-        return batch["tokens"].cuda(non_blocking=True), batch["labels"].cuda(non_blocking=True)
-    text = batch.cuda(non_blocking=True)
-    return text[:, :-1].contiguous(), text[:, 1:].contiguous()
-
-
 def _on_this_cp_rank(sequences: Tensor) -> Tensor:
     """Return an early chunk of each sequence and the matching late one, as Megatron's CP does."""
     size = parallel_state.get_context_parallel_world_size()
@@ -268,7 +262,8 @@ def main() -> None:
 
     def forward_step(iterator: Iterator[Any], model: Any) -> tuple[Tensor, Callable[..., Any]]:
         progress.microbatch_begins()
-        tokens, labels = _tokens_and_labels(next(iterator))
+        batch = next(iterator)
+        tokens, labels = (batch[key].cuda(non_blocking=True) for key in ("tokens", "labels"))
         positions = torch.arange(tokens.shape[1], device=tokens.device).expand_as(tokens)
         tokens, positions, labels = map(_on_this_cp_rank, (tokens, positions, labels))
         return model(tokens, positions, None, labels=labels), _loss
