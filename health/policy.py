@@ -40,17 +40,6 @@ class LivenessSettings(Protocol):
     def data_timeout_seconds(self) -> float: ...
 
 
-class QuarantineSettings(Protocol):
-    """The settings for quarantine. The `health` section of the configuration documents them."""
-
-    @property
-    def flap_window_seconds(self) -> float: ...
-    @property
-    def quarantine_seconds(self) -> float: ...
-    @property
-    def quarantine_max_seconds(self) -> float: ...
-
-
 def look_seconds(settings: LivenessSettings) -> float:
     """Return the interval at which an agent checks its workers, to notice a stopped one in time."""
     return min(settings.heartbeat_seconds, settings.stopped_timeout_seconds / 2)

@@ -2,8 +2,8 @@
 
 from docs.reference.text import blocks, table
 from everstep.elastic.controller.policy.history import FEW_STEPS
-from everstep.elastic.controller.policy.table import GROWTH
 from everstep.elastic.controller.policy.table import TABLE as AFTER_FAILURE
+from everstep.elastic.controller.workers.bans import GROWTH
 from everstep.trainer.launch.resuming.table import TABLE as AT_LAUNCH
 
 FAILURES = f"""
@@ -37,7 +37,7 @@ comes back without the suspect. |
 `health.quarantine_seconds`, and twice as long each time, up to `health.quarantine_max_seconds` |
 | A node that fails the pair test | Until it passes. It is tested again after the same times as in \
 the first row. |
-| A straggler | Ten times `health.straggler_seconds`, and twice as long each time |
+| A straggler | Ten times `health.straggler_seconds`, and twice as long each time, up to a day |
 | Reduced TP, after a guest failed in its first iteration or ran out of memory | A day |
 
 A ban is a suspicion, so it records no [bad node](on-call.md#remember-bad-nodes), and a job that

@@ -268,7 +268,7 @@ class Controller:
         is_excused = is_trial and event.failure.severity is Severity.TRANSIENT
         is_excused |= job.errors.is_excused(event, generation, job.step_in_flight())
         if is_new and not is_excused:
-            result += job.quarantine.record_failure(event.failure, now)
+            result += job.quarantine.record_failures([event.failure], now)
         if involved and job.plans:
             device = event.failure.device
             kind = event.failure.kind
@@ -330,7 +330,7 @@ class Controller:
             else:
                 result += self._record_report(note, now)
         job.stalls.record_stall(event.node, event.stall)
-        return job.after_reports(result, now)
+        return job.after_reports(result)
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record a node's progress during a recovery, and end the job if training is complete.
@@ -436,10 +436,9 @@ class Controller:
         job = self._job
         if ending := job.end_if_saved(now):
             return ending
-        released = job.quarantine.release(now)
         if (cause := job.adoption.overdue(now)) is not None:
-            return [*released, *job.recover_blindly(cause, now)]
-        return [*released, *job.break_stall(awaited, now)]
+            return job.recover_blindly(cause, now)
+        return job.break_stall(awaited, now)
 
     def _outage(self, event: Outage, now: float) -> list[Effect]:
         """Extend all deadlines by the length of a store outage, in which nobody could report."""

@@ -44,7 +44,7 @@ from everstep.elastic.controller.hangs.hung_ranks import HungRanks
 from everstep.elastic.controller.hangs.hung_storage import HungStorage
 from everstep.elastic.controller.policy.plain_command import why_no_attempt
 from everstep.elastic.controller.policy.policy import FailurePolicy
-from everstep.elastic.controller.policy.restrictions import Restrictions
+from everstep.elastic.controller.policy.restrictions import Restrictions, situation_of
 from everstep.elastic.controller.recovery.in_place import InPlace
 from everstep.elastic.controller.recovery.plan_choice import PlanChoice
 from everstep.elastic.controller.recovery.problems import Problems
@@ -145,14 +145,14 @@ class HookedJob(Job):
         self.errors = policy.evidence
         self._checks = checks = RecoveryChecks(self, workers)
         self._states = states = States(self, saves, checkpoints, checks)
-        self._overruling = Overruling(self, policy, states, checks)
+        self._overruling = Overruling(self, states, checks)
         self._requests = SnapshotRequests(self)
         self._end = end = Shutdown(self, states, policy, self._requests, checkpoints, workers)
 
         # What goes wrong.
         self._terminations = Terminations(self, states, self._requests)
         self._rollbacks = Rollbacks(self, states, end)
-        self._suspects = Suspects(self, policy)
+        self._suspects = Suspects(self)
         self._results = WrongResults(self, policy, states, end, self._rollbacks, self._suspects)
         self._problems = Problems(self, policy, states, checks, self._results)
         self._proofs = Proofs(self, policy, self._rollbacks)
@@ -163,7 +163,7 @@ class HookedJob(Job):
         self._calibration = GuestCalibration(self, self._learn_slowdown)
         self._memory = MemoryReadings(self, self._learn_memory)
         self._pauses = Pauses(self)
-        self._changes = PlannedChanges(self, policy, saves, states, checks)
+        self._changes = PlannedChanges(self, states, checks)
 
         # The ranks' processes.
         self._in_place = InPlace(self, policy, self._pauses, self._why_new_processes)
@@ -275,7 +275,7 @@ class HookedJob(Job):
         self.errors.record_corrections(done.why_hooks)
         return super().record_phase(done)
 
-    def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:
+    def after_reports(self, effects: list[Effect]) -> list[Effect]:
         """Journal what the latest recovery has kept, once it has led to a step."""
         if self._kept is None or (entry := self._kept.entry()) is None:
             return effects
@@ -328,7 +328,7 @@ class HookedJob(Job):
                 result += self.record_anomaly(status.anomaly, now)
         self._hung.recall(journaled, now)
         self._results.recall()
-        self.policy.collect(now)
+        self.policy.collect()
         return result
 
     def complete_if_done(self, now: float) -> list[Effect]:
@@ -373,10 +373,10 @@ class HookedJob(Job):
             return "the job takes no snapshots"
         return self._checks.why_new_processes
 
-    def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
+    def _with_processes(self, quiesce: Quiesce) -> Quiesce:
         quiesce = self._terminations.add_to_order(quiesce)
         why_not = HURRY if quiesce.urgent and self._terminations.nodes else ""
-        return self._in_place.add_to_order(quiesce, now, why_not)
+        return self._in_place.add_to_order(quiesce, why_not)
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Begin waiting for the ranks to leave the script or to be killed."""
@@ -386,9 +386,9 @@ class HookedJob(Job):
 
     # Plans.
 
-    def situation(self, now: float) -> PlannerInput:
+    def situation(self) -> PlannerInput:
         """Return the planner's input, without what is banned or must stay out of a rerun."""
-        situation = self._results.restricting(super().situation(now))
+        situation = self._results.restricting(situation_of(self))
         situation = dataclasses.replace(situation, rollback=self._states.why_back)
         return self._restrictions.applied_to(situation, self._results.bans_in(situation))
 
@@ -396,7 +396,7 @@ class HookedJob(Job):
         """Return the bans that follow from the checks of recoveries and from a lack of memory."""
         bans = bans_for_mismatches(self._checks.mismatches)
         why = self._states.why_no_snapshots
-        if why and Subject.SNAPSHOTS not in self.policy.banned_features():
+        if why and Subject.SNAPSHOTS not in self.bans.features():
             bans.append(Ban(subject=Subject.SNAPSHOTS, source=Source.RANK, reason=why))
         return bans
 
@@ -482,7 +482,7 @@ class HookedJob(Job):
         """Have the policy judge the latest plan, and halt or return to the old size if told to."""
         committed = max(state.step, self.committed)
         result = self.policy.judge(committed, now, self._in_place.error_in_leaving(now))
-        result += self._leave_wrong_size(now)
+        result += self._leave_wrong_size()
         decision = self.policy.decision
         if decision is None or self.ending is not None:
             return result
@@ -493,10 +493,10 @@ class HookedJob(Job):
             reason = f"it could not train at a size of {self.shape.replicas}: {decision.reason}"
             self.shape = dataclasses.replace(self.shape, replicas=size)
             result += self.scaling.revert(reason, self.generation)
-            self.resize(now)
+            self.resize()
         return result
 
-    def _leave_wrong_size(self, now: float) -> list[Effect]:
+    def _leave_wrong_size(self) -> list[Effect]:
         """Return to the script's own size, if one that the job has scaled to fails a later step."""
         why = self._checks.why_not(RecoveryKind.FEWER_REPLICAS)
         size = self.shape.scaling.first if self.shape.scaling else self.shape.replicas
@@ -505,14 +505,14 @@ class HookedJob(Job):
             return []
         self.shape = dataclasses.replace(self.shape, replicas=size)
         result = self.scaling.revert(why, self.generation, size)
-        self.resize(now)
+        self.resize()
         return result
 
     def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
         before = self.plan
         committed = min(self.committed, plan.resume_step - 1)
         if before is not None:
-            self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
+            self._kept = RanksKept(self, plan, self._in_place.why_not(), now)
         plan = self._rollbacks.annotate_plan(plan)
         plan = self._in_place.annotate_plan(plan)
         plan = self._warm_ups.annotate_plan(plan)
@@ -610,8 +610,8 @@ class HookedJob(Job):
     def _size_problem(self, replicas: int) -> str:
         return self._changes.size_problem(replicas) or super()._size_problem(replicas)
 
-    def _update_problem(self, update: Update, now: float) -> str:
-        return self._changes.update_problem(update, now)
+    def _update_problem(self, update: Update) -> str:
+        return self._changes.update_problem(update)
 
     def recall_updates(self, journaled: Journaled) -> list[Effect]:
         """Restore the state of `everstep update`, and the shape of the command that is running."""
@@ -632,11 +632,10 @@ class HookedJob(Job):
             return result + self.policy.store()
         if self.phases.current in ADOPTING:
             result += self._warm_ups.order(now)
-        if self.has_trained and not self.is_announced:
-            self.policy.release(now)
+        result += self.policy.release(now, has_trained=self.has_trained and not self.is_announced)
         result += self._proofs.check(now)
         result += self._overruling.lift_bans()
-        self.policy.collect(now)
+        self.policy.collect()
         result += self.policy.store()
         result += self._terminations.kill_leaving_ranks(now) or self._terminations.check(now)
         return result

@@ -26,7 +26,7 @@ from everstep.elastic.controller.base.phases import OVER
 from everstep.elastic.controller.changes.draining import let_go
 from everstep.elastic.controller.hangs.hung_storage import HungStorage
 from everstep.elastic.controller.policy.policy import FailurePolicy
-from everstep.elastic.controller.policy.restrictions import Restrictions
+from everstep.elastic.controller.policy.restrictions import Restrictions, situation_of
 from everstep.elastic.controller.recovery.replacements import Replacements
 from everstep.elastic.controller.snapshots.terminations import without_nodes
 from everstep.elastic.controller.state.job import Check, Job, JobInputs, JobReport
@@ -221,16 +221,16 @@ class RestartsJob(Job):
         may_be_training = not (is_hung or self.is_announced)
         result = self._hung_storage.check(now, is_tick=is_tick, may_be_training=may_be_training)
         if is_tick and self.phases.current not in OVER:
-            if now >= self.planned_at + self.limits.flap_window_seconds:
-                self.policy.release(now)
-            self.policy.collect(now)
+            has_trained = now >= self.planned_at + self.limits.flap_window_seconds
+            result += self.policy.release(now, has_trained=has_trained)
+            self.policy.collect()
         return result + self.policy.store()
 
     # Plans.
 
-    def situation(self, now: float) -> PlannerInput:
+    def situation(self) -> PlannerInput:
         """Return the planner's input, without the GPUs on which the command keeps failing."""
-        return self._restrictions.applied_to(super().situation(now), self.policy.record.bans)
+        return self._restrictions.applied_to(situation_of(self), self.bans.active)
 
     def plan_now(self, now: float) -> list[Effect]:
         """Start the command again. If that is impossible or pointless, wait or end the job."""
@@ -255,7 +255,7 @@ class RestartsJob(Job):
 
     def _start_again(self, now: float) -> list[Effect]:
         leaving = {agent.node for agent in self.members.draining}
-        situation = without_nodes(self.situation(now), leaving)
+        situation = without_nodes(self.situation(), leaving)
         restart = Restart(RestorePoint(-1), -1, self.members.agents)
         plan = plan_restart(self.shape, situation, restart)
         why = self.shape.megatron.why_no_restart
@@ -332,7 +332,7 @@ class RestartsJob(Job):
         reason = self.failures.with_first_failure(reason)
         return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
 
-    def _update_problem(self, update: Update, now: float) -> str:
+    def _update_problem(self, update: Update) -> str:
         return "everstep only restarts this command; stop the job, and start the new command"
 
 

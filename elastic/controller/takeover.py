@@ -69,7 +69,6 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of, newest_return, rebuilt
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import SettingsChanged, SettingsRequested, UpdateRequested
-from everstep.health.events import FailureEvent
 from everstep.health.liveness import Stalled
 
 Message = TypeVar("Message")
@@ -247,8 +246,8 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
     result += job.operating.recall(event.journaled, is_stored=recorded.operating is not None)
     for settings in recorded.settings_requests:
         result += job.record_settings_request(settings)
-    job.errors.recall(recorded.failures, event.journaled)
-    job.quarantine.excuse(_excused(job, recorded.failures, event.journaled))
+    job.errors.recall(event.journaled)
+    excused = _excused(job, recorded.failures, event.journaled)
     for fault in recorded.component_faults:
         job.failures.record_component_fault(fault)
     for node, life in recorded.dismissed:
@@ -262,9 +261,10 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
     for failed in recorded.failures:
         job.failures.record_incident(failed)
         members.remove(failed.member)
-    job.quarantine.take_over(recorded.failures, members.is_ready, now)
     result += _learn_history(job, recorded, event.journaled)
     result += (job.record_failure(failed) for failed in recorded.failures)
+    failures = (failed.failure for failed in recorded.failures)
+    result += job.quarantine.take_over(failures, excused, members.is_ready, now)
     result += (drained_entry(node, life) for node, life in sorted(recorded.dismissed))
     gone = job.placed - members.alive()
     written_failures = {entry.id for entry in event.journaled.of(FailureEntry)}
@@ -292,11 +292,11 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
         result += job.record_checkpoint_request(checkpoint)
     if recorded.generation:
         result.append(TookOverEntry(generation=job.generation, step=job.step_in_flight()))
-    result += job.scaling.take_over(recorded.scale, job.shape, now)
+    result += job.scaling.take_over(recorded.scale, job.shape)
     if recorded.scale_requested is not None:
         result += job.record_scale_request(recorded.scale_requested)
     if job.generation not in job.plans:
-        job.resize(now)
+        job.resize()
     if recorded.announced is not None:
         result += _await_answers(job, recorded, recorded.announced, gone, now)
     elif job.plans:
@@ -308,19 +308,19 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
     return result
 
 
-def _excused(job: AnyJob, failures: Iterable[Failed], journaled: Journaled) -> list[FailureEvent]:
-    """Return the failures that earlier leaders did not count toward a quarantine."""
+def _excused(job: AnyJob, failures: Iterable[Failed], journaled: Journaled) -> set[str]:
+    """Return the ids of the failures that earlier leaders did not count toward a quarantine."""
     if not job.plans:
-        return []
+        return set()
     when = {
         (it.id, it.detected_at): (it.generation, it.at_step) for it in journaled.of(FailureEntry)
     }
     present = max(job.plans), job.step_in_flight()
-    return [
-        failed.failure
+    return {
+        failed.failure.id
         for failed in failures
         if job.errors.is_excused(failed, *when.get((failed.failure.id, failed.failure.at), present))
-    ]
+    }
 
 
 def _learn_history(job: AnyJob, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:

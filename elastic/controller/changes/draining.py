@@ -21,9 +21,6 @@ from everstep.elastic.protocol.messages import AgentRecord, Leave
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
 
-_Available = tuple[int, frozenset[DeviceId]]
-"""A cache key for the set of available workers: how often the set has changed, and the quarantined
-GPUs."""
 SIGNAL_SKEW_SECONDS = 1.0
 """The time within which a SIGTERM for the whole job usually reaches all of its nodes."""
 
@@ -36,8 +33,8 @@ class Draining:
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._considered: tuple[int, _Available, bool] = (0, (0, frozenset()), True)
-        self._drain_considered = self._considered[1]
+        self._considered: object = None
+        self._drain_considered = 0
         self._mitigated: object = None
         self._in_use: tuple[object, frozenset[int]] = (None, frozenset())
 
@@ -46,7 +43,7 @@ class Draining:
         job = self._job
         plan = self._job.plan
         # If a plan has no use for the available workers, that holds until they change.
-        available = (job.members.changes, job.quarantine.held(now))
+        available = job.members.changes
         considered = (job.generation, available, job.may_pause)
         is_last = job.step_in_flight() >= job.shape.steps - 1
         if plan is None or considered == self._considered or is_last or job.ending:
@@ -54,7 +51,7 @@ class Draining:
         if self._may_all_drain(now):
             return []
         self._considered = considered
-        situation = job.situation(now)
+        situation = job.situation()
         waits: list[Effect] = []
         # Checked once for each set of available workers, since nothing else changes the answer.
         if available != self._drain_considered:
@@ -90,14 +87,14 @@ class Draining:
         size = self._job.shape.replicas
         effects: list[Effect] = []
         if job.may_resize and job.may_pause:
-            target = scaling.target(job.shape, now)
+            target = scaling.target(job.shape)
             if target > size and not scaling.is_requested and not job.pays(size, target, now):
                 effects = job.postpone_scaling(target, now)
             elif target > size and job.awaits_warm_up(job.members.alive(), now):
                 return []
             elif target != size:
                 return job.stop_ranks(scaling.describe(size, target), now, urgent=False)
-            scaling.pack_if_due(job.shape, now)
+            scaling.pack_if_due(job.shape)
             if scaling.vacated:
                 effects += self.improve(now)
         if not job.phases.is_interrupted and scaling.is_settling(size) and job.has_trained:
@@ -110,16 +107,13 @@ class Draining:
         plan = self._job.plan
         slow = self._job.slow
         if (
-            not (slow.slowness or slow.left_out)
+            not slow.slowness
             or not plan
             or not job.may_pause
             or job.ending
             or job.step_in_flight() >= job.shape.steps - 1
         ):
             return []
-        if released := slow.release(job.step_in_flight(), now):
-            job.members.reconsider()
-            return released
         overdue = slow.overdue()
         # Tried once for each situation, so that a plan that gains too little is not repeated.
         if self._mitigated == (known := (slow.changes, job.members.changes, overdue)):
@@ -127,9 +121,9 @@ class Draining:
         self._mitigated = known
         least = job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]
-        devices, gain = best_to_exclude(job.shape, job.situation(now), plan, slow.slowness, placed)
+        devices, gain = best_to_exclude(job.shape, job.situation(), plan, slow.slowness, placed)
         if gain > least:
-            slow.leave_out(devices, now)
+            job.bans.add(slow.leave_out(devices, job.bans.expired, now))
             names = ", ".join(few(map(str, devices)))
             return job.stop_ranks(
                 f"the job is {gain:.0%} faster without {names}", now, urgent=False

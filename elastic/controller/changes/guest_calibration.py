@@ -206,7 +206,7 @@ class GuestCalibration:
         """
         job = self._job
         shape = self._job.shape
-        situation = job.situation(now).with_degraded()
+        situation = job.situation().with_degraded()
         refused = situation.guests_refused or situation.guests_paused
         choice = choose_replicas(shape, plan.rows, situation.admitted, situation.preferred, refused)
         if isinstance(choice, NoPlan):

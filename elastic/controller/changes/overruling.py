@@ -7,7 +7,6 @@ record of what was done.
 from __future__ import annotations
 
 from everstep.elastic.controller.base.events import Effect
-from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
@@ -17,11 +16,8 @@ from everstep.elastic.protocol.bans import Source, Subject
 class Overruling:
     """The consequences of megatron.protection and megatron.stateless_saves for a running `job`."""
 
-    def __init__(
-        self, job: Job, policy: FailurePolicy, states: States, checks: RecoveryChecks
-    ) -> None:
+    def __init__(self, job: Job, states: States, checks: RecoveryChecks) -> None:
         self._job = job
-        self._policy = policy
         self._states = states
         self._checks = checks
 
@@ -35,9 +31,9 @@ class Overruling:
         else:
             effects = []
         if job.operating.changed.is_trusted and not plan.megatron.operating.is_trusted:
-            ban = self._policy.ban_of(Subject.REDUCED_TP)
+            ban = self._job.bans.of(Subject.REDUCED_TP)
             if ban is not None and ban.source is Source.RANK:
-                self._policy.lift(ban)
+                self._job.bans.lift(ban)
             effects += self._checks.overrule()
         return effects
 

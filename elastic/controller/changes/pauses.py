@@ -77,7 +77,7 @@ class Pauses:
         plan = self._job.plan
         if plan is None or job.shape.megatron.keeps_every_guest:
             return []
-        situation = job.situation(now).with_degraded()
+        situation = job.situation().with_degraded()
         before, after = throughputs(job.shape, situation, plan)
         if self.pays(before, after, now):
             return []

@@ -5,11 +5,9 @@ Each of them restarts the ranks, which the job could also do without.
 
 from __future__ import annotations
 
-from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
-from everstep.elastic.controller.state.saves import Saves
 from everstep.elastic.planning.planner import Restart, plan_restart
 from everstep.elastic.planning.restore_points import RestorePoint
 from everstep.elastic.planning.shape.command_shape import with_command
@@ -23,17 +21,9 @@ from everstep.elastic.protocol.updates import Update
 class PlannedChanges:
     """The obstacles to changes of `job` that no failure forces."""
 
-    def __init__(
-        self,
-        job: Job,
-        policy: FailurePolicy,
-        saves: Saves,
-        states: States,
-        checks: RecoveryChecks,
-    ) -> None:
+    def __init__(self, job: Job, states: States, checks: RecoveryChecks) -> None:
         self._job = job
-        self._policy = policy
-        self._saves = saves
+        self._saves = job.saves
         self._states = states
         self._checks = checks
 
@@ -65,12 +55,12 @@ class PlannedChanges:
         """Return what the job has learned against this size, or ""."""
         if not self._survives_a_pause:
             return "the job takes no snapshots and has no --save, so a restart would lose it"
-        for ban in self._policy.record.bans:
+        for ban in self._job.bans.active:
             if 0 < replicas <= ban.replicas or ban.feature == Subject.FEWER_REPLICAS:
                 return ban.reason
         return self._checks.why_not(RecoveryKind.FEWER_REPLICAS)
 
-    def update_problem(self, update: Update, now: float) -> str:
+    def update_problem(self, update: Update) -> str:
         """Return why the job cannot try this `everstep update` now, or ""."""
         done = self._job.step_in_flight()
         shape = with_command(self._job.shape, update.shape)
@@ -79,14 +69,14 @@ class PlannedChanges:
                 f"the new command ends after iteration {shape.steps}, but the job has already done "
                 f"{done}; give it more iterations, or stop the job"
             )
-        plan = self._plan_with(shape, now)
+        plan = self._plan_with(shape)
         if isinstance(plan, NoPlan):
             return f"the job cannot restart with the new command now: {plan.reason}"
         return ""
 
-    def _plan_with(self, shape: JobShape, now: float) -> Plan | NoPlan:
+    def _plan_with(self, shape: JobShape) -> Plan | NoPlan:
         if not self._survives_a_pause:
             return NoPlan("it has neither snapshots nor --save, so a restart would lose the run")
         committed = self._states.committed
         restart = Restart(RestorePoint(committed), committed, self._job.members.agents)
-        return plan_restart(shape, self._job.situation(now), restart)
+        return plan_restart(shape, self._job.situation(), restart)

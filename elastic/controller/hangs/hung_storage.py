@@ -88,7 +88,7 @@ class HungStorage:
     def _without_banned(self, held: Sequence[Member]) -> list[Member]:
         """Stop waiting for replaced nodes, whose ranks even SIGKILL may not end."""
         job = self._job
-        bans = (ban for ban in self._policy.record.bans if ban.generation == max(job.plans))
+        bans = (ban for ban in self._job.bans.active if ban.generation == max(job.plans))
         banned = {name for ban in bans for name in ban.devices} if held else set()
         for member in held:
             if job.stops_at_once and str(member.device) in banned:
@@ -102,7 +102,7 @@ class HungStorage:
             nodes = [node for node, since in self._alone_since.items() if now > since + timeout / 2]
         else:
             nodes = self._overdue(now)
-        if nodes and self._may_help(nodes, now):
+        if nodes and self._may_help(nodes):
             return nodes
         # A mount that never returns must not keep the job from its halt and its requeue.
         return self._overdue(now - self._job.checkpoint_settings.timeout_seconds)
@@ -116,14 +116,14 @@ class HungStorage:
             if at >= max(since, moved_at) + storage.nodes[node].report.timeout_seconds
         ]
 
-    def _may_help(self, nodes: Collection[int], now: float) -> bool:
+    def _may_help(self, nodes: Collection[int]) -> bool:
         """Return whether the job can spare these nodes, and has not just tried that with others."""
         errors = (attempt.error for attempt in self._policy.record.attempts[-1:])
         has_tried = any(error.kind is ErrorKind.STORAGE and error.devices for error in errors)
         if has_tried and not self._job.has_trained:
             return False
         gpus = {device for device in self._job.members.devices if device.node in nodes}
-        return self._policy.can_spare(gpus, now)
+        return self._policy.can_spare(gpus)
 
     def _replace(self, nodes: Sequence[int], now: float) -> list[Effect]:
         job = self._job

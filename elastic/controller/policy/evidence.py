@@ -11,7 +11,7 @@ such attempt lasts health.progress_initial_seconds.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -102,7 +102,7 @@ class FailureEvidence:
         """The failure whose victims were reported before it."""
         self._timeout = 0.0
 
-    def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
+    def recall(self, journaled: Journaled) -> None:
         """Restore which exceptions the journal already has since the job's latest start."""
         for entry in journaled.of(ScriptErrorEntry):
             self._journaled.add((entry.step, without_numbers(entry.error)))

@@ -6,8 +6,7 @@ neither forgets a failure nor counts it twice, and continues a pause where the l
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cache
 from typing import Any
 
@@ -27,8 +26,9 @@ from everstep.elastic.controller.policy.history import (
 from everstep.elastic.controller.policy.pair_tests import PairTests
 from everstep.elastic.controller.policy.plain_command import why_no_attempt
 from everstep.elastic.controller.policy.restrictions import can_spare, throughput_without
-from everstep.elastic.controller.policy.table import DAY, Bans, decide, is_cleared
+from everstep.elastic.controller.policy.table import decide, is_cleared
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.controller.workers.bans import DAY, banned_gpus, timed
 from everstep.elastic.planning.restore_points import RestorePoint
 from everstep.elastic.protocol.attempts import (
     Attempt,
@@ -42,6 +42,7 @@ from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.failures import (
     AttemptFailedEntry,
     BansEntry,
+    QuarantineOverEntry,
     RetryEntry,
     SnapshotNotLoadedEntry,
 )
@@ -64,6 +65,7 @@ class FailurePolicy:
         findings: Callable[[], Iterable[Ban]] = tuple,
     ) -> None:
         self._job = job
+        self._bans = job.bans
         self._findings = findings
         self.record = self._stored = record
         # The last leader may not have lived to journal its latest change.
@@ -86,18 +88,19 @@ class FailurePolicy:
 
     def store(self) -> list[Effect]:
         """Write what has changed to the store and the journal."""
+        self._change(bans=self._bans.active, expired=self._bans.expired)
         first = self.evidence.first
         if first is not None and first is not self.record.error and self.decision is None:
             self._change(generation=self._generation, error=first, decision=None)
-        if self.record.bans and not self.record.has_banned:
+        if self._bans.active and not self.record.has_banned:
             self._change(has_banned=True)
         effects: list[Effect] = []
         if self.record != self._stored:
             effects.append(Send(self.record))
-        if self.record.bans != self._journaled:
-            effects.append(BansEntry(bans=self.record.bans))
+        if self._bans.active != self._journaled:
+            effects.append(BansEntry(bans=self._bans.active))
         self._stored = self.record
-        self._journaled = self.record.bans
+        self._journaled = self._bans.active
         return effects
 
     # Failed plans.
@@ -107,9 +110,9 @@ class FailurePolicy:
         """The response to the end of the latest plan, once that has been judged."""
         return self.record.decision if self.record.generation == self._generation else None
 
-    def why_new_processes(self, now: float) -> str:
+    def why_new_processes(self) -> str:
         """Return why the latest plan's error rules out a recovery in place, or ""."""
-        if (history := self._history(now)) is None:
+        if (history := self._history()) is None:
             return ""
         error = history.latest.error
         if error.kind is ErrorKind.IN_PLACE:
@@ -120,16 +123,16 @@ class FailurePolicy:
 
     def patience_left(self, now: float) -> float:
         """Return the seconds for which the job will still wait out the present outage."""
-        history = self._history(now)
+        history = self._history()
         return history.patience_left(now) if history else 0.0
 
-    def _history(self, now: float) -> History | None:
+    def _history(self) -> History | None:
         """Return the attempts up to the latest plan, or None if that has had no error."""
         if (error := self.evidence.error()) is None:
             return None
         earlier = [it for it in self.record.attempts if it.generation < self._generation]
         latest = self._attempt(error, self._job.commits.newest)
-        return History([*earlier, latest], self._circumstances(now))
+        return History([*earlier, latest], self._circumstances())
 
     def judge(
         self,
@@ -150,7 +153,7 @@ class FailurePolicy:
             return []
         if plan.is_in_place and job.has_trained:
             # A stuck abort on the way into this very plan still counts.
-            self._forgive({Subject.IN_PLACE}, range(self._previous))
+            self._bans.forgive({Subject.IN_PLACE}, range(self._previous))
         if is_unrelated:
             self._change(has_run_long=True)
             # An attempt without hooks may take hours to reach the same error, each time.
@@ -179,11 +182,11 @@ class FailurePolicy:
         return self.store() + entries
 
     def _judge_processes(self, attempt: Attempt, now: float) -> list[Effect]:
-        ban = decide([attempt], self._bans, now, self._circumstances(now)).ban
+        ban = decide([attempt], self._bans, now, self._circumstances()).ban
         assert ban is not None
-        self.ban(ban)
+        self._bans.add(ban)
         if not ban.recoveries:
-            self._expire([ban])
+            self._bans.expire([ban])
             return []
         is_of_plan = self.evidence.error() == attempt.error
         entry = InPlaceFailedEntry(
@@ -195,15 +198,15 @@ class FailurePolicy:
         return [entry]
 
     def _judge(self, attempts: Sequence[Attempt], now: float) -> Decision:
-        history = History(attempts, self._circumstances(now))
-        self._forget(lambda ban: is_cleared(ban, history))
+        history = History(attempts, self._circumstances())
+        self._bans.forget(lambda ban: is_cleared(ban, history))
         if history.may_be_network:
             self._note_network_failure(history)
         # A job that cannot spare all banned GPUs avoids the last ones, so those that failed again.
         failed = set(map(str, history.latest.error.devices))
-        bans = sorted(self.record.bans, key=lambda ban: not failed.isdisjoint(ban.devices))
-        self._change(bans=tuple(bans))
-        decision = decide(attempts, self._bans, now, self._circumstances(now))
+        bans = sorted(self._bans.active, key=lambda ban: not failed.isdisjoint(ban.devices))
+        self._bans.active = tuple(bans)
+        decision = decide(attempts, self._bans, now, self._circumstances())
         is_stuck = decision.response in (Response.PAUSE, Response.HALT)
         if self._job.ending is not None and (is_stuck or decision.sets_snapshot_aside):
             decision = Decision()
@@ -214,7 +217,7 @@ class FailurePolicy:
             # The snapshot explains these failures, so their other suspects are cleared.
             loads = {attempt.generation for attempt in history.failed_loads}
             attempts = tuple(it for it in attempts if it.generation not in loads)
-            self._forgive(set(Subject), loads)
+            self._bans.forgive(set(Subject), loads)
         self._change(attempts=attempts)
         if history.fails_in_save and (decision.drops_hooks or history.latest.only_saved):
             self._change(cannot_save=True)
@@ -231,10 +234,10 @@ class FailurePolicy:
             self._change(recoveries=self.record.recoveries + 1)
             self._job.rates.record_failure()
         if decision.ban is not None:
-            self.ban(decision.ban)
+            self._bans.add(decision.ban)
             if not history.latest.has_trained:
                 # The suspect also explains why the plan before failed in place.
-                self._forgive({Subject.IN_PLACE}, {self._previous})
+                self._bans.forgive({Subject.IN_PLACE}, {self._previous})
         return decision
 
     def suspect_saves(self) -> None:
@@ -272,7 +275,7 @@ class FailurePolicy:
             first_step=plan.resume_step,
         )
 
-    def _circumstances(self, now: float) -> Circumstances:
+    def _circumstances(self) -> Circumstances:
         job = self._job
         rules = self._job.shape.megatron
         assert job.plan is not None
@@ -292,9 +295,7 @@ class FailurePolicy:
                 node: agent.rendezvous.rpartition(":")[0]
                 for node, agent in job.members.agents.items()
             },
-            throughput_without=cache(
-                lambda gpus: throughput_without(job, job.situation(now), gpus)
-            ),
+            throughput_without=cache(lambda gpus: throughput_without(job, job.situation(), gpus)),
             sees_steps=not rules.only_restarts,
             is_at_start_of_run=is_new_run and job.step_in_flight() <= rules.first_step,
             network=self.record.network,
@@ -307,7 +308,7 @@ class FailurePolicy:
             bug_after=self.record.bug_after,
             is_at_start_of_launch=committed < rules.first_step and not self.record.has_run_long,
             can_drop_hooks=not why_hooks,
-            takes_snapshots=not (rules.only_restarts or self.ban_of(Subject.SNAPSHOTS)),
+            takes_snapshots=not (rules.only_restarts or self._bans.of(Subject.SNAPSHOTS)),
             error_with_hooks=rules.error_with_hooks,
         )
 
@@ -322,20 +323,15 @@ class FailurePolicy:
         has_loaded = is_by_flags and rules.first_step and self._job.saves.is_on
         return RestorePoint(rules.first_step - 1) if has_loaded else None
 
-    def can_spare(self, devices: Set[DeviceId], now: float) -> bool:
+    def can_spare(self, devices: Set[DeviceId]) -> bool:
         """Return whether the job can train without these GPUs."""
-        return can_spare(self._job, self._job.situation(now), devices)
+        return can_spare(self._job, self._job.situation(), devices)
 
     def record_plan(self) -> None:
         """Begin a new attempt, which uses up one recovery of each ban that counts them."""
         self.evidence.begin()
         self._test = None
-        bans = [
-            replace(ban, recoveries=ban.recoveries - 1) if ban.recoveries else ban
-            for ban in self.record.bans
-        ]
-        self._change(bans=tuple(bans))
-        self._expire([ban for ban in bans if ban.recoveries == 0])
+        self._bans.count_recovery()
 
     # The network.
 
@@ -348,16 +344,16 @@ class FailurePolicy:
         elif job.storage.is_widespread:
             # A tester that waits for storage would make its node's links look broken.
             self._test = None
-        elif self._test is None and self._needs_test(now):
+        elif self._test is None and self._needs_test():
             seconds = job.limits.quiesce_timeout_seconds
             self._test = PairTests(job.members, self._generation, seconds, now)
         return self._test.advance(now) if self._test else []
 
-    def _needs_test(self, now: float) -> bool:
-        if any(ban.source is Source.PAIR_TEST for ban in self.record.expired):
+    def _needs_test(self) -> bool:
+        if any(ban.source is Source.PAIR_TEST for ban in self._bans.expired):
             # A node that has failed the test must pass it before it trains again.
             return True
-        history = self._history(now) if self._job.plans else None
+        history = self._history() if self._job.plans else None
         if history is None or not history.may_be_network:
             return False
         is_again = network.has_failed_before(self.record.network, history.latest.error.at)
@@ -381,19 +377,19 @@ class FailurePolicy:
         """Ban the nodes that the test has named, and lift the bans of those that have passed."""
         if self._test is None:
             # There was no time for a test, so these nodes stay out for one more plan.
-            for ban in self.record.expired:
+            for ban in self._bans.expired:
                 if ban.source is Source.PAIR_TEST:
-                    self.ban(ban)
+                    self._bans.add(ban)
             return
         job = self._job
         verdict = self._verdict
-        known = Bans(expired=(*self.record.bans, *self.record.expired))
+        known = (*self._bans.active, *self._bans.expired)
         # Without a result, a node whose ban is over gets its chance in training.
-        self._forget(
+        self._bans.forget(
             lambda ban: (
                 ban.source is Source.PAIR_TEST
                 and (
-                    ban in self.record.expired
+                    ban in self._bans.expired
                     or DeviceId.parse(ban.devices[0]).node in verdict.passed
                 )
             )
@@ -409,7 +405,7 @@ class FailurePolicy:
                 devices=tuple(str(gpu) for gpu in sorted(job.members.devices) if gpu.node == node),
                 generation=self._generation,
             )
-            self.ban(known.timed(ban, job.limits.flap_window_seconds, now))
+            self._bans.add(timed(ban, known, job.limits.flap_window_seconds, now))
 
     def _note_newcomers(self) -> None:
         plans = self._job.plans
@@ -430,45 +426,22 @@ class FailurePolicy:
             record = network.with_failure(record, latest.error, plan, has_trained=has_trained)
         self._change(network=record)
         if not history.job.is_network_down:
-            self._forget(lambda ban: ban.source is Source.TRIAL and ban in self.record.bans)
+            self._bans.forget(lambda ban: ban.source is Source.TRIAL and ban in self._bans.active)
 
     # Bans.
-
-    @property
-    def _bans(self) -> Bans:
-        return Bans(self.record.bans, self.record.expired)
-
-    def ban_of(self, subject: Subject) -> Ban | None:
-        """Return the newest ban of `subject` that is in force."""
-        return next((ban for ban in reversed(self.record.bans) if ban.subject is subject), None)
-
-    def banned_features(self) -> dict[str, str]:
-        """Return the features that the ranks must not use, with the reasons."""
-        return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
 
     def annotate_plan(self, plan: Plan) -> Plan:
         """Tell the ranks of `plan` what the earlier failures mean for them."""
         error = self.evidence.first
         before = self._job.plan.megatron if self._job.plan else None
         switches = bool(error and error.is_in_load and before and not before.reads_other_copies)
-        banned = self.banned_features()
+        banned = self._bans.features()
         hangs = (it.step for it in self.record.attempts if it.error.kind is ErrorKind.HANG)
         hung = tuple(step for step in hangs if step >= plan.resume_step)
         megatron_part = replace(
             plan.megatron, banned_features=banned, reads_other_copies=switches, hung_steps=hung
         )
         return replace(plan, megatron=megatron_part)
-
-    def ban(self, ban: Ban) -> None:
-        """Put a ban into force, in place of those that it covers."""
-        self._forget(lambda old: old.overlaps(ban) and set(old.devices) <= set(ban.devices))
-        self._change(bans=(*self.record.bans, ban))
-        self._job.members.reconsider()
-
-    def lift(self, ban: Ban) -> None:
-        """Withdraw a ban that new evidence has refuted."""
-        self._forget(lambda it: it == ban)
-        self._job.members.reconsider()
 
     def ban_for_storage(self, error: Error) -> None:
         """End the plan with `error`, and do without its nodes, whose storage hangs."""
@@ -481,56 +454,56 @@ class FailurePolicy:
             devices=tuple(map(str, error.devices)),
             generation=self._generation,
         )
-        self.ban(self._bans.timed(ban, self._job.limits.flap_window_seconds, error.at))
+        seconds = self._job.limits.flap_window_seconds
+        self._bans.add(timed(ban, self._bans.expired, seconds, error.at))
 
-    def _forget(self, is_void: Callable[[Ban], bool]) -> None:
-        self._change(
-            bans=tuple(ban for ban in self.record.bans if not is_void(ban)),
-            expired=tuple(ban for ban in self.record.expired if not is_void(ban)),
-        )
+    def release(self, now: float, *, has_trained: bool) -> list[Effect]:
+        """End the bans whose time is up, and return the journal entries that say so.
 
-    def _forgive(self, subjects: Set[Subject], generations: Container[int]) -> None:
-        """Withdraw the bans of `subjects` that the failures of these plans led to."""
-        self._forget(
-            lambda ban: (
-                ban.source is Source.FAILURES
-                and ban.subject in subjects
-                and ban.generation in generations
-            )
-        )
+        Except for a quarantine, a ban lasts at least until the job `has_trained` under it.
+        """
+        job = self._job
+        bans = self._bans
+        if has_trained:
+            self._forgive_for_update()
+        over = [
+            ban
+            for ban in bans.active
+            if ban.until is not None and ban.until <= now
+            if has_trained or ban.source is Source.QUARANTINE
+            if not any(gpu.node in job.storage.nodes for gpu in banned_gpus([ban]))
+        ]
+        entries: list[Effect] = []
+        if over:
+            held = bans.gpus(Source.QUARANTINE)
+            slow = bans.gpus(Source.STRAGGLER)
+            bans.expire(over)
+            job.members.reconsider()
+            released = sorted(held - bans.gpus(Source.QUARANTINE))
+            entries += (QuarantineOverEntry(device=str(gpu)) for gpu in released)
+            for gpu in sorted(slow - bans.gpus(Source.STRAGGLER)):
+                entries.append(job.slow.forget(gpu, job.step_in_flight(), "may be tried again"))
+        if has_trained:
+            bans.forget(lambda ban: ban.until is not None and ban.until + DAY < now)
+        return entries
 
-    def _expire(self, over: list[Ban]) -> None:
-        bans = tuple(ban for ban in self.record.bans if ban not in over)
-        self._change(bans=bans, expired=(*self.record.expired, *over))
-
-    def release(self, now: float) -> None:
-        """End the bans whose time is up. Call this only once the job has trained under them."""
+    def _forgive_for_update(self) -> None:
+        """Lift the bans for which an update may be the very remedy, as smaller microbatches are."""
         plan = self._job.plan
-        if plan is not None and plan.megatron.trial is not None:
-            # The update may be the very remedy, such as smaller microbatches.
-            self._forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
-            # A rank's refusal of guests names such a remedy, and is repeated if it still holds.
-            refused = Subject.REDUCED_TP, Source.RANK
-            self._forget(
-                lambda ban: (
-                    (ban.subject, ban.source) == refused and ban.generation < plan.generation
-                )
-            )
-        timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
-        due = (ban for ban in timed if (ban.until or now) <= now)
-        if over := [ban for ban in due if not self._lacks_storage(ban)]:
-            self._expire(over)
-            self._job.members.reconsider()
-        self._forget(lambda ban: ban.until is not None and ban.until + DAY < now)
+        if plan is None or plan.megatron.trial is None:
+            return
+        self._bans.forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
+        # A rank's refusal of guests names such a remedy, and is repeated if it still holds.
+        refused = Subject.REDUCED_TP, Source.RANK
+        self._bans.forget(
+            lambda ban: (ban.subject, ban.source) == refused and ban.generation < plan.generation
+        )
 
-    def _lacks_storage(self, ban: Ban) -> bool:
-        return any(DeviceId.parse(name).node in self._job.storage.nodes for name in ban.devices)
-
-    def collect(self, now: float) -> None:
-        """Bring the bans of the job's other parts up to date. These have no `generation`."""
-        own = (ban for ban in self.record.bans if ban.generation)
-        bans = (*own, *self._findings(), *self._idle_gpus(now))
-        self._change(bans=tuple(replace(ban, is_in_use=self._is_in_use(ban)) for ban in bans))
+    def collect(self) -> None:
+        """Bring the bans of the job's other parts up to date. These name no plan and no GPU."""
+        own = (ban for ban in self._bans.active if ban.generation or ban.devices)
+        bans = (*own, *self._findings())
+        self._bans.active = tuple(replace(ban, is_in_use=self._is_in_use(ban)) for ban in bans)
 
     def _is_in_use(self, ban: Ban) -> bool:
         job = self._job
@@ -538,18 +511,6 @@ class FailurePolicy:
         if job.is_announced:
             return ban.is_in_use
         return any(workers.get(DeviceId.parse(name)) in job.placed for name in ban.devices)
-
-    def _idle_gpus(self, now: float) -> Iterator[Ban]:
-        for source, reason, release_times in (
-            (Source.QUARANTINE, "repeated failures", self._job.quarantine.release_times(now)),
-            (Source.STRAGGLER, "slow steps", self._job.slow.left_out),
-        ):
-            together: defaultdict[float, list[str]] = defaultdict(list)
-            for device, until in sorted(release_times.items()):
-                together[until].append(str(device))
-            for until, names in together.items():
-                ban = Ban(subject=Subject.GPUS, source=source, reason=reason)
-                yield replace(ban, devices=tuple(names), until=until)
 
 
 def _errors_without_outage(plan: Plan, verdict: PairTestVerdict) -> tuple[ErrorKind, ...]:

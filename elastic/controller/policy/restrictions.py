@@ -1,4 +1,4 @@
-"""Turns a job's bans into the planner's input."""
+"""Turns a job's workers and bans into the planner's input."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.controller.workers.bans import banned_gpus
 from everstep.elastic.planning.planner import Restart, plan_restart
 from everstep.elastic.planning.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
@@ -16,6 +17,49 @@ from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 
 SUSPECTS_TRAIN: Final = "GPUs with wrong results are in use, and guests skip Megatron's checks"
+_LAST_RESORTS: Final = Source.QUARANTINE, Source.STRAGGLER
+"""The bans that the planner itself gives up when it needs their GPUs, and before all others."""
+
+
+def situation_of(job: Job) -> PlannerInput:
+    """Return the workers of `job`, and the GPUs to use only as a last resort."""
+    members = job.members
+    reruns = job.pending_reruns
+    degraded = members.degraded() | job.scaling.vacated | _without_storage(job)
+    asked = members.asked_to_leave() | job.bans.gpus(Source.STRAGGLER)
+    leaving = members.leaving() | reruns.devices
+    return PlannerInput(
+        generation=job.generation,
+        workers=members.workers(),
+        history=job.plans,
+        rendezvous=members.rendezvous,
+        preferred=members.preferred,
+        quarantined=_quarantined(job),
+        leaving=leaving | asked | degraded,
+        degraded=degraded - asked - leaving,
+        asked=asked - leaving,
+        suspects=reruns.devices - members.leaving() - asked,
+        left_out=reruns.left_out,
+        is_resized=job.scaling.is_resized(job.shape),
+        bad_nodes=members.nodes_on(job.shape.bad_hosts),
+        damaged_nodes=members.damaged_nodes(),
+    )
+
+
+def _without_storage(job: Job) -> frozenset[DeviceId]:
+    """Return the GPUs of the unused nodes whose storage alone hangs."""
+    if not job.storage.nodes or job.storage.is_widespread:
+        return frozenset()
+    nodes = job.storage.nodes.keys() - {member.device.node for member in job.placed}
+    return frozenset(device for device in job.members.devices if device.node in nodes)
+
+
+def _quarantined(job: Job) -> frozenset[DeviceId]:
+    """Return the quarantined GPUs whose workers have no rank. The first plan avoids none."""
+    held = job.bans.gpus(Source.QUARANTINE)
+    if not held or not job.plans:
+        return frozenset()
+    return held - {member.device for member in job.placed & job.members.alive()}
 
 
 class Restrictions:
@@ -33,9 +77,7 @@ class Restrictions:
         if job.step_in_flight() <= rules.first_step:
             bans = (*rules.wrong_layouts, *bans)
         situation = _without_features(situation, bans, job.shape.replicas)
-        # The planner has its own rules for quarantined GPUs and stragglers.
-        sources = Source.FAILURES, Source.WRONG_RESULTS, Source.PAIR_TEST, Source.TRIAL
-        suspects = [ban for ban in bans if ban.devices and ban.source in sources]
+        suspects = [ban for ban in bans if ban.devices and ban.source not in _LAST_RESORTS]
         if not suspects:
             return situation
         # The choice takes a tenth of a second on 16,384 GPUs, and a waiting job asks at every tick.
@@ -96,8 +138,3 @@ def _without_features(situation: PlannerInput, bans: Sequence[Ban], replicas: in
             case _:
                 pass
     return situation
-
-
-def banned_gpus(bans: Sequence[Ban]) -> frozenset[DeviceId]:
-    """Return the GPUs that any of the `bans` covers."""
-    return frozenset(DeviceId.parse(name) for ban in bans for name in ban.devices)

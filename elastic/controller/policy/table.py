@@ -27,7 +27,7 @@ from everstep.elastic.controller.policy.network import (
     usual_gap,
 )
 from everstep.elastic.controller.policy.plain_command import reason_to_halt
-from everstep.elastic.controller.policy.restrictions import banned_gpus
+from everstep.elastic.controller.workers.bans import DAY, GROWTH, Bans, banned_gpus, grown, timed
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, Error, ErrorKind, Response
 from everstep.elastic.protocol.bans import REPORT_BUG, STANDBY_CONTEXTS, Ban, Source, Subject
@@ -35,9 +35,6 @@ from everstep.health.error_causes import OF_CONNECTING, OF_PEER_MEMORY, peer_in
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
 
-DAY: Final = 24 * 3600.0
-GROWTH: Final = 4
-"""The factor by which a ban is longer than the last one of its subject."""
 MAX_RECOVERIES: Final = 64
 FIRST_PAUSE_SECONDS = 2.0
 LONGEST_PAUSE_SECONDS = 60.0
@@ -51,18 +48,6 @@ FRESH_LOOK: Final = 4
 """While a job waits, every so many attempts it looks for a suspect in the last ones alone. A file
 server that comes back may leave one node with a stale mount."""
 _LEVELS: Final = (Subject.REDUCED_TP, Subject.FEWER_REPLICAS, Subject.SNAPSHOTS)
-
-
-class Bans(NamedTuple):
-    """The bans that are in force, and those that have recently expired."""
-
-    active: Sequence[Ban] = ()
-    expired: Sequence[Ban] = ()
-
-    def timed(self, ban: Ban, seconds: float, now: float) -> Ban:
-        """Make `ban` last `seconds`, and longer the more often its subject has been banned."""
-        before = max((old.times for old in self.expired if old.overlaps(ban)), default=0)
-        return replace(ban, times=before + 1, until=now + _grown(seconds, GROWTH, before, DAY))
 
 
 @dataclass(frozen=True)
@@ -118,7 +103,7 @@ class Case(History):
             devices=tuple(map(str, devices)),
             generation=self.latest.generation,
         )
-        return self.bans.timed(ban, self.job.limits.flap_window_seconds, self.now)
+        return timed(ban, self.bans.expired, self.job.limits.flap_window_seconds, self.now)
 
 
 def decide(attempts: Sequence[Attempt], bans: Bans, now: float, job: Circumstances) -> Decision:
@@ -159,7 +144,7 @@ def _use_new_processes(case: Case) -> Decision | None:
         return None
     where = f"on {error.member.device}, " if error.member else ""
     ban = case.new_ban(Subject.IN_PLACE, f"{where}{error.text}")
-    recoveries = int(_grown(1, GROWTH, ban.times - 1, MAX_RECOVERIES))
+    recoveries = int(grown(1, GROWTH, ban.times - 1, MAX_RECOVERIES))
     if error.kind is ErrorKind.STUCK_ABORT and ban.times == 1:
         recoveries = 0
     return _banning(replace(ban, until=None, recoveries=recoveries))
@@ -454,9 +439,9 @@ def _try_without_nodes(case: Case) -> Decision | None:
     )
     # It is a relapse only if the same nodes were left out, and fail soon after their return.
     is_soon = calm <= max(job.limits.flap_window_seconds, TRIAL_GAPS * usual)
-    same = Bans(expired=[it for it in case.bans.expired if is_soon and it.devices == ban.devices])
+    same = [it for it in case.bans.expired if is_soon and it.devices == ban.devices]
     seconds = max(job.limits.flap_window_seconds, TRIAL_GAPS * gap)
-    return _banning(same.timed(ban, seconds, case.now))
+    return _banning(timed(ban, same, seconds, case.now))
 
 
 def _wait_out(case: Case) -> Decision | None:
@@ -692,16 +677,11 @@ def _banning(ban: Ban) -> Decision:
 
 
 def _pausing(case: Case, outlook: str) -> Decision:
-    seconds = _grown(FIRST_PAUSE_SECONDS, 2, len(case.counted) - 2, LONGEST_PAUSE_SECONDS)
+    seconds = grown(FIRST_PAUSE_SECONDS, 2, len(case.counted) - 2, LONGEST_PAUSE_SECONDS)
     # Someone who has shortened the job's patience wants several attempts within it.
     seconds = min(seconds, case.job.patience_seconds / 10)
     reason = f"{case.describe(case.counted)}; {outlook}"
     return Decision(Response.PAUSE, reason, retry_at=case.now + seconds)
-
-
-def _grown(first: float, factor: float, times: int, most: float) -> float:
-    # The exponent is limited, because a float would overflow.
-    return min(first * factor ** min(max(times, 0), 64), most)
 
 
 def _suspects(case: Case) -> list[DeviceId]:

@@ -63,7 +63,7 @@ class InPlace:
 
     # The order to stop.
 
-    def why_not(self, now: float) -> str:
+    def why_not(self) -> str:
         """Return why all ranks of the next plan must be new processes, or ""."""
         job = self._job
         plan = self._job.plan
@@ -71,24 +71,24 @@ class InPlace:
             return why
         if plan is None:
             return "the job is starting"
-        if ban := self._policy.ban_of(Subject.IN_PLACE):
+        if ban := self._job.bans.of(Subject.IN_PLACE):
             if ban.recoveries is None:
                 return ban.reason
             return f"the recovery in place failed: {ban.reason}"
-        if why := self._policy.why_new_processes(now):
+        if why := self._policy.why_new_processes():
             return why
         if job.announced is not None and not job.announced.in_place:
             return self._why_killed or "an earlier leader had the ranks killed"
         return self._obstacle()
 
-    def add_to_order(self, quiesce: Quiesce, now: float, why_not: str = "") -> Quiesce:
+    def add_to_order(self, quiesce: Quiesce, why_not: str = "") -> Quiesce:
         """Let the ranks that `quiesce` stops keep their processes, if they may."""
         job = self._job
         plan = self._job.plan
         is_starting = plan is None or job.ran != plan.generation
         if is_starting and not (job.is_announced or self._policy.evidence.is_in_place):
             why_not = "the ranks were still starting"
-        self._why_killed = self.why_not(now) or why_not
+        self._why_killed = self.why_not() or why_not
         if self._why_killed or plan is None:
             return quiesce
         return replace(
@@ -100,22 +100,22 @@ class InPlace:
 
     # The plan.
 
-    def resting(self, now: float) -> Collection[Member]:
+    def resting(self) -> Collection[Member]:
         """Return the workers whose warm processes the next plan may use."""
-        return () if self.why_not(now) else self._job.quiescence.resting
+        return () if self.why_not() else self._job.quiescence.resting
 
-    def is_warm(self, plan: Plan | NoPlan, now: float) -> bool:
+    def is_warm(self, plan: Plan | NoPlan) -> bool:
         """Return whether `plan` needs no new process."""
-        return isinstance(plan, Plan) and plan.members.issubset(self.resting(now))
+        return isinstance(plan, Plan) and plan.members.issubset(self.resting())
 
     def warmest(
-        self, situation: PlannerInput, restart: Restart, now: float
+        self, situation: PlannerInput, restart: Restart
     ) -> tuple[PlannerInput, Plan | NoPlan]:
         """Make the next plan, and leave out the cold workers if the warm ones do just as well."""
         shape = self._job.shape
-        resting = self.resting(now)
+        resting = self.resting()
         plan = plan_restart(shape, situation, restart)
-        if isinstance(plan, NoPlan) or len(resting) < len(plan.members) or self.is_warm(plan, now):
+        if isinstance(plan, NoPlan) or len(resting) < len(plan.members) or self.is_warm(plan):
             return situation, plan
         warm = {device: it for device, it in situation.admitted.items() if it in resting}
         only_warm = dataclasses.replace(situation, workers=warm)
@@ -134,13 +134,13 @@ class InPlace:
         """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
         job = self._job
         megatron_part = plan.megatron
-        if plan.members.isdisjoint(self.resting(now)):
+        if plan.members.isdisjoint(self.resting()):
             return plan
         seconds = max(STAGE_STARTS * self.start_seconds, job.limits.quiesce_timeout_seconds)
         if plan.checkpoint is not None or megatron_part.folder:
             seconds += job.checkpoint_settings.timeout_seconds
         megatron_part = replace(
-            megatron_part, in_place=True, stage_seconds=seconds, is_warm=self.is_warm(plan, now)
+            megatron_part, in_place=True, stage_seconds=seconds, is_warm=self.is_warm(plan)
         )
         return replace(plan, megatron=megatron_part)
 

@@ -73,16 +73,16 @@ class PlanChoice:
 
         state = self._instead_of(newest)
         restart = self._states.restart_from(state)
-        situation = self._situation(state, newest, now)
+        situation = self._situation(state, newest)
         warm = self._training_on.consider(situation, restart, now)
         if warm is not None and warm.lost.trains_on:
             fewer = self._complete(warm.plan, warm.situation, state, newest, now, is_trial=is_trial)
             return warm.annotate_plan(fewer)
-        chosen_from, plan = self._in_place.warmest(situation, restart, now)
+        chosen_from, plan = self._in_place.warmest(situation, restart)
         written: list[Effect] = []
         if isinstance(plan, NoPlan) and self._terminations.nodes:
             written = self._states.write(state, now)
-        is_warm = self._in_place.is_warm(plan, now)
+        is_warm = self._in_place.is_warm(plan)
         waits = self._replacements.wait(situation, restart, plan, now, is_warm=is_warm)
         if waits is not None:
             return written + waits
@@ -130,8 +130,8 @@ class PlanChoice:
         # A rollback may have chosen a still older state since.
         return checkpoint if checkpoint and checkpoint.step <= state.step else state
 
-    def _situation(self, state: RestorePoint, newest: RestorePoint, now: float) -> PlannerInput:
-        situation = self._job.situation(now)
+    def _situation(self, state: RestorePoint, newest: RestorePoint) -> PlannerInput:
+        situation = self._job.situation()
         if state != newest:
             why = f"the snapshot of iteration {newest.step + 1} does not load"
             situation = dataclasses.replace(situation, rollback=why)

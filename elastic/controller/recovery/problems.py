@@ -11,12 +11,12 @@ from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.base.journal_entries import describe_refusal, unreadable_entry
 from everstep.elastic.controller.policy.evidence import outage_in
 from everstep.elastic.controller.policy.policy import FailurePolicy
-from everstep.elastic.controller.policy.table import DAY
 from everstep.elastic.controller.results.wrong_results import WrongResults
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.anomalies import describe
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.controller.workers.bans import DAY
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Ban, Source, Subject
@@ -108,7 +108,7 @@ class Problems:
         if verdict.stops_ranks and self._restart_for is None:
             self._stop_for(f"the recovery {verdict.kind.phrase} did not pass its check", now)
         entries = self._checks.record(checked)
-        self._policy.collect(now)
+        self._policy.collect()
         return entries
 
     @property
@@ -136,7 +136,7 @@ class Problems:
         return self._ban_guests(refused, now)
 
     def _ban_guests(self, refused: GuestsRefused, now: float) -> list[Effect]:
-        known = self._policy.ban_of(Subject.REDUCED_TP)
+        known = self._job.bans.of(Subject.REDUCED_TP)
         is_known = known is not None and known.source is not Source.FAILURES
         if is_known or self._job.shape.megatron.why_no_guests:
             return []
@@ -148,7 +148,7 @@ class Problems:
             until=now + DAY if self._has_guests else None,
             generation=refused.generation,
         )
-        self._policy.ban(ban)
+        self._job.bans.add(ban)
         entry = GuestsRefusedEntry(
             generation=refused.generation, member=str(refused.member), reason=refused.reason
         )
@@ -176,7 +176,7 @@ class Problems:
             # Without snapshots, errors in ever other steps could keep the job from advancing.
             advances = self._states.takes_snapshots or job.has_trained
             self._stop_for(cause, now, is_rerun=anomaly.remedy is Remedy.REDO and advances)
-        result += self._results.remedy(anomaly, cause, now)
+        result += self._results.remedy(anomaly, cause)
         return result + self._cut_pause_short(now)
 
     def record_refused_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
@@ -198,7 +198,7 @@ class Problems:
 
     def stop_ranks_if_due(self, now: float) -> list[Effect]:
         """Stop ranks that have had no such order yet, if they cannot continue."""
-        ban = self._policy.ban_of(Subject.REDUCED_TP)
+        ban = self._job.bans.of(Subject.REDUCED_TP)
         if ban and self._has_guests:
             self._stop_for(f"guests cannot run: {ban.reason}", now)
         if self._restart_for is None:

@@ -8,8 +8,8 @@ from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.controller.workers.bans import banned_gpus
 from everstep.elastic.planning.restore_points import RestorePoint
-from everstep.health.events import DeviceId
 
 
 class Retries:
@@ -50,7 +50,6 @@ class Retries:
 
     def _off_banned_nodes(self, state: RestorePoint) -> RestorePoint:
         """Leave the writing to other copies' nodes, because a suspect's mount may be stale."""
-        names = (name for ban in self._policy.record.bans for name in ban.devices)
-        banned = {DeviceId.parse(name).node for name in names}
+        banned = {gpu.node for gpu in banned_gpus(self._job.bans.active)}
         holders = (tuple(n for n in nodes if n not in banned) or nodes for nodes in state.holders)
         return dataclasses.replace(state, holders=tuple(holders))

@@ -61,7 +61,7 @@ class TrainingOn:
         """Return a plan without the cold workers, if the job has any use for them and a choice."""
         job = self._job
         before = job.plan
-        resting = self._in_place.resting(now)
+        resting = self._in_place.resting()
         if before is None or not resting or not self._may_shrink(situation):
             return None
         hoped = plan_restart(job.shape, with_starting(situation, job.members.starting()), restart)

@@ -40,8 +40,8 @@ class WarmUps:
         self._in_place = in_place
         self._is_warm: dict[Member, bool] = {}
         """How the warm-ups of the idle workers have ended. None is ordered a second time."""
-        self._ordered_for: tuple[int, int, frozenset[DeviceId]] | None = None
-        """The generation, the count of changes among the workers, and the quarantined GPUs."""
+        self._ordered_for: tuple[int, int] | None = None
+        """The generation, and the count of changes among the workers."""
         self._took = job.plan.megatron.warm_up_seconds if job.plan else 0.0
         self._has_failed = job.plan is not None and job.plan.megatron.has_warm_up_failed
         self._newcomers: tuple[Member, ...] = ()
@@ -119,9 +119,9 @@ class WarmUps:
         """Order the warm-ups that are due. The data indexes exist once the ranks have started."""
         job = self._job
         self._admit_if_due(now)
-        if not (self._is_urgent() or self._has_recovered()) or self._in_place.why_not(now):
+        if not (self._is_urgent() or self._has_recovered()) or self._in_place.why_not():
             return []
-        available = job.generation, job.members.changes, job.quarantine.held(now)
+        available = job.generation, job.members.changes
         if available == self._ordered_for:
             return []
         self._ordered_for = available
@@ -150,7 +150,7 @@ class WarmUps:
     def are_awaited(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether the job should train on without `newcomers` until they are warm."""
         self._newcomers = tuple(newcomers)
-        if self._in_place.why_not(now) or not self._is_warm_up_coming(now):
+        if self._in_place.why_not() or not self._is_warm_up_coming(now):
             self._joins_at = math.inf
             return False
         self._joins_at = min(self._joins_at, now + self._seconds)
@@ -198,5 +198,5 @@ class WarmUps:
 
     def _due(self, members: Iterable[Member], now: float) -> set[Member]:
         idle = set(members) - self._job.placed - self._is_warm.keys()
-        avoided = self._job.situation(now).avoided if idle else ()
+        avoided = self._job.situation().avoided if idle else ()
         return {member for member in idle if member.device not in avoided}

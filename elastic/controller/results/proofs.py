@@ -306,10 +306,10 @@ class Proofs:
         own = (it for it in self._proofs if it.gpu == gpu)
         return any((it.generation, it.device) in self._alone_in_replay for it in own)
 
-    def _needs(self, device: DeviceId, now: float) -> bool:
+    def _needs(self, device: DeviceId) -> bool:
         # The planner is slow for a large job, and this is asked at every tick.
         workers = self._job.members.changes, self._job.members.starting(), self._generation
-        if self._needed.get(device) != workers and self._policy.can_spare({device}, now):
+        if self._needed.get(device) != workers and self._policy.can_spare({device}):
             return False
         self._needed[device] = workers
         return True
@@ -322,7 +322,7 @@ class Proofs:
         present = self._devices([gpu]).get(gpu)
         device = present or DeviceId.parse(last.device)
         worker = job.members.workers().get(device) if present else None
-        is_needed = worker in job.placed and self._needs(device, now)
+        is_needed = worker in job.placed and self._needs(device)
         is_fatal = is_needed and kind == ProofKind.PRODUCT and len(job.placed) > 1
         is_sure = gpu in self._with_enough(kind, NEEDED_PROOFS) or self._was_alone_in_replay(gpu)
         if is_fatal and not is_sure:
@@ -364,13 +364,13 @@ class Proofs:
             return
         self._banned_for = known
         wanted = list(self._bans())
-        bans = [it for it in self._policy.record.bans if it.remedy in (REPLACE_IT, REPORT_IT)]
+        bans = [it for it in self._job.bans.active if it.remedy in (REPLACE_IT, REPORT_IT)]
         for ban in bans:
             if replace(ban, is_in_use=False) not in wanted:
-                self._policy.lift(ban)
+                self._job.bans.lift(ban)
         for ban in wanted:
             if not any(replace(it, is_in_use=False) == ban for it in bans):
-                self._policy.ban(ban)
+                self._job.bans.add(ban)
 
     def _bans(self) -> Iterator[Ban]:
         seconds = WINDOWS_KEPT * self._seconds

@@ -15,7 +15,6 @@ from typing import Final
 from msgspec import UNSET
 
 from everstep.elastic.controller.base.events import Effect
-from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
@@ -34,16 +33,18 @@ ON_TRIAL: Final = "other suspects still train, so if the errors stop, have these
 class Suspects:
     """The GPUs of `job` without which a wrong result was gone."""
 
-    def __init__(self, job: Job, policy: FailurePolicy) -> None:
+    def __init__(
+        self,
+        job: Job,
+    ) -> None:
         self._job = job
-        self._policy = policy
         self._seconds = job.anomalies.settings.transient_window_seconds
         self._earlier: list[GpusBlamedEntry] = []
 
     @property
     def trials(self) -> list[Ban]:
         """The bans of GPUs that are only a part of the suspects."""
-        return [ban for ban in self._policy.record.bans if ban.is_on_trial]
+        return [ban for ban in self._job.bans.active if ban.is_on_trial]
 
     def record(self, anomaly: Anomaly) -> list[Effect]:
         """Ban the suspects of `anomaly`, if it ends a test on other GPUs with their blame."""
@@ -63,7 +64,7 @@ class Suspects:
             is_on_trial=bool(rerun.untested),
         )
         for ban in self.trials:
-            self._policy.lift(ban)
+            self._job.bans.lift(ban)
         # A fence lasts longer than a ban would.
         if anomaly.remedy is not Remedy.FENCE:
             self._ban(entry, anomaly.generation)
@@ -93,7 +94,7 @@ class Suspects:
                 generation=generation,
                 is_on_trial=entry.is_on_trial or UNSET,
             )
-            self._policy.ban(ban)
+            self._job.bans.add(ban)
 
 
 def groups_of(

@@ -13,12 +13,13 @@ import zlib
 
 from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.policy.policy import FailurePolicy
-from everstep.elastic.controller.policy.restrictions import banned_gpus, can_spare
+from everstep.elastic.controller.policy.restrictions import can_spare
 from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.results.suspects import Suspects, groups_of
 from everstep.elastic.controller.shutdown.shutdown import Shutdown
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.controller.workers.bans import banned_gpus
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.anomalies import MAX_PARTS, AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.attempts import Error, ErrorKind
@@ -74,14 +75,14 @@ class WrongResults:
         is_spike = rerun.kind in (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
         return "" if is_spike else "a step with a suspect result is rerun"
 
-    def remedy(self, anomaly: Anomaly, cause: str, now: float) -> list[Effect]:
+    def remedy(self, anomaly: Anomaly, cause: str) -> list[Effect]:
         """Have the next plan rerun the step, skip it or roll back, or else begin to end the job."""
         is_corrupt = (
             anomaly.kind is AnomalyKind.WEIGHTS or anomaly.diagnosis is Diagnosis.PERSISTENT
         )
         match anomaly.remedy:
             case Remedy.REDO if not self._rollbacks.is_under_way:
-                self._job.pending_reruns.order(self._next_rerun(anomaly, now))
+                self._job.pending_reruns.order(self._next_rerun(anomaly))
             case Remedy.ROLLBACK if is_corrupt:
                 return self._leave_corrupt_weights(anomaly, cause)
             case Remedy.SKIP | Remedy.ROLLBACK:
@@ -93,7 +94,7 @@ class WrongResults:
                 pass
         return []
 
-    def _next_rerun(self, anomaly: Anomaly, now: float) -> PendingRerun:
+    def _next_rerun(self, anomaly: Anomaly) -> PendingRerun:
         """Return the rerun that `anomaly` asks for, with what the step's runs have shown so far."""
         plan = self._job.plans[anomaly.generation]
         last = plan.pending_rerun
@@ -115,7 +116,7 @@ class WrongResults:
             # If it is the first step of another rerun, they have just run it from there.
             is_first = last is not None and anomaly.step == plan.resume_step
             is_sure = is_first and not self._policy.evidence.is_in_place
-            return self._without(suspects, rerun, plan, now) if is_sure else rerun
+            return self._without(suspects, rerun, plan) if is_sure else rerun
         again = dataclasses.replace(
             last, failures=last.failures + 1, has_moved=False, is_control=False
         )
@@ -124,7 +125,7 @@ class WrongResults:
                 again, control=self._control_after(plan, last), is_control=True
             )
         if last.has_moved and (remaining := suspects.intersection(last.untested)):
-            return self._without(remaining, again, plan, now)
+            return self._without(remaining, again, plan)
         rerun = dataclasses.replace(rerun, failures=again.failures)
         if last.has_moved:
             # No earlier suspect explains this run, so GPUs on trial that stood in come first.
@@ -135,12 +136,10 @@ class WrongResults:
             # Nothing names a replica, and any other part might leave yet another layout.
             untested = tuple(sorted(suspects - tested))
             return dataclasses.replace(rerun, suspects=last.suspects, untested=untested)
-        rerun = self._without(suspects, rerun, plan, now)
+        rerun = self._without(suspects, rerun, plan)
         return dataclasses.replace(rerun, control=()) if last.is_control else rerun
 
-    def _without(
-        self, suspects: set[DeviceId], rerun: PendingRerun, plan: Plan, now: float
-    ) -> PendingRerun:
+    def _without(self, suspects: set[DeviceId], rerun: PendingRerun, plan: Plan) -> PendingRerun:
         """Let `rerun` leave out as many of the `suspects` as the job can spare."""
         if not suspects:
             return rerun
@@ -149,7 +148,7 @@ class WrongResults:
         # If Megatron's checks fail in several replicas, no single GPU is to be found.
         if len(groups) == 1 or not rerun.seen.is_rejected:
             half = [device for group in groups[: max(1, len(groups) // 2)] for device in group]
-            spared = self._sparable(half, now)
+            spared = self._sparable(half)
             part = spared if len(spared) * MAX_PARTS >= len(part) else part
         members = {member.device: member for member in plan.members}
         return dataclasses.replace(
@@ -159,9 +158,9 @@ class WrongResults:
             control=self._control_for(set(part), plan, rerun),
         )
 
-    def _sparable(self, devices: list[DeviceId], now: float) -> list[DeviceId]:
+    def _sparable(self, devices: list[DeviceId]) -> list[DeviceId]:
         """Return `devices`, halved until the job can spare them."""
-        situation = dataclasses.replace(self._job.situation(now), guests_paused=RERUN_PENDING)
+        situation = dataclasses.replace(self._job.situation(), guests_paused=RERUN_PENDING)
         while devices and not can_spare(self._job, situation, set(devices)):
             devices = devices[: len(devices) // 2]
         return devices
@@ -243,7 +242,7 @@ class WrongResults:
 
     def bans_in(self, situation: PlannerInput) -> tuple[Ban, ...]:
         """Return the job's bans, except of GPUs on trial that must stand in for other suspects."""
-        bans = self._policy.record.bans
+        bans = self._job.bans.active
         rerun = self._job.pending_reruns.open or self._rerun
         trials = self._suspects.trials
         if not (trials and rerun and rerun.tests_gpus):

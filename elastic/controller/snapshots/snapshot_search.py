@@ -96,7 +96,7 @@ class SnapshotSearch:
             return self._look(now)
         # A snapshot that does not load needs a checkpoint before it, which torchrun may have saved.
         needs_any = has_failed_load and job.saves.newest is None
-        if effects := self._record_checkpoint_after(-1 if needs_any else step, now):
+        if effects := self._record_checkpoint_after(-1 if needs_any else step):
             return effects
         if (scattered := self._with_disk()) and scattered.step > step:
             effects = states.writes.begin(scattered, now)
@@ -128,7 +128,7 @@ class SnapshotSearch:
             self._accounted_for = plan.generation
         return plan.generation != self._accounted_for
 
-    def _record_checkpoint_after(self, newest: int, now: float) -> list[Effect]:
+    def _record_checkpoint_after(self, newest: int) -> list[Effect]:
         """Record the latest checkpoint on disk beyond step `newest`, which nobody reported."""
         job = self._job
         plan = self._job.plan

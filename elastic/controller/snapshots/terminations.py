@@ -115,8 +115,8 @@ class Terminations:
         if plan is None or not job.saves.is_on or not (job.members.draining or job.ending):
             return []
         if self._judged != (known := (plan.generation, job.members.changes)):
-            self._is_critical = self._needs_them(plan, now)
-            self._why_end = self._reason_to_end(now) if self._is_critical else ""
+            self._is_critical = self._needs_them(plan)
+            self._why_end = self._reason_to_end() if self._is_critical else ""
             self._judged = known
         is_training = job.ran == plan.generation and not job.stops_at_once
         is_ending = job.ending is not None or self._why_end
@@ -179,7 +179,7 @@ class Terminations:
         state = newest_state(states.loadable())
         return state is None or not (states.is_saved(state) and states.is_saved(None))
 
-    def _needs_them(self, plan: Plan, now: float) -> bool:
+    def _needs_them(self, plan: Plan) -> bool:
         """Return whether the draining nodes take the snapshot, or needed GPUs, with them."""
         job = self._job
         megatron_part = plan.megatron
@@ -190,13 +190,13 @@ class Terminations:
         restoring = megatron_part.holders if self._states.needs_loaded else ()
         if self._states.takes_snapshots and self.hold_all_copies([*holders, *restoring]):
             return True
-        return isinstance(self._plan_without_them(job.situation(now)), NoPlan)
+        return isinstance(self._plan_without_them(job.situation()), NoPlan)
 
-    def _reason_to_end(self, now: float) -> str:
+    def _reason_to_end(self) -> str:
         job = self._job
         if job.shape.return_seconds is not None:
             return ""
-        situation = job.situation(now)
+        situation = job.situation()
         starting = {device: Member(device, 0) for device in job.members.starting()}
         hoped = dataclasses.replace(situation, workers={**situation.workers, **starting})
         plan = self._plan_without_them(hoped)

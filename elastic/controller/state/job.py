@@ -42,10 +42,11 @@ from everstep.elastic.controller.state.saves_on_demand import SavesOnDemand
 from everstep.elastic.controller.state.scaling import Scaling, planned_size
 from everstep.elastic.controller.state.updates import Updates
 from everstep.elastic.controller.workers.adoption import Adoption
-from everstep.elastic.controller.workers.device_quarantine import DeviceQuarantine
+from everstep.elastic.controller.workers.bans import Bans
 from everstep.elastic.controller.workers.fabrics import Fabrics
 from everstep.elastic.controller.workers.failures import Failures
 from everstep.elastic.controller.workers.membership import Membership
+from everstep.elastic.controller.workers.quarantine import Quarantine
 from everstep.elastic.controller.workers.quiescence import Quiescence
 from everstep.elastic.controller.workers.slow_devices import SlowDevices
 from everstep.elastic.controller.workers.slow_user_code import SlowUserCode
@@ -143,11 +144,12 @@ class Job(ABC):
         self.members = Membership(devices, preferred_devices(shape, devices))
         self.placed = plan.members if plan else frozenset[Member]()
         """The workers that have a rank in the latest plan."""
-        self.quarantine = DeviceQuarantine(limits)
+        self.bans = Bans(inputs.record, self.members)
+        self.quarantine = Quarantine(limits, self.bans)
         self.slow = SlowDevices(shape, limits.straggler_seconds)
         scalable = dataclasses.replace(shape, scaling=range_of(shape, len(devices)))
         self.shape = dataclasses.replace(scalable, replicas=planned_size(scalable, self.plans))
-        self.scaling = Scaling(self.shape, devices, self.plans, self.members, self.quarantine)
+        self.scaling = Scaling(self.shape, devices, self.plans, self.members, self.bans)
 
         # The way from one plan to the next.
         self.phases = Phases()
@@ -191,6 +193,10 @@ class Job(ABC):
         """Make the next plan and `_publish` it. If that is impossible, wait or halt."""
 
     @abstractmethod
+    def situation(self) -> PlannerInput:
+        """Return the planner's input: the workers, and the GPUs and layouts to avoid."""
+
+    @abstractmethod
     def plan_entry(self, plan: Plan, before: Plan | None, lost_steps: int) -> PlanEntry:
         """Return the journal entry for `plan`."""
 
@@ -207,7 +213,7 @@ class Job(ABC):
         """Do what is due in every phase."""
 
     @abstractmethod
-    def _update_problem(self, update: Update, now: float) -> str:
+    def _update_problem(self, update: Update) -> str:
         """Return why the job cannot try this `everstep update` now, or "" if it can."""
 
     @abstractmethod
@@ -270,7 +276,7 @@ class Job(ABC):
         reason = "a rollback on request needs everstep's hooks"
         return [RollbackRefusedEntry(request=request.id, reason=reason)]
 
-    def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:
+    def after_reports(self, effects: list[Effect]) -> list[Effect]:
         """Add to the `effects` of the reports that a node has just sent."""
         return effects
 
@@ -290,7 +296,7 @@ class Job(ABC):
         """Return whether these workers should join only later, when they can start faster."""
         return False
 
-    def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
+    def _with_processes(self, quiesce: Quiesce) -> Quiesce:
         """Add to an order to stop what becomes of the ranks' processes."""
         return quiesce
 
@@ -379,6 +385,7 @@ class Job(ABC):
         The agent normally reports a worker's failure, so nobody reports these.
         """
         effects: list[Effect] = []
+        failures = []
         for member in sorted(lost):
             self.members.remove(member)
             self.quiescence.record_lost(member)
@@ -388,10 +395,11 @@ class Job(ABC):
             cause = (fault.fault, fault.at, None, fault.step) if fault else (None, None, None, None)
             entry = self.record_failure(Failed(failure, *cause))
             effects.append(structs.replace(entry, is_host_silent=True) if is_host_silent else entry)
-            effects += self.quarantine.record_failure(failure, now)
-            if self.members.is_ready(member.device):
-                # The node's next agent already has a new worker on this GPU.
-                self.quarantine.record_return(member.device, now)
+            failures.append(failure)
+        effects += self.quarantine.record_failures(failures, now)
+        for device in filter(self.members.is_ready, (member.device for member in lost)):
+            # The node's next agent already has a new worker on this GPU.
+            self.quarantine.record_return(device, now)
         return effects
 
     def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
@@ -471,7 +479,7 @@ class Job(ABC):
         because it is unknown which one is broken.
         """
         self.generation += 1
-        self.resize(now)
+        self.resize()
         if self._announced is not None:
             # Not every agent may have received the announcement that this one replaces.
             ask_agents |= self._announced.ask_agents
@@ -479,7 +487,7 @@ class Job(ABC):
         reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
         lost = tuple(sorted(self.placed - self.members.alive()))
         quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all, cause)
-        quiesce = self._with_processes(quiesce, now)
+        quiesce = self._with_processes(quiesce)
         entry = self.quiesce(quiesce, now)
         self.phases.move(Transition.ANNOUNCE)
         return [Send(quiesce), entry, *self.plan_if_quiesced(now)]
@@ -558,49 +566,8 @@ class Job(ABC):
         self.phases.move(Transition.PLAN)
         return [Send(published), *with_quiesce_entry(entry, self.quiescence.answers.values())]
 
-    def situation(self, now: float) -> PlannerInput:
-        """Return the planner's input: the workers, and the GPUs to avoid."""
-        degraded = self.members.degraded() | self.scaling.vacated | self._without_storage()
-        asked = self.members.asked_to_leave().union(self.slow.left_out)
-        leaving = self.members.leaving() | self.pending_reruns.devices
-        return PlannerInput(
-            generation=self.generation,
-            workers=self.members.workers(),
-            history=self.plans,
-            rendezvous=self.members.rendezvous,
-            preferred=self.members.preferred,
-            quarantined=self._quarantined(now),
-            leaving=leaving | asked | degraded,
-            degraded=degraded - asked - leaving,
-            asked=asked - leaving,
-            suspects=self.pending_reruns.devices - self.members.leaving() - asked,
-            left_out=self.pending_reruns.left_out,
-            is_resized=self.scaling.is_resized(self.shape),
-            bad_nodes=self.members.nodes_on(self.shape.bad_hosts),
-            damaged_nodes=self.members.damaged_nodes(),
-        )
-
     def _needed_nodes(self) -> set[int]:
         return {member.device.node for member in self.placed} or set(self.members.agents)
-
-    def _without_storage(self) -> frozenset[DeviceId]:
-        """Return the GPUs of the unused nodes whose storage alone hangs."""
-        if not self.storage.nodes or self.storage.is_widespread:
-            return frozenset()
-        nodes = self.storage.nodes.keys() - {member.device.node for member in self.placed}
-        return frozenset(device for device in self.members.devices if device.node in nodes)
-
-    def _quarantined(self, now: float) -> frozenset[DeviceId]:
-        """Return the GPUs that the next plan must avoid because they failed too often.
-
-        A GPU whose worker is still running in the job is never included, and the job's first plan
-        avoids no GPU.
-        """
-        held = self.quarantine.held(now)
-        if not held or not self.plans:
-            return frozenset()
-        alive = self.members.alive()
-        return held - {member.device for member in self.placed if member in alive}
 
     def await_adoption(self) -> None:
         """Begin waiting for the workers to switch to the latest plan."""
@@ -732,12 +699,12 @@ class Job(ABC):
             return False
         return plan.pending_rerun is None or step > plan.pending_rerun.step
 
-    def resize(self, now: float) -> None:
+    def resize(self) -> None:
         """Set the number of replicas for the next plan."""
-        size = self.scaling.target(self.shape, now) if self.may_resize else self.shape.replicas
+        size = self.scaling.target(self.shape) if self.may_resize else self.shape.replicas
         if size != self.shape.replicas or self.scaling.is_resized(self.shape):
             self.shape = dataclasses.replace(self.shape, replicas=size)
-            self.scaling.record_resize(self.shape, now)
+            self.scaling.pack(self.shape)
 
     def record_settings_request(self, request: SettingsRequested) -> list[Effect]:
         """Accept or refuse the operating settings from `everstep update`."""
@@ -760,7 +727,7 @@ class Job(ABC):
             return updates.refuse("the job is ending")
         if updates.checked is None:
             return updates.begin_check(self.members.alive(), self.placed)
-        if problem := self._update_problem(updates.checked, now):
+        if problem := self._update_problem(updates.checked):
             return updates.refuse(problem)
         if not self.may_pause:
             return []

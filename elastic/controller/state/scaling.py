@@ -30,7 +30,7 @@ from collections.abc import Mapping, Sequence, Set
 from msgspec.structs import replace
 
 from everstep.elastic.controller.base.events import Effect, Send
-from everstep.elastic.controller.workers.device_quarantine import DeviceQuarantine
+from everstep.elastic.controller.workers.bans import Bans
 from everstep.elastic.controller.workers.membership import Membership
 from everstep.elastic.planning.shape.job_shape import JobShape, ReplicaRange, preferred_devices
 from everstep.elastic.planning.sizes import (
@@ -38,6 +38,7 @@ from everstep.elastic.planning.sizes import (
     size_for,
     smallest_as_fast,
 )
+from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.requests import (
     ScaledEntry,
@@ -87,12 +88,12 @@ class Scaling:
         devices: Sequence[DeviceId],
         plans: Mapping[int, Plan],
         members: Membership,
-        quarantine: DeviceQuarantine,
+        bans: Bans,
     ) -> None:
         self._devices = devices
         self._plans = plans
         self._members = members
-        self._quarantine = quarantine
+        self._bans = bans
         self._state = ScaleState(replicas=_range(shape).first)
         self._packed_for: tuple[str, int] | None = None
         self.vacated: frozenset[DeviceId] = frozenset()
@@ -100,11 +101,11 @@ class Scaling:
         self.nodes_at_start = len({device.node for device in first})
         members.expect(preferred_devices(shape, first), self.nodes_at_start)
 
-    def take_over(self, state: ScaleState | None, shape: JobShape, now: float) -> list[Effect]:
+    def take_over(self, state: ScaleState | None, shape: JobShape) -> list[Effect]:
         """Restore the stored `state` after a change of leader, once the workers are known."""
         self._state = state or self._state
         if self._plans and (state or planned_size(shape, self._plans) != _range(shape).first):
-            self._choose_nodes(shape, now)
+            self._choose_nodes(shape)
         return [scale_entry(state)] if state else []
 
     def record_request(self, request: ScaleRequested, problem: str) -> list[Effect]:
@@ -133,14 +134,10 @@ class Scaling:
         back = ScaleState(state.request, size, reason, size)
         return self._store(replace(back, returns_in=generation))
 
-    def record_resize(self, shape: JobShape, now: float) -> None:
-        """Choose the nodes for the new size that the job's next plan will have."""
-        self._pack(shape, now)
-
-    def pack_if_due(self, shape: JobShape, now: float) -> None:
+    def pack_if_due(self, shape: JobShape) -> None:
         """Choose the GPUs to vacate, if the job already has the size that was requested."""
         if self._is_pending(shape.replicas) and not self.is_settling(shape.replicas):
-            self._pack(shape, now)
+            self.pack(shape)
 
     @property
     def is_requested(self) -> bool:
@@ -174,7 +171,7 @@ class Scaling:
         action = plan.action if plan.rolls_back else Action.RESIZE
         return replace(plan, full_replicas=size, action=action, reason=f"{change}; {plan.reason}")
 
-    def target(self, shape: JobShape, now: float) -> int:
+    def target(self, shape: JobShape) -> int:
         """Return the number of replicas that the job should have now."""
         limits = _range(shape)
         wanted = self._state.wanted
@@ -195,7 +192,7 @@ class Scaling:
         if members.starting():
             # Nodes often come together, and one pause serves them all.
             return size
-        usable = sum(devices[node] for node in self._usable(now))
+        usable = sum(devices[node] for node in self._usable())
         if wanted:
             return max(size, min(wanted, size_for(shape, usable)))
         possible = size_for(shape, usable - limits.spares)
@@ -210,28 +207,27 @@ class Scaling:
         state = self._state
         return state.replicas != size or (state.wanted == size and not state.generation)
 
-    def _usable(self, now: float) -> Counter[int]:
+    def _usable(self) -> Counter[int]:
         """Count each node's ready workers, except on draining, degraded or quarantined GPUs."""
         members = self._members
         avoided = members.leaving() | members.asked_to_leave() | members.degraded()
-        devices = members.workers().keys() - avoided - self._quarantine.held(now)
+        devices = members.workers().keys() - avoided - self._bans.gpus(Source.QUARANTINE)
         return Counter(device.node for device in devices)
 
-    def _pack(self, shape: JobShape, now: float) -> None:
+    def pack(self, shape: JobShape) -> None:
+        """Choose the nodes for the size that the job's next plan will have."""
         members = self._members
         size = shape.replicas
-        kept = self._choose_nodes(shape, now)
+        kept = self._choose_nodes(shape)
         others = (agent for node, agent in members.agents.items() if node not in kept)
-        gives_back = self._state.wanted == size and self._usable(now).total() >= len(
-            members.preferred
-        )
+        gives_back = self._state.wanted == size and self._usable().total() >= len(members.preferred)
         self.vacated = frozenset(d for agent in others for d in agent.devices if gives_back)
         self._packed_for = self._state.request, size
         members.reconsider()
 
-    def _choose_nodes(self, shape: JobShape, now: float) -> set[int]:
+    def _choose_nodes(self, shape: JobShape) -> set[int]:
         """Choose the nodes that the job keeps after scaling, and prefer their GPUs for ranks."""
-        kept = set(nodes_to_keep(self._usable(now), _needed_devices(shape)))
+        kept = set(nodes_to_keep(self._usable(), _needed_devices(shape)))
         devices = sorted(self._devices, key=lambda device: device.node not in kept)
         nodes = {device.node for device in devices[: _needed_devices(shape)]}
         self._members.expect(preferred_devices(shape, devices), len(nodes))

@@ -1,22 +1,23 @@
-"""The job's stragglers, and the slow GPUs that are excluded for a while. This module is pure.
+"""The job's stragglers, and their bans. This module is pure.
 
 `health.stragglers` finds stragglers in the reports of all ranks, and
 `elastic.planning.straggler_mitigation` decides what is worth doing about them.
 
-A slow GPU cannot be compared with the others while it is idle. So it is assumed to have recovered
-after ten times `straggler_seconds`. That wait doubles each time the GPU turns out to be slow again.
+A slow GPU cannot be compared with the others while it is idle. So its ban simply ends after ten
+times `straggler_seconds`, and is twice as long each time the GPU turns out to be slow again.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from heapq import nlargest
 from operator import itemgetter
 
 from everstep.elastic.controller.base.events import Effect
+from everstep.elastic.controller.workers.bans import timed
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.planning.straggler_mitigation import kinds_of_work
+from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import DeviceSpeedsEntry, StragglerEntry
 from everstep.elastic.protocol.messages import StepDone
@@ -34,21 +35,18 @@ microseconds for each GPU."""
 class SlowDevices:
     """The slow GPUs of a job.
 
-    `changes` is a counter that increases whenever a GPU's slowdown factor changes. `left_out` maps
-    each excluded GPU to the time at which it may be used again. `throttle_reasons` has the reasons
-    for GPU throttling that each node has reported.
+    `changes` is a counter that increases whenever a GPU's slowdown factor changes.
+    `throttle_reasons` has the reasons for GPU throttling that each node has reported.
     """
 
     def __init__(self, shape: JobShape, seconds: float | None) -> None:
         self.changes = 0
-        self.left_out: dict[DeviceId, float] = {}
         self.throttle_reasons: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
         self._shape = shape
         self._seconds = seconds
         self._every = 1 + shape.workers // MAX_DEVICES
         self._found = Stragglers()
         self._since: dict[DeviceId, float] = {}
-        self._times: Counter[DeviceId] = Counter()
         self._generation = 0
         self._works: Mapping[DeviceId, Hashable] = {}
         self._steps: dict[int, dict[DeviceId, float]] = {}
@@ -57,8 +55,8 @@ class SlowDevices:
 
     @property
     def slowness(self) -> Mapping[DeviceId, float]:
-        """The slowdown factor of each slow GPU that is not excluded."""
-        return {d: factor for d, factor in self._found.slow.items() if d not in self.left_out}
+        """The slowdown factor of each slow GPU."""
+        return self._found.slow
 
     def add(self, report: StepDone, plan: Plan, now: float) -> list[Effect]:
         """Add a rank's report of a step. `plan` is the latest plan."""
@@ -71,12 +69,8 @@ class SlowDevices:
             self._steps = {}
             self._works = kinds_of_work(self._shape, plan)
             self._found.begin_layout()
-            # The GPU may return repaired, and must not be excluded for its old slowdown.
             for device in sorted(self.slowness.keys() - self._works.keys()):
-                self._found.forget(device)
-                entries.append(
-                    self._change(device, report.step, now, "is not part of the job any more")
-                )
+                entries.append(self.forget(device, report.step, "is not part of the job any more"))
         seconds = self._steps.setdefault(report.step, {})
         seconds[report.member.device] = report.own_seconds
         if len(seconds) < len(self._works):
@@ -87,7 +81,7 @@ class SlowDevices:
             return entries
         self._observed_at = report.at
         changed = self._found.observe({d: own for d, own in seconds.items() if own}, self._works)
-        entries += [self._change(device, report.step, self._observed_at) for device in changed]
+        entries += [self._change(device, report.step) for device in changed]
         if changed or (now >= self._ranking_at and report.step > plan.resume_step + WINDOW):
             self._ranking_at = now + RANKING_SECONDS
             ranked = nlargest(RANKED, self._found.ranking().items(), key=itemgetter(1))
@@ -107,28 +101,25 @@ class SlowDevices:
         slow_since = self._observed_at - self._seconds
         return frozenset(d for d in self.slowness if self._since[d] <= slow_since)
 
-    def leave_out(self, devices: Collection[DeviceId], now: float) -> None:
-        """Exclude the slow GPUs in `devices` from training until they are due to be tried again."""
+    def leave_out(self, devices: Collection[DeviceId], earlier: Iterable[Ban], now: float) -> Ban:
+        """Return the ban of these slow GPUs, whose speed is unknown from now on."""
         for device in devices:
-            self.left_out[device] = now + self._rest(device)
-
-    def release(self, step: int, now: float) -> list[Effect]:
-        """Treat the GPUs that have been excluded for long enough as healthy again."""
-        over = [device for device, until in self.left_out.items() if until <= now]
-        self._times.update(over)
-        for device in over:
-            self.left_out.pop(device, None)
             self._found.forget(device)
-        return [self._change(device, step, now, "may be tried again") for device in over]
+            del self._since[device]
+        names = tuple(map(str, sorted(devices)))
+        ban = Ban(subject=Subject.GPUS, source=Source.STRAGGLER, reason="slow steps", devices=names)
+        return timed(ban, earlier, 10 * (self._seconds or 0.0), now, growth=2)
 
-    def _rest(self, device: DeviceId) -> float:
-        return 10 * (self._seconds or 60.0) * 2.0 ** self._times[device]
+    def forget(self, device: DeviceId, step: int, why: str) -> JournalEntry:
+        """Treat a GPU as healthy again. It may have been repaired while it was idle."""
+        self._found.forget(device)
+        return self._change(device, step, why)
 
     def _change(
-        self, device: DeviceId, step: int, now: float, says: str = "is as fast as its peers again"
+        self, device: DeviceId, step: int, says: str = "is as fast as its peers again"
     ) -> JournalEntry:
         self.changes += 1
-        since = self._since.pop(device, now)
+        since = self._since.pop(device, self._observed_at)
         if (slowness := self._found.slow.get(device, 1.0)) > 1.0:
             self._since[device] = since
             why = dict(self.throttle_reasons.get(device.node, ())).get(device)

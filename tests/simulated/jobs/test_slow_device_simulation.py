@@ -66,13 +66,13 @@ def test_only_slow_gpus_are_named_or_left_out_and_nothing_flaps_for_all_seeds(mo
     monkeypatch.setattr(World, "limits", limits)
     left_out = 0
     for seed in SEEDS:
-        ended = (world := SlowWorld(seed)).run()
+        (world := SlowWorld(seed)).run()
         named = {each["device"] for each in world.journal if each["event"] == "straggler"}
         assert named <= set(map(str, world.slow)), seed
         pauses = [each["reason"] for each in world.journal if each["event"] == "quiesce"]
         own = [reason for reason in pauses if "faster without" in reason]
-        # A GPU rests twice as long each time, which only another leader forgets.
-        assert len(own) <= (3 * len(world.slow) * ended.leaders if seconds else 0), (seed, own)
+        # A GPU rests twice as long each time, whoever leads.
+        assert len(own) <= (3 * len(world.slow) if seconds else 0), (seed, own)
         left_out += len(own)
         if world.is_calm:
             first, *_, last = 2 * [*world.oracle.plans.values()]

@@ -15,6 +15,7 @@ from violations import assert_found, first_violation, first_violation_with
 from everstep.elastic.agent.progress import PendingProgress
 from everstep.elastic.controller.base.events import Effect, ForgetPlan
 from everstep.elastic.controller.hooked_job import HookedJob
+from everstep.elastic.controller.policy import restrictions
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.controller.state.saves import Saves
 from everstep.elastic.controller.workers.membership import Membership
@@ -98,7 +99,7 @@ def test_a_node_that_was_asked_to_leave_and_is_used_is_found(
 
 
 def test_a_quarantined_device_that_is_used_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Job, "_quarantined", lambda job, now: frozenset())
+    monkeypatch.setattr(restrictions, "_quarantined", lambda job: frozenset())
     assert_found(monkeypatch, "which were to be avoided")
 
 

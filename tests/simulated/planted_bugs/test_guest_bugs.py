@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from violations import first_violation
 
 from everstep.elastic.controller.changes import draining
-from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.recovery import repeated_steps
+from everstep.elastic.controller.workers.bans import Bans
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.plan import Plan
 
@@ -39,10 +39,6 @@ def test_a_guest_that_never_grows_back_is_found(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_new_leader_that_forgets_a_refusal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    start = FailurePolicy.__init__
-
-    def without_record(policy, job, record, findings):
-        start(policy, job, FailureRecord(), findings)
-
-    monkeypatch.setattr(FailurePolicy, "__init__", without_record)
+    start = Bans.__init__
+    monkeypatch.setattr(Bans, "__init__", lambda bans, _, more: start(bans, FailureRecord(), more))
     assert "refused" in first_violation(5, world=GuestWorld)[0]

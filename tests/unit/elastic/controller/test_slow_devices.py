@@ -1,5 +1,6 @@
 """A GPU that stays slow is left out for a while, and then tried again."""
 
+import pytest
 from builders import limits, step_done
 from megatron_stage import MegatronStage, shape_of
 
@@ -21,7 +22,8 @@ def train_until_a_pause(stage, slowness):
     return None
 
 
-def test_a_straggler_is_left_out_and_returns_after_its_rest():
+@pytest.mark.parametrize("changes_leader", [False, True])
+def test_a_straggler_is_left_out_and_returns_after_its_rest(changes_leader):
     stage = MegatronStage(shape_of(tensor=1), limits=limits(straggler_seconds=10))
     stage.commit(train_until_a_pause(stage, 3.0) + 1)
     assert stage.sent(Quiesce)[0].cause == "the job is 100% faster without node1/0"
@@ -29,6 +31,8 @@ def test_a_straggler_is_left_out_and_returns_after_its_rest():
     stage.run()
     stage.commit(stage.plan.resume_step)
     assert SLOW not in [member.device for member in stage.ranks]
+    if changes_leader:
+        stage.succeed()
     stage.wait(99)
     assert len(stage.sent(Quiesce)) == 1
     stage.wait(1)
